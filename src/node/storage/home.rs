@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ashlar_cluster::api::ScrubView;
@@ -108,6 +108,8 @@ pub(super) struct SetUp {
     /// Where it is told what scrubbing and repairs do and what space is taken.
     pub counts: Arc<EngineCounts>,
     pub control: Control,
+    /// See [`ashlar_engine::log::Coordinator::all_devices_present`].
+    pub all_devices_present: Arc<AtomicBool>,
 }
 
 thread_local! {
@@ -129,7 +131,7 @@ pub(crate) fn take_in(from: ReactorId, message: StoreMessage) {
 
 /// Sets the engine up on this reactor; once.
 pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
-    let SetUp { seats, config, space, counts, control } = engine;
+    let SetUp { seats, config, space, counts, control, all_devices_present } = engine;
     let at = seats.pool().id();
     let (groups, way) = if mesh.here() == at {
         let groups = Groups::new(env.clone(), Uuid::nil(), config);
@@ -139,7 +141,8 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
         let pool = RemotePool::new(env, mesh, at);
         (Groups::away(env.clone(), pool.clone(), config), Way::There(pool))
     };
-    groups.set_coordinator(Rc::new(KeptDecisions::new(env.clone(), Control::clone(&control))));
+    let coordinator = KeptDecisions::new(env.clone(), Control::clone(&control), all_devices_present);
+    groups.set_coordinator(Rc::new(coordinator));
     let home = Rc::new(Home {
         env: env.clone(),
         groups,

@@ -2,6 +2,8 @@
 
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ashlar_cluster::api::Phase;
@@ -36,11 +38,13 @@ fn passes(refusal: &Refusal) -> bool {
 pub(super) struct KeptDecisions {
     env: ReactorEnv,
     control: Control,
+    all_devices_present: Arc<AtomicBool>,
 }
 
 impl KeptDecisions {
-    pub fn new(env: ReactorEnv, control: Control) -> Self {
-        Self { env, control }
+    /// `all_devices_present` is updated by the node before it opens groups.
+    pub fn new(env: ReactorEnv, control: Control, all_devices_present: Arc<AtomicBool>) -> Self {
+        Self { env, control, all_devices_present }
     }
 
     fn record<T>(&self, lane: LaneId, look: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
@@ -139,6 +143,10 @@ impl Coordinator for KeptDecisions {
             sequence: record.checkpoint,
             segment: SegmentId(record.begins),
         })
+    }
+
+    fn all_devices_present(&self) -> bool {
+        self.all_devices_present.load(Ordering::Acquire)
     }
 
     fn forget(&self, lane: LaneId) {

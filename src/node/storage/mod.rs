@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -90,6 +90,8 @@ pub(crate) struct NodeStorage {
     /// Devices know of a newer control state.
     is_older: AtomicBool,
     scrub: Arc<EngineCounts>,
+    /// Whether the pool had all devices of the control state when groups were last opened.
+    all_devices_present: Arc<AtomicBool>,
 }
 
 impl NodeStorage {
@@ -104,6 +106,7 @@ impl NodeStorage {
             away: Mutex::default(),
             is_older: AtomicBool::default(),
             scrub: Arc::default(),
+            all_devices_present: Arc::default(),
         }
         .with_engine(config)
     }
@@ -125,6 +128,7 @@ impl NodeStorage {
             space: node.space.clone(),
             counts: Arc::clone(&self.scrub),
             control: Control::clone(&self.control),
+            all_devices_present: Arc::clone(&self.all_devices_present),
         };
         for reactor in self.seats.reactors() {
             let engine = engine.clone();
@@ -234,6 +238,15 @@ impl NodeStorage {
         }
     }
 
+    /// Returns true if the pool is known to have every device of `state` that may hold data.
+    async fn has_all_devices(&self, state: &State) -> bool {
+        let list = |home: Rc<Home>| async move {
+            home.groups.pool().stores().iter().map(|store| store.device()).collect::<BTreeSet<_>>()
+        };
+        let Ok(present) = self.seats.run_surely(list).await else { return false };
+        state.devices().values().all(|device| !device.is_open() || present.contains(&device.id))
+    }
+
     /// Recovers the groups of `state`, and brings them to what it says.
     async fn start_groups(&self, state: &State) {
         let mut known = BTreeMap::new();
@@ -244,7 +257,8 @@ impl NodeStorage {
         }
         // Of a group with one copy a checkpoint that is not the newest would be taken for the newest: with a device missing
         // none is opened. For the others the control state knows how new it has to be.
-        let all_there = self.faults.lock().expect("no panic while held").is_empty();
+        let all_there = self.has_all_devices(state).await;
+        self.all_devices_present.store(all_there, Ordering::Release);
         if !all_there {
             tracing::error!(
                 "log-structured volumes with one copy are not served until all devices are there; nothing was changed"

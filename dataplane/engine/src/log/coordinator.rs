@@ -1,6 +1,6 @@
 //! Who decides that a replica no longer counts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
 use std::pin::Pin;
@@ -74,6 +74,12 @@ pub trait Coordinator: 'static {
         let _ = lane;
         None
     }
+
+    /// Returns true if every device that may hold chunks is either present or was declared lost by an
+    /// operator. Only then does an absent chunk count as lost rather than unreachable.
+    fn all_devices_present(&self) -> bool {
+        false
+    }
 }
 
 /// The first checkpoint of a lane that counts.
@@ -95,6 +101,7 @@ pub struct LocalCoordinator {
     decisions: Rc<RefCell<Vec<Decision>>>,
     checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
+    devices_missing: Rc<Cell<bool>>,
 }
 
 impl LocalCoordinator {
@@ -119,6 +126,11 @@ impl LocalCoordinator {
         self.take(lane, epoch);
         let taken = self.epochs.borrow()[&lane];
         if epoch < taken { Err(Refused(format!("epoch {} has taken over", taken.0))) } else { Ok(()) }
+    }
+
+    /// Sets whether devices are missing; none is by default. See [`Coordinator::all_devices_present`].
+    pub fn set_devices_missing(&self, missing: bool) {
+        self.devices_missing.set(missing);
     }
 
     /// All decisions, in the order of their commits.
@@ -165,5 +177,9 @@ impl Coordinator for LocalCoordinator {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
         let taken = self.epochs.borrow().get(&lane).copied();
         Some(CheckpointMin { epoch: taken.unwrap_or(known.epoch), ..known })
+    }
+
+    fn all_devices_present(&self) -> bool {
+        !self.devices_missing.get()
     }
 }

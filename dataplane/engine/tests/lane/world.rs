@@ -132,6 +132,10 @@ impl Coordinator for Committee {
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         self.kept.checkpoint(lane)
     }
+
+    fn all_devices_present(&self) -> bool {
+        self.kept.all_devices_present()
+    }
 }
 
 #[derive(Clone)]
@@ -374,6 +378,7 @@ impl World {
                 }
             }
         }
+        self.decisions.set_devices_missing(pool.stores().len() < self.disks.len());
         pool
     }
 
