@@ -369,6 +369,13 @@ impl<E: Env, D: Disk> Groups<E, D> {
         groups
     }
 
+    /// Returns the open groups that have live data without a replica on any device in the pool.
+    pub async fn with_unreachable_data(&self) -> Vec<GroupId> {
+        self.inner.pool.look().await;
+        let lanes = self.inner.lanes.borrow();
+        lanes.iter().filter(|(_, lane)| lane.has_unreachable_data()).map(|(group, _)| *group).collect()
+    }
+
     /// A volume as a disk of blocks of `block_bytes`.
     #[must_use]
     pub fn disk(

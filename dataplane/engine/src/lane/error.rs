@@ -40,8 +40,8 @@ pub enum LaneError {
     /// stored data or metadata is not what was written
     #[error("stored data is damaged: {0}; nothing wrong was returned")]
     Damaged(String),
-    /// what is newest is on a device that is not there
-    #[error("{0}; nothing was changed. Bring the device back that is missing")]
+    /// data that the group needs is unreachable for now
+    #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
     Absent(String),
     /// a store failed
     #[error(transparent)]

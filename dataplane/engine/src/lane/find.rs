@@ -11,6 +11,7 @@ use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
+use crate::log::CheckpointMin;
 use crate::salvage::read_around;
 use crate::segment::{Replica, Segments, ShardSet};
 
@@ -146,11 +147,20 @@ struct Last {
     begun: u64,
 }
 
-/// Finds the newest whole checkpoint.
+/// Returns true if `state` was never committed and a later epoch has since recovered from an older
+/// checkpoint. That recovery may have deleted segments that `state` refers to.
+fn is_abandoned(state: &State, committed: Option<CheckpointMin>) -> bool {
+    committed.is_some_and(|committed| state.sequence > committed.sequence && state.epoch < committed.epoch)
+}
+
+/// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane.
 ///
 /// # Errors
 /// [`LaneError::Damaged`] where there is none; what a store says that might have the newest.
-pub(super) async fn newest<C: Chunks>(segments: &Segments<C>) -> Result<Found, LaneError> {
+pub(super) async fn newest<C: Chunks>(
+    segments: &Segments<C>,
+    committed: Option<CheckpointMin>,
+) -> Result<Found, LaneError> {
     let mut found = Last::default();
     let (mut places, mut ends) = (BTreeSet::new(), Vec::new());
     for (shard, stat) in segments.list() {
@@ -160,7 +170,7 @@ pub(super) async fn newest<C: Chunks>(segments: &Segments<C>) -> Result<Found, L
         places.insert(stat.id.segment);
         let Some(chunk) = segments.store(shard).open(stat.id) else { continue };
         let list = List { segments, segment: stat.id.segment, chunk: &chunk };
-        let last = match list.last().await {
+        let last = match list.last(committed).await {
             Ok(last) => last,
             // Another replica has it.
             Err(Trouble::Store(_)) if segments.is_replicated() => Last::default(),
@@ -239,14 +249,14 @@ struct List<'a, C: Chunks> {
 }
 
 impl<C: Chunks> List<'_, C> {
-    async fn last(&self) -> Result<Last, Trouble> {
+    async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, Trouble> {
         let mut last = Last::default();
         let (mut at, mut len) = (0, 0);
         loop {
             match self.one_of_two(at, len).await? {
                 Seen::Whole(state, end) => {
                     last.begun = last.begun.max(state.sequence);
-                    if !state.is_part {
+                    if !state.is_part && !is_abandoned(&state, committed) {
                         last.state = Some(*state);
                     }
                     (at, len) = (end, end - at);

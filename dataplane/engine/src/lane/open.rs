@@ -1,13 +1,17 @@
-//! Making a lane, and finding it again after a crash.
+//! Lane creation and crash recovery.
 //!
-//! 1. The newest whole checkpoint is found among the lane's checkpoint segments, on whichever device. With several copies
-//!    the coordinator knows how new it has to be: one that is older lies on a device that was away.
-//! 2. Its segment table is taken over, and where compaction put things is read from the segments that it wrote.
-//! 3. Where it amends another, what the digests say is applied. The log is recovered from the checkpoint's position: older
-//!    writers are fenced, its end is settled, and what it says is applied as it was the first time.
-//! 4. Chunks that neither the table nor the log knows are deleted: a checkpoint or a compaction that was not finished
-//!    left them. So are replicas that do not count: a replica of a complete segment is one that is sealed at the length
-//!    that the table knows, and only one that has all of it ever is.
+//! 1. Find the newest valid checkpoint in the lane's checkpoint segments. For a replicated lane the
+//!    coordinator holds the lowest acceptable checkpoint number; an older one is a returning device's.
+//! 2. Load its segment table, and read the relocation indexes from the segments that compaction wrote.
+//! 3. Commit the choice of checkpoint under the new epoch, before anything is changed on a device.
+//! 4. Apply the deltas of incremental checkpoints. Recover the log from the checkpoint's position: fence
+//!    older writers, determine the log's end, and replay it.
+//! 5. Delete chunks that neither the table nor the log refers to (left by an interrupted checkpoint or
+//!    compaction), and stale replicas. A replica of a sealed segment is valid only if it is sealed at the
+//!    length in the table.
+//!
+//! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
+//! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -42,6 +46,13 @@ use super::{Inner, Lane, LaneConfig, LaneError, replay};
 /// Segments whose batches are read at once.
 const TOGETHER: usize = 16;
 
+/// Segment numbers set aside for each epoch since the last checkpoint, when a lane opens while devices are
+/// missing. A writer creates far fewer segments between two checkpoints.
+const SEGMENTS_PER_EPOCH: u32 = 4096;
+
+/// Bounds the segment numbers that one recovery skips after a long series of failed ones.
+const SKIPPED_EPOCHS_MAX: u64 = 1024;
+
 /// What a recovery found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
@@ -51,6 +62,21 @@ pub struct Recovery {
     pub replayed: u64,
     /// Chunks that nothing refers to, deleted.
     pub orphans: u64,
+}
+
+/// Whether recovery sees every chunk that still exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Inventory {
+    /// All devices are present or were declared lost: an absent chunk is lost.
+    Complete,
+    /// Devices are missing: an absent chunk may return.
+    Partial,
+}
+
+fn unreachable_segments(count: usize) -> LaneError {
+    LaneError::Absent(format!(
+        "live data in {count} of its segments has no replica on the devices that are present"
+    ))
 }
 
 impl From<RecoverError> for LaneError {
@@ -116,10 +142,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Self::open_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
     }
 
-    /// The same with the coordinator that the lane had before.
+    /// Opens a lane that is on `stores`, with the coordinator that holds its earlier decisions.
     ///
     /// # Errors
-    /// As [`Self::open`]; [`LaneError::Absent`] where the newest checkpoint is on a device that is not there.
+    /// [`LaneError::Absent`] if a missing device may hold data that no present device has, or if the
+    /// coordinator cannot commit. Otherwise the errors of [`Self::open`]. No data is lost in either case.
     pub async fn open_with(
         env: E,
         stores: Vec<C>,
@@ -127,10 +154,36 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
+        let inventory =
+            if coordinator.all_devices_present() { Inventory::Complete } else { Inventory::Partial };
+        if inventory == Inventory::Partial && stores.len() == 1 {
+            // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
+            return Err(LaneError::Absent("the group has 1 replica and a device is missing".into()));
+        }
+        match Self::recover(env, stores, id, coordinator, config, inventory).await {
+            // An intact replica may be on a missing device, so this must not be reported as corruption.
+            Err(LaneError::Damaged(what)) if inventory == Inventory::Partial => Err(LaneError::Absent(
+                format!("the devices that are present cannot supply the group ({what})"),
+            )),
+            Err(LaneError::Store(StoreError::NotFound)) if inventory == Inventory::Partial => {
+                Err(unreachable_segments(1))
+            }
+            recovered => recovered,
+        }
+    }
+
+    async fn recover(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+        inventory: Inventory,
+    ) -> Result<(Self, Recovery), LaneError> {
         let segments = segments_of(&env, stores, id, &config);
-        let found = newest(&segments).await?;
-        let state = &found.state;
         let known = coordinator.checkpoint(id);
+        let found = newest(&segments, known).await?;
+        let state = &found.state;
         if let Some(known) = known.filter(|known| state.sequence < known.sequence) {
             let (found, wanted) = (state.sequence, known.sequence);
             return Err(LaneError::Absent(format!(
@@ -154,20 +207,33 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Never one that somebody has used who was here before, and whose checkpoint is on a device that is away.
         let sequence = state.sequence.max(epoch.0 << 32);
         *inner.checkpoints.borrow_mut() = Some(Place::after(sequence, found.places.clone()));
-        inner.take_over(state).await?;
+        if inventory == Inventory::Partial {
+            // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
+            // number would let such a segment pass for one of ours when its device returns.
+            let epochs = (epoch.0 - state.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
+            segments.skip_to(state.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
+        }
+        inner.take_over(state, inventory).await?;
+
+        // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing device.
+        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "set once");
+        if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
+            return Err(LaneError::Absent("the control state cannot be written".into()));
+        }
         if segments.is_replicated() {
             // Which replicas are read from now on depends on it.
-            inner.seal_open(state).await?;
+            inner.seal_open(state, inventory).await?;
         }
         let applied = inner.apply(state, digests).await;
         inner.refuse_older(&found, applied)?;
+        // The deltas have made log segments live that the last full checkpoint did not count.
+        inner.check_reachable(state, inventory)?;
         if !segments.is_replicated() {
-            inner.seal_open(state).await?;
+            inner.seal_open(state, inventory).await?;
         }
         // It is bounded by the digests' length, and no reason to keep writers waiting.
         inner.shared.logged_bytes.set(0);
 
-        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "set once");
         let unfinished = inner.delete_unfinished().await?;
         let mut events = Vec::new();
         let each = |event: Event<'_>| events.push(Told::of(event));
@@ -181,10 +247,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         inner.core().find_alone();
         inner.adjust_promise(true).await;
-        // From here on what older checkpoints need goes.
-        if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
-            return Err(LaneError::Absent("the control state cannot be written".into()));
-        }
         recovery.orphans = unfinished + inner.delete_orphans(recovered.position.segment).await?;
         let shared = Rc::clone(&inner.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
@@ -316,8 +378,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.turn(Want::Checkpoint).await
     }
 
-    /// Takes the segments over that the checkpoint knew.
-    async fn take_over(&self, state: &State) -> Result<(), LaneError> {
+    /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
+    async fn take_over(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
         self.segments.skip_to(state.next_segment.saturating_sub(1));
         let mut all_hosts = BTreeSet::new();
         for SegmentState { id, kind, hosts, sealed, birth, live } in state.segments.iter().cloned() {
@@ -342,6 +404,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let segment = Segment { kind, sealed, birth, live: Counter::of(live), saved: live, place };
             self.core().table.restore(id, segment);
         }
+        self.check_reachable(state, inventory)?;
         let mut moves = BTreeMap::<_, Vec<_>>::new();
         // Behind what was durable at the checkpoint lies what a later compaction had only begun to move.
         let durable =
@@ -349,7 +412,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let all_hosts: Vec<_> = all_hosts.into_iter().collect();
         for hosts in all_hosts.chunks(TOGETHER) {
             // A block takes five times as much before they are packed, and a large lane has hundreds of millions.
-            for moved in join(hosts.iter().map(|host| self.moves_to(*host, durable(*host)))).await {
+            for moved in join(hosts.iter().map(|host| self.moves_to(*host, durable(*host), inventory))).await
+            {
                 moved?.into_iter().for_each(|(guest, runs)| moves.entry(guest).or_default().push(runs));
             }
         }
@@ -359,8 +423,29 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
+    /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
+    /// the segments from the checkpoint's position on.
+    fn check_reachable(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+        if inventory == Inventory::Complete {
+            return Ok(());
+        }
+        let core = self.core();
+        let is_unreachable = |(id, segment): &(SegmentId, &Segment)| {
+            let is_replayed = segment.kind == SegmentKind::Log && *id >= state.position.segment;
+            let has_replica = match segment.sealed {
+                Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
+                None => !self.segments.shards(*id).is_empty(),
+            };
+            core.table.is_here(*id) && !is_replayed && !has_replica && !core.table.is_empty(*id)
+        };
+        match core.table.all().filter(is_unreachable).count() {
+            0 => Ok(()),
+            count => Err(unreachable_segments(count)),
+        }
+    }
+
     /// Seals the segments of batches that were being written.
-    async fn seal_open(&self, state: &State) -> Result<(), LaneError> {
+    async fn seal_open(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
         let durable =
             |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let open = |segment: &&SegmentState| {
@@ -370,7 +455,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for segment in state.segments.iter().filter(open) {
             let durable = durable(segment.id);
             let least = durable.unwrap_or(state.pages_bytes);
-            self.seal_batches(segment.id, segment.kind, durable, least).await?;
+            self.seal_batches(segment.id, segment.kind, durable, least, inventory).await?;
         }
         Ok(())
     }
@@ -379,23 +464,31 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ShardSet {
         let all = self.segments.all();
         let Some(len) = sealed.filter(|_| self.segments.is_replicated()) else { return all };
-        let is_whole = |shard: &u8| {
-            let stat = self.segments.store(*shard).stat(self.segments.find(id, kind, *shard));
-            stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == len)
-        };
-        let whole: ShardSet = all.iter().filter(is_whole).collect();
+        let whole = self.sealed_replicas(id, kind, len);
         if whole.is_empty() { all } else { whole }
     }
 
-    /// Where what `host` holds for others is; only up to byte `durable`, if it was being written at the checkpoint.
+    /// Returns the replicas of a segment that are sealed at `length` bytes.
+    fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ShardSet {
+        self.segments.all().iter().filter(|shard| self.sealed_on(id, kind, *shard) == Some(length)).collect()
+    }
+
+    /// Reads the relocation index of `host`: for each source segment, where its blocks are in `host`. If
+    /// `host` was open at the checkpoint, only its first `durable` bytes count.
+    ///
+    /// The next checkpoint persists the result, and blocks that it omits are reclaimed. An incomplete index is
+    /// therefore an error while an intact replica may be on a missing device.
     async fn moves_to(
         &self,
         host: SegmentId,
         durable: Option<u32>,
+        inventory: Inventory,
     ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
         if self.segments.shards(host) == ShardSet::EMPTY {
-            // Nothing was live in it at the cut, and it was deleted once the checkpoint was durable; or it is lost.
-            return Ok(Vec::new());
+            return match inventory {
+                Inventory::Complete => Ok(Vec::new()),
+                Inventory::Partial => Err(unreachable_segments(1)),
+            };
         }
         let guests: BTreeSet<SegmentId> = self.core().table.guests(host).iter().copied().collect();
         let end = durable.unwrap_or_else(|| self.length_max(host));
@@ -407,11 +500,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.activity.note(|activity| activity.told_by_batches += 1);
         let mut moved = Vec::new();
-        self.each_batch(host, end, |items| {
+        let collect = |items: Vec<Item>| {
             let named = items.iter().filter(|item| guests.contains(&item.address.segment));
             moved.extend(named.map(|item| arrivals::arrival(host, item)));
-        })
-        .await?;
+        };
+        if self.each_batch(host, end, collect).await? < end && inventory == Inventory::Partial {
+            return Err(unreachable_segments(1));
+        }
         Ok(arrivals::by_guest(moved))
     }
 
@@ -448,7 +543,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let mut found = Ok(None);
             // Where there is one copy it is read twice: the device may have given something else, once, and what lies behind would be lost.
             for nth in 0..self.segments.shards(segment).len().max(2) {
-                found = self.batch_at(segment, nth, at, limit).await;
+                match self.batch_at(segment, nth, at, limit).await {
+                    // Keep an earlier read error: that replica may have the batch.
+                    Ok(None) => {}
+                    read => found = read,
+                }
                 if matches!(found, Ok(Some(_))) {
                     break;
                 }
@@ -508,19 +607,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         kind: SegmentKind,
         durable: Option<u32>,
         least: u32,
+        inventory: Inventory,
     ) -> Result<(), LaneError> {
         let shards = self.segments.shards(segment);
         if shards == ShardSet::EMPTY {
             return Ok(());
         }
-        // Its writer may have sealed it later than the checkpoint was made.
-        let sealed = shards.iter().find_map(|shard| self.sealed_on(segment, kind, shard));
+        // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
+        // the others at the checkpoint's length, which is shorter.
+        let sealed = shards.iter().filter_map(|shard| self.sealed_on(segment, kind, shard)).max();
         let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
         let length = match self.segments.is_replicated() {
             true => self.keep_longest(segment, kind, least, limit).await,
             false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
         if length < least {
+            if inventory == Inventory::Partial && !self.core().table.is_empty(segment) {
+                return Err(unreachable_segments(1));
+            }
             self.immovable.borrow_mut().insert(segment);
             if self.segments.is_replicated() {
                 // A device that is away may have it whole.

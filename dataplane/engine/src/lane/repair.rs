@@ -92,6 +92,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         copies
     }
 
+    /// Returns true if some segment with live data has no replica on any device that is present.
+    #[must_use]
+    pub fn has_unreachable_data(&self) -> bool {
+        let (core, segments) = (self.0.core(), &self.0.segments);
+        core.table.all().any(|(id, segment)| {
+            let is_present =
+                |shard| segments.store(shard).stat(segments.find(id, segment.kind, shard)).is_some();
+            core.table.is_here(id) && !core.table.is_empty(id) && !segments.shards(id).iter().any(is_present)
+        })
+    }
+
     /// Makes every replica that is missing, or is on a device that failed, as far as there are devices for it. `progress` is
     /// told of bytes done and bytes in all. How many replicas were made.
     ///

@@ -160,7 +160,7 @@ fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
         write(&lane, volume, 0, 4096, 2).await;
         drop(lane);
         let refused = restart(&world, &[0, 2]).await.err();
-        assert!(matches!(refused, Some(LaneError::Damaged(_))), "{refused:?}");
+        assert!(matches!(refused, Some(LaneError::Absent(_))), "{refused:?}");
         for without in [0, 1, 2] {
             let lane = restart(&world, &[without]).await.unwrap();
             assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);

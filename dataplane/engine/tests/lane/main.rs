@@ -24,6 +24,7 @@ mod kept;
 mod life;
 mod many;
 mod media;
+mod missing;
 mod nodes;
 mod planted;
 mod random;

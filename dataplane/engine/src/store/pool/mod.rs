@@ -440,9 +440,10 @@ impl<E: Env, D: Disk> Inner<E, D> {
         places.values().filter(is_on).map(Rc::clone).collect()
     }
 
-    /// Enters a chunk of a store that is being added. Of two a sealed one is better than an open one, which is what a failed writer
-    /// left; else the one on a device that takes chunks is, since what was moved off one that had failed may still be there; else the
-    /// one that was here first is used.
+    /// Registers a chunk of a store that is being added. Of two chunks with one name the pool prefers, in
+    /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
+    /// replaced the other while that device was missing); the one on a writable device (the other was moved
+    /// off a failed device); the one that was registered first.
     fn take_in(&self, member: &Rc<Member<E, D>>, stat: ChunkStat, added: &mut Added) {
         let Some(chunk) = member.store.open(stat.id) else { return };
         let mut places = self.places.borrow_mut();
@@ -457,7 +458,9 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let does_other_take = self.member(place.device.get()).is_ok_and(|member| member.is_open());
         // The new one is closed until all of it is taken in.
         let does_take = !member.store.info().failed;
-        let is_better = (stat.sealed.is_some(), does_take) > (is_other_sealed, does_other_take);
+        let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
+        let is_better =
+            (stat.sealed.is_some(), stat.epoch, does_take) > (is_other_sealed, other_epoch, does_other_take);
         let unused = if is_better { place.device.replace(device) } else { device };
         if is_better {
             *place.chunk.borrow_mut() = Some(chunk);
