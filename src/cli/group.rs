@@ -55,11 +55,6 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), Failure>
     }
 }
 
-/// How many copies there are to be, and whether there are fewer.
-fn copies(group: &VolumeGroupView) -> String {
-    if group.degraded { format!("{}, degraded", group.copies) } else { group.copies.to_string() }
-}
-
 fn list_table(list: &GroupList) -> String {
     let rows = list.groups.iter().map(|group| {
         [
@@ -68,13 +63,15 @@ fn list_table(list: &GroupList) -> String {
             Bytes::new(group.size_bytes).rounded(),
             group.snapshots.to_string(),
             group.compression.as_str().to_owned(),
-            copies(group),
+            group.copies.to_string(),
+            group.health.as_str().to_owned(),
             bytes_or_dash(group.space.logical_bytes),
             bytes_or_dash(group.space.physical_bytes),
         ]
     });
-    let header = ["NAME", "VOLUMES", "SIZE", "SNAPSHOTS", "COMPRESSION", "COPIES", "LOGICAL", "PHYSICAL"];
-    output::table(header, &[1, 2, 3, 6, 7], rows.collect())
+    let header =
+        ["NAME", "VOLUMES", "SIZE", "SNAPSHOTS", "COMPRESSION", "COPIES", "HEALTH", "LOGICAL", "PHYSICAL"];
+    output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
 
 fn show_table(group: &VolumeGroupView) -> String {
@@ -84,7 +81,8 @@ fn show_table(group: &VolumeGroupView) -> String {
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
-        ("Copies", copies(group)),
+        ("Copies", group.copies.to_string()),
+        ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
         ("ANA group", group.ana_group_id.to_string()),
     ];

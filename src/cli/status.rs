@@ -30,6 +30,7 @@ fn table(status: &StatusView) -> String {
     };
     let mut rows = vec![
         ("Node", format!("{}, {}, for {}", node.name, node.phase.as_str(), age(node.uptime_ms))),
+        ("Health", status.health.as_str().to_owned()),
         ("Version", format!("{}, {}", node.version, count(node.reactors.into(), "reactor"))),
         ("NVMe/TCP", listen(&node.nvme_listen)),
         ("iSCSI", listen(&node.iscsi_listen)),

@@ -46,7 +46,7 @@ fn status(phase: &str) -> Value {
             "changes": 1, "state_hash": "00",
         },
         "counts": { "volumes": 1, "targets": 1, "hosts": 0, "connections": 3, "controllers": 1, "sessions": 2 },
-        "capacity": { "provisioned_bytes": 1u64 << 30 }, "attention": ["one", "two"],
+        "capacity": { "provisioned_bytes": 1u64 << 30 }, "attention": ["one", "two"], "health": "ok",
     })
 }
 

@@ -98,18 +98,18 @@ vm/boot  10 GiB   4096  log            -       -       -           -         -  
 fn groups_are_shown_and_changed() {
     let group = json!({
         "name": "vm", "ana_group_id": 2, "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
-        "size_bytes": 3_u64 << 30, "snapshots": 4, "space": space(),
+        "size_bytes": 3_u64 << 30, "snapshots": 4, "health": "ok", "space": space(),
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
     let expected = "\
-NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  COPIES  LOGICAL  PHYSICAL
-vm          2  3 GiB          4  lz4          1         3 GiB   2.5 GiB
+NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  COPIES  HEALTH  LOGICAL  PHYSICAL
+vm          2  3 GiB          4  lz4          1       ok        3 GiB   2.5 GiB
 ";
     assert_eq!(stdout, expected);
     let mut short = group.clone();
-    (short["copies"], short["degraded"]) = (json!(2), json!(true));
+    (short["copies"], short["health"]) = (json!(2), json!("degraded"));
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, short)], 0);
-    assert!(stdout.contains("Copies       2, degraded\n"), "{stdout}");
+    assert!(stdout.contains("Copies       2\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
     assert!(stdout.contains("ANA group    2\n") && stdout.contains("Stored       1 GiB\n"), "{stdout}");
     let set = ["group", "set", "vm", "--compress", "lz4"];

@@ -26,8 +26,8 @@ pub use storage::{
 };
 pub use views::{
     AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, ErrorView, GroupView,
-    HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
-    TargetView, VolumeList, VolumeView,
+    Health, HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView,
+    TargetList, TargetView, VolumeList, VolumeView,
 };
 
 pub use crate::state::{AnaState, Backing, Compression, DeviceState, QosChange, QosLimits, RefusalKind};

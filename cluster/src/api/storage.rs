@@ -150,9 +150,8 @@ pub struct VolumeGroupView {
     /// Over how many reactors its log-structured volumes are spread.
     #[serde(default = "one")]
     pub lanes: u8,
-    /// Whether some of it is on fewer devices for now.
-    #[serde(default)]
-    pub degraded: bool,
+    /// Whether its data is accessible and fully replicated.
+    pub health: super::Health,
     /// Names of its volumes.
     pub volumes: Vec<String>,
     /// Sum of its volumes' sizes, in bytes.

@@ -33,11 +33,36 @@ impl Phase {
     }
 }
 
+/// Whether data is accessible and fully replicated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Health {
+    /// All data is accessible and has all its replicas.
+    Ok,
+    /// All data is accessible, but replicas or devices are missing.
+    Degraded,
+    /// Some data cannot be read or written, or its state is unknown.
+    Unavailable,
+}
+
+impl Health {
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Health::Ok => "ok",
+            Health::Degraded => "degraded",
+            Health::Unavailable => "unavailable",
+        }
+    }
+}
+
 /// Health in one look.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StatusView {
     /// The node that answers.
     pub node: NodeView,
+    /// Health of the worst group; at best `degraded` while a device is missing or has failed.
+    pub health: Health,
     /// How many objects there are.
     pub counts: CountsView,
     /// Sum over all volumes.

@@ -2,6 +2,7 @@
 
 mod check;
 mod control;
+mod health;
 mod metrics;
 mod node;
 mod storage;

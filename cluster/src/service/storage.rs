@@ -109,6 +109,10 @@ pub struct LiveStorage {
     pub operations: BTreeMap<u64, Progress>,
     /// What is on fewer devices than it should be, by group, in bytes.
     pub degraded: BTreeMap<GroupId, u64>,
+    /// Why a group cannot be read or written, by group.
+    pub unavailable: BTreeMap<GroupId, String>,
+    /// True if a reactor did not answer, so that groups may be missing from this report.
+    pub is_incomplete: bool,
     /// How far scrubbing has come, by group.
     pub scrubs: BTreeMap<GroupId, ScrubView>,
     /// What takes space on devices and is of no use any more, in bytes: compaction gives it back when it is needed.

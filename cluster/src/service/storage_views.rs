@@ -1,5 +1,6 @@
 //! Replies about devices, groups, snapshots and operations.
 
+use super::health::group_health;
 use super::{Live, SnapshotSpace};
 use crate::api::{
     DeviceView, OperationState, OperationView, SnapshotView, SnapshotVolumeView, VolumeGroupView,
@@ -34,7 +35,7 @@ pub fn volume_group_view(state: &State, live: &Live, name: &Name, group: &Group)
         compression: group.policy.compression,
         copies: group.policy.copies,
         lanes: group.policy.lanes,
-        degraded: live.storage.degraded.contains_key(&group.id),
+        health: group_health(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
         snapshots: group.snapshots.len() as u64,

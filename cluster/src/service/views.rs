@@ -1,5 +1,6 @@
 //! Replies made of the state and of what goes on in the node.
 
+use super::health::{group_warnings, node_health};
 use super::{Live, LiveTarget};
 use crate::api::{
     AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, GroupView, HostView, IoCountersView,
@@ -175,6 +176,7 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
             changes: state.applied(),
             state_hash: state.hash().to_string(),
         },
+        health: node_health(state, live),
         counts: CountsView {
             volumes: state.volumes().len() as u64,
             snapshots: state.groups().values().map(|group| group.snapshots.len() as u64).sum(),
@@ -225,15 +227,7 @@ fn attention(state: &State, live: &Live) -> Vec<String> {
              `ashlar device add PATH`; or delete snapshots and volumes that nobody needs"
         ));
     }
-    for (name, group) in state.groups() {
-        if let Some(bytes) = live.storage.degraded.get(&group.id) {
-            let copies = group.policy.copies;
-            attention.push(format!(
-                "group {name} is degraded: {bytes} bytes of it, and what is written now, are on fewer than {copies} \
-                 devices. Bring the missing device back, or add another: `ashlar device add PATH`"
-            ));
-        }
-    }
+    attention.extend(group_warnings(state, live));
     for target in state.targets().values() {
         let lets_in = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !lets_in {

@@ -199,6 +199,8 @@ impl Storage for FakeStorage {
                 faults: BTreeMap::new(),
                 operations: engine.draining.values().map(|id| (*id, progress)).collect(),
                 degraded: BTreeMap::new(),
+                unavailable: BTreeMap::new(),
+                is_incomplete: false,
                 scrubs: BTreeMap::new(),
                 stale_bytes: 1 << 10,
                 low_space_percent: engine.low_space_percent,

@@ -87,6 +87,8 @@ pub(crate) struct NodeStorage {
     roads: Arc<Roads>,
     /// Groups that are closed because a device of theirs was taken away.
     away: Mutex<BTreeSet<GroupId>>,
+    /// Why the last attempt to open a lane failed.
+    open_errors: Mutex<BTreeMap<EngineGroup, String>>,
     /// Devices know of a newer control state.
     is_older: AtomicBool,
     scrub: Arc<EngineCounts>,
@@ -104,6 +106,7 @@ impl NodeStorage {
             faults: Mutex::default(),
             roads: Arc::new(Roads::new(&config.devices)),
             away: Mutex::default(),
+            open_errors: Mutex::default(),
             is_older: AtomicBool::default(),
             scrub: Arc::default(),
             all_devices_present: Arc::default(),
@@ -255,15 +258,10 @@ impl NodeStorage {
             let what = (group.ana_group_id, group.policy.copies);
             known.extend(group.lanes().map(|lane| (EngineGroup(lane.0), what)));
         }
-        // Of a group with one copy a checkpoint that is not the newest would be taken for the newest: with a device missing
-        // none is opened. For the others the control state knows how new it has to be.
+        // While devices are missing, the engine opens only the groups that it can prove complete.
         let all_there = self.has_all_devices(state).await;
         self.all_devices_present.store(all_there, Ordering::Release);
-        if !all_there {
-            tracing::error!(
-                "log-structured volumes with one copy are not served until all devices are there; nothing was changed"
-            );
-        }
+        self.open_errors.lock().expect("no panic while held").clear();
         if !self.look_at_age().await {
             return;
         }
@@ -286,7 +284,7 @@ impl NodeStorage {
                 continue;
             };
             // What an older state says of copies may have been true before others were made.
-            if !all_there && (copies == 1 || is_older) {
+            if !all_there && is_older {
                 continue;
             }
             if self.recover(group, copies).await == Err(LaneError::Full) {
@@ -321,10 +319,12 @@ impl NodeStorage {
         match self.seats.run_in(group, open).await {
             Ok(Ok(recovery)) => {
                 let reactor = self.seats.of(group).id().0;
+                self.open_errors.lock().expect("no panic while held").remove(&group);
                 tracing::info!(?group, reactor, replayed = recovery.replayed, "recovered a group");
             }
             Ok(Err(error)) => {
                 tracing::error!(?group, "a group cannot be opened: {error}");
+                self.open_errors.lock().expect("no panic while held").insert(group, error.to_string());
                 return Err(error);
             }
             Err(reason) => tracing::error!(?group, "a group cannot be opened: {}", reason.why),

@@ -61,6 +61,10 @@ impl Home {
                 let of = GroupId(self.seats.lane(group).of.0);
                 *live.degraded.entry(of).or_default() += copies.bytes_short;
             }
+            if let Some(failure) = self.groups.lane(group).and_then(|lane| lane.failure()) {
+                let of = GroupId(self.seats.lane(group).of.0);
+                live.unavailable.insert(of, format!("writes fail: {failure}"));
+            }
         }
         live
     }
@@ -313,6 +317,8 @@ pub(super) fn add_report(all: &mut LiveStorage, one: LiveStorage) {
         operations,
         faults,
         degraded,
+        unavailable,
+        is_incomplete,
         scrubs,
         stale_bytes,
         low_space_percent,
@@ -326,6 +332,8 @@ pub(super) fn add_report(all: &mut LiveStorage, one: LiveStorage) {
     all.devices.extend(devices);
     all.routes.extend(routes);
     all.faults.extend(faults);
+    all.unavailable.extend(unavailable);
+    all.is_incomplete |= is_incomplete;
     degraded.into_iter().for_each(|(id, bytes)| *all.degraded.entry(id).or_default() += bytes);
     for (operation, progress) in operations {
         let sum = all.operations.entry(operation).or_default();

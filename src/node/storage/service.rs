@@ -147,6 +147,11 @@ impl Storage for NodeStorage {
             }
             self.close(id).await?;
             self.roads.forget(id);
+            // Hosts of a closed group wait for its path, where an open one would fail their reads.
+            let unreachable = |home: Rc<Home>| async move { home.groups.with_unreachable_data().await };
+            for lane in self.seats.run_on_all(unreachable).await.unwrap_or_default().concat() {
+                self.leave(self.seats.lane(lane).of).await;
+            }
             let why = "it was taken away; what it holds is served again when it is back";
             tracing::error!(device = %id, "a device is not there any more: {why}");
             self.faults.lock().expect("no panic while held").insert(id, why.to_owned());
@@ -346,8 +351,13 @@ impl Storage for NodeStorage {
     fn report(&self) -> BoxFuture<'_, LiveStorage> {
         Box::pin(async move {
             let reports = self.seats.run_on_all(|home| async move { home.report() }).await;
-            let mut live = LiveStorage::default();
+            let mut live = LiveStorage { is_incomplete: reports.is_err(), ..LiveStorage::default() };
             reports.unwrap_or_default().into_iter().for_each(|report| report::add_report(&mut live, report));
+            let closed = "it is closed until its devices are available; no data was lost";
+            live.unavailable.extend(self.away().into_iter().map(|group| (group, closed.to_owned())));
+            for (lane, why) in self.open_errors.lock().expect("no panic while held").iter() {
+                live.unavailable.insert(GroupId(self.seats.lane(*lane).of.0), why.clone());
+            }
             live.routes = self.roads.routes();
             live.faults.extend(self.faults.lock().expect("no panic while held").clone());
             live

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{CheckRequest, CreateVolumeRequest, DeviceState, OperationState};
+use ashlar_cluster::api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
 use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
@@ -45,7 +45,7 @@ fn create(bench: &Bench) -> Node {
 fn is_degraded(node: &Node) -> bool {
     let attention = node.client.status().unwrap().attention;
     let said = attention.iter().any(|line| line.contains("group db is degraded"));
-    said || node.client.group("db").unwrap().degraded
+    said || node.client.group("db").unwrap().health != Health::Ok
 }
 
 fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
@@ -100,8 +100,10 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     let node = bench.start();
     bench.verify(&node);
     assert!(is_degraded(&node));
+    assert_eq!(node.client.group("db").unwrap().health, Health::Degraded);
+    assert_eq!(node.client.status().unwrap().health, Health::Degraded);
     let (_, said) = node.cli(&["group", "list"]);
-    assert!(said.contains("2, degraded"), "{said}");
+    assert!(said.contains("degraded"), "{said}");
     load_and_kill(&mut bench, node);
     let node = bench.start();
     bench.verify(&node);
@@ -132,6 +134,10 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     let node = bench.start();
     let fault = node.client.volume("db").unwrap().fault;
     assert!(fault.is_some(), "{}", node.log());
+    assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
+    let status = node.client.status().unwrap();
+    assert_eq!(status.health, Health::Unavailable);
+    assert!(status.attention.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
     node.stop();
     let (code, said) = checked(&bench, &[&first]);
     assert!(code == 1 && said.contains("is the newest"), "{code} {said}");
