@@ -149,13 +149,15 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Waits until the snapshot can be cloned and restored at once: nobody else's change waits for that.
-async fn settle(control: &ControlHandle, name: &SnapshotName, what: &str) -> Result<(), ApiError> {
+/// Returns the identities by which the storage engine knows a snapshot: its group's and its own.
+fn engine_ids(
+    control: &ControlHandle,
+    name: &SnapshotName,
+    what: &str,
+) -> Result<(crate::state::GroupId, u64), ApiError> {
     let state = control.state();
     let found = state.find_snapshot(name).map_err(|reason| reason.refuse(what))?;
-    let (group, snapshot) = (state.groups()[&name.group].id, found.1.id);
-    let settled = control.node().storage().settle_snapshot(group, snapshot).await;
-    Ok(settled.map_err(|reason| reason.refuse(what))?)
+    Ok((state.groups()[&name.group].id, found.1.id))
 }
 
 /// Put the volumes of a group's latest snapshot back to what it holds
@@ -171,7 +173,10 @@ async fn restore(
 ) -> Result<Json<SnapshotView>, ApiError> {
     let what = format!("restore snapshot {name}");
     let name = parse(SnapshotName::parse(&name), &what)?;
-    settle(&control, &name, &what).await?;
+    // Outside the command queue, because it may take minutes.
+    let (group, snapshot) = engine_ids(&control, &name, &what)?;
+    let prepared = control.node().storage().prepare_restore(group, snapshot).await;
+    prepared.map_err(|reason| reason.refuse(&what))?;
     let action = Action::RestoreSnapshot { snapshot: name.clone(), force: request.force };
     let done = control.submit(action).await?;
     view(&control, &done.state, &name, &what).await
@@ -271,7 +276,10 @@ async fn clone(
     } else {
         parse(VolumeName::parse(&format!("{}/{name}", from.snapshot.group)), &what)?
     };
-    settle(&control, &from.snapshot, &what).await?;
+    // Outside the command queue, because it may take minutes.
+    let (group, snapshot) = engine_ids(&control, &from.snapshot, &what)?;
+    let settled = control.node().storage().settle_snapshot(group, snapshot).await;
+    settled.map_err(|reason| reason.refuse(&what))?;
     let id = VolumeId(Uuid::new_v4());
     let Done { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
     let live = control.live(&state).await;

@@ -230,6 +230,12 @@ pub trait Storage: Send + Sync {
     /// any time, and given up.
     fn settle_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>>;
 
+    /// Like [`Self::settle_snapshot`], and also waits until later snapshots that were deleted are reclaimed,
+    /// so that a restore does not block other changes for that long.
+    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
+        self.settle_snapshot(group, snapshot)
+    }
+
     /// Puts the volumes that the group's latest snapshot holds back to it, contents and sizes, durably.
     fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>>;
 

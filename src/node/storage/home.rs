@@ -556,6 +556,11 @@ impl Home {
         lane.settle(number(snapshot)).await.map_err(|error| reason(&error))
     }
 
+    pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+        let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
+        lane.prepare_restore(number(snapshot)).await.map_err(|error| reason(&error))
+    }
+
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
         lane.restore(number(snapshot)).await.map_err(|error| reason(&error))

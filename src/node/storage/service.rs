@@ -293,6 +293,14 @@ impl Storage for NodeStorage {
         })
     }
 
+    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
+        let prepare =
+            move |home: Rc<Home>, lane: Lane| async move { home.prepare_restore(lane.group, snapshot).await };
+        Box::pin(async move {
+            self.seats.run_in_lanes(EngineGroup(group.0), prepare).await?.into_iter().collect()
+        })
+    }
+
     fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
         let group = EngineGroup(group.0);
         let lanes = self.seats.lanes(group);

@@ -143,6 +143,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // An older checkpoint may be taken for the newest yet: what it needs stays.
             return Ok(());
         }
+        self.core().reclaimed_uncommitted = None;
         self.is_settled.set(true);
         self.is_readdressing.set(false);
         let mut unneeded = self.take_old();

@@ -110,6 +110,9 @@ pub struct Core {
     pub volumes: BTreeMap<VolumeNumber, Volume>,
     /// The snapshots by number.
     pub snapshots: BTreeMap<SnapshotNumber, Snapshot>,
+    /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the
+    /// last committed checkpoint.
+    pub reclaimed_uncommitted: Option<SnapshotNumber>,
     /// Versions to be let go of.
     pub leaving: Vec<Leaving>,
     /// The segments.
@@ -258,6 +261,7 @@ impl Core {
             shape,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
+            reclaimed_uncommitted: None,
             leaving: Vec::new(),
             table: Table::default(),
             origins: BTreeMap::new(),

@@ -50,6 +50,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         });
         gone.into_iter().for_each(|departure| released.join(departure.released));
         core.release_all(&released);
+        core.reclaimed_uncommitted = core.reclaimed_uncommitted.max(Some(number));
         core.want_recount();
         Ok(())
     }

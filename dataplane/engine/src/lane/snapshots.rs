@@ -255,9 +255,24 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.restore_inside(number).await
     }
 
-    /// Sees to it that the volumes can be restored to snapshot `number` at once.
-    pub(super) async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    /// Does the slow part of a restore to snapshot `number` while hosts keep writing: saves the snapshot's
+    /// maps, and completes the deletion of later snapshots.
+    ///
+    /// # Errors
+    /// The errors of [`Self::settle`], and read errors of the snapshot's maps.
+    pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.settle(number).await?;
+        while self.deletion_in_progress_after(number).is_some() {
+            self.0.turn(Want::Checkpoint).await?;
+            // After a turn that had space, only a refused commit or a new deletion can be in the way.
+            // `may_restore` reports those.
+            if !self.0.background.get().is_full {
+                break;
+            }
+            if !self.0.segments.store(0).ask_others(self.0.id).await {
+                return Err(LaneError::Full);
+            }
+        }
         let volumes: Vec<_> = self.0.core().volumes.keys().copied().collect();
         for volume in volumes {
             match self.try_version(volume, number).await {
@@ -277,9 +292,22 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number).and(read)
     }
 
-    /// Whether the volumes can be restored to snapshot `number`.
+    /// Returns a deleted snapshot later than `number` that a recovery would still find.
+    fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
+        let core = self.0.core();
+        let deleted = core.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.leaving.is_some());
+        deleted.map(|(later, _)| *later).or(core.reclaimed_uncommitted.filter(|later| *later > number))
+    }
+
+    /// Checks that no later snapshot than `number` exists, in memory or in the last committed checkpoint.
+    /// Reclamation and compaction rely on snapshots forming one line of descent.
     pub(super) fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
+        if let Some(later) = self.deletion_in_progress_after(number) {
+            return Err(LaneError::InUse(format!(
+                "the later snapshot {later} is still being deleted; try again"
+            )));
+        }
         let later = self.0.core().snapshots.range(number + 1..).map(|(number, _)| *number).next();
         later.map_or(Ok(()), |later| {
             Err(LaneError::InUse(format!("snapshot {later} is later; delete it first")))

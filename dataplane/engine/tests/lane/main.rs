@@ -11,6 +11,7 @@ mod copies;
 mod crash;
 mod crowd;
 mod debug;
+mod deletion;
 mod disk;
 #[path = "../common/epochs.rs"]
 mod epochs;

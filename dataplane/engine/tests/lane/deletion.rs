@@ -1,0 +1,97 @@
+//! Snapshot deletion: its interaction with restores and crashes, and reclamation under constant deletion.
+
+use std::time::Duration;
+
+use ashlar_engine::lane::LaneError;
+use ashlar_env::Clock;
+use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
+
+use super::rules::{filled, id, read, write};
+use super::seeds::{repeatable, seeds};
+use super::world::{SimLane, World, tiny};
+
+/// Runs `body` on a separate node, against a lane's world with one device of 4 MiB.
+fn run<F: Future<Output = ()> + 'static>(seed: u64, body: impl FnOnce(World, SimEnv) -> F) {
+    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let control = sim.control();
+    let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(4 << 20));
+    control.goal_on(control.node("chaos", 1), 0, |env| body(world, env));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+async fn tick(env: &SimEnv) {
+    env.sleep_until(env.now().plus(Duration::from_micros(5))).await;
+}
+
+async fn crash_and_open(world: &World) -> SimLane {
+    world.restart(Crash::Power);
+    world.open().await.unwrap().0
+}
+
+/// After a restore to S1, the later snapshot S2 is an abandoned branch. If a recovered lane still lists S2
+/// and compares S1 with it, it frees blocks that the restored volume uses.
+#[test]
+fn restored_data_survives_two_crashes_and_the_deletion_of_both_snapshots() {
+    const BYTES: usize = 32 << 10;
+    for seed in seeds(0..12) {
+        run(seed, |world, env| async move {
+            let lane = world.create(&world.format().await).await;
+            let volume = lane.create_volume(id(1), BYTES as u64).await.unwrap();
+            let sparse = lane.create_volume(id(2), 1 << 30).await.unwrap();
+            write(&lane, volume, 0, BYTES, 0xa).await;
+            let first = lane.snapshot().await.unwrap();
+            write(&lane, volume, 0, BYTES, 0xb).await;
+            let second = lane.snapshot().await.unwrap();
+            lane.settle(second).await.unwrap();
+
+            lane.delete_snapshot(second).await.unwrap();
+            // Scattered writes give the checkpoint that drops S2 many map pages to write.
+            for nth in 0..8 {
+                let lane = lane.clone();
+                world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                    write(&lane, sparse, nth << 27, 4096, 1).await;
+                });
+            }
+            loop {
+                match lane.restore(first).await {
+                    Err(LaneError::InUse(_)) => tick(&env).await,
+                    restored => break restored.unwrap(),
+                }
+            }
+            lane.delete_snapshot(first).await.unwrap();
+            drop(lane);
+
+            let lane = crash_and_open(&world).await;
+            while lane.activity().checkpoints == 0 {
+                tick(&env).await;
+            }
+            drop(lane);
+
+            let lane = crash_and_open(&world).await;
+            let report = lane.check().await.unwrap();
+            assert!(report.is_sound(), "{report:?}");
+            assert!(lane.report().snapshots.is_empty());
+            assert!(read(&lane, volume, 0, BYTES).await == filled(BYTES, 0xa)[..]);
+        });
+    }
+}
+
+#[test]
+fn a_restore_waits_for_the_deletion_of_later_snapshots() {
+    run(1, |world, _| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 4096).await.unwrap();
+        write(&lane, volume, 0, 4096, 0xa).await;
+        let first = lane.snapshot().await.unwrap();
+        write(&lane, volume, 0, 4096, 0xb).await;
+        let second = lane.snapshot().await.unwrap();
+        lane.settle(second).await.unwrap();
+        assert!(matches!(lane.restore(first).await, Err(LaneError::InUse(_))));
+        lane.delete_snapshot(second).await.unwrap();
+        lane.restore(first).await.unwrap();
+        drop(lane);
+        let lane = crash_and_open(&world).await;
+        let listed: Vec<_> = lane.report().snapshots.iter().map(|snapshot| snapshot.number).collect();
+        assert_eq!(listed, [first]);
+    });
+}
