@@ -66,7 +66,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// How often the last whole checkpoint can be amended by digests of so many bytes, at least about.
     pub(super) fn amendments_left(&self, digest_bytes: usize) -> usize {
-        if self.base.borrow().is_none() || self.core().is_letting_go() {
+        if self.base.borrow().is_none() || self.core().has_pending_deletions() {
             return 0;
         }
         // A segment takes both, twice with one copy; a little more may have changed since.

@@ -96,7 +96,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let turns = self.background.get();
         turns.asked > turns.ended
             || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
-            || self.core().is_letting_go()
+            || self.core().has_pending_deletions()
             || self.core().wants_recount()
             || (self.is_short() && self.segments.next_number() != self.fruitless.get())
             || self.has_leaves_to_spare()
@@ -137,10 +137,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Makes a whole checkpoint, and lets go of what is deleted.
+    /// Writes a full checkpoint and reclaims one batch of deleted snapshots and volumes.
     async fn save_whole(&self) -> Result<(), LaneError> {
+        self.core().begin_reclamation();
         self.checkpoint().await?;
-        if self.let_go().await? {
+        if self.reclaim_batch().await? {
             self.checkpoint().await?;
         }
         self.recount_thick().await;

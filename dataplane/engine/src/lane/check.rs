@@ -128,7 +128,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Counts are exact once changes are merged, and nothing is half let go of.
         inner.merge_all().await?;
         let mut rounds = 0;
-        while inner.core().is_letting_go() {
+        while inner.core().has_pending_deletions() {
             rounds += 1;
             if rounds > ROUNDS {
                 return Err(LaneError::Full);

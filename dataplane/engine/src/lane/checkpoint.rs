@@ -180,14 +180,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let snapshots = core.snapshots.iter().map(|(&number, snapshot)| {
             let held =
                 snapshot.volumes.iter().map(|(&volume, held)| (volume, held.size_bytes, held.tree.clone()));
-            FrozenSnapshot { number, leaving: snapshot.leaving.is_some(), volumes: held.collect() }
+            FrozenSnapshot { number, leaving: snapshot.is_deleted(), volumes: held.collect() }
         });
         let leaving = core
             .leaving
             .iter()
             .map(|version| (version.volume, core.floor_of(version), version.birth, version.tree.clone()))
             .collect();
-        let departures = core.snapshots.values().filter_map(|snapshot| snapshot.leaving.as_ref());
+        let departures = core.snapshots.values().filter_map(|snapshot| snapshot.departure());
         let heads = departures.flat_map(|departure| {
             let head = |(number, tree): (&VolumeNumber, &Tree)| {
                 (departure.birth, departure.generation, *number, tree.clone())
@@ -473,10 +473,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.forget_base();
     }
 
-    /// The segments that are dead, to be deleted; none while somebody may still look at old pages.
+    /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
     fn take_dead(&self) -> Vec<SegmentId> {
         let mut core = self.core();
-        if core.is_letting_go() { Vec::new() } else { std::mem::take(&mut core.dead) }
+        if core.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut core.dead) }
     }
 }
 

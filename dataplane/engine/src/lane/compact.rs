@@ -68,6 +68,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Moves what is live out of the segments where that gains most; `urgent`: soonest, whatever it costs later. Whether it moved
     /// any.
     pub(super) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
+        assert!(!self.core().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
         let victims = self.victims(urgent).await;
         if victims.is_empty() {
             return Ok(false);
@@ -89,9 +90,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn compact_all(&self, victims: &[SegmentId], moving: &mut Moving<C>) -> Result<bool, LaneError> {
         let mut moved = false;
         for (at, victim) in victims.iter().enumerate() {
-            if self.core().is_letting_go() {
-                break;
-            }
             self.pace.reach(at * VICTIM_STEPS);
             let live = match self.read_live(*victim, &mut moving.bytes).await {
                 // What cannot be read stays where it is, and its segment with it; everything else goes on.

@@ -70,8 +70,35 @@ pub struct Snapshot {
     pub generation: u64,
     /// Whether a checkpoint has been completed since the cut.
     pub settled: bool,
-    /// It is being deleted.
-    pub leaving: Option<Departure>,
+    /// Whether it was deleted, and how far its reclamation is.
+    pub phase: SnapshotPhase,
+}
+
+/// The life cycle of a snapshot.
+pub enum SnapshotPhase {
+    /// Not deleted.
+    Live,
+    /// Deleted, and queued for the next reclamation batch. Space accounting and compaction treat it as live.
+    Deleted,
+    /// Part of the current reclamation batch.
+    Reclaiming(Departure),
+}
+
+impl Snapshot {
+    /// Returns true once the snapshot has been deleted, whether or not its reclamation has begun.
+    #[must_use]
+    pub const fn is_deleted(&self) -> bool {
+        !matches!(self.phase, SnapshotPhase::Live)
+    }
+
+    /// Returns the state of the snapshot's reclamation, if that has begun.
+    #[must_use]
+    pub const fn departure(&self) -> Option<&Departure> {
+        match &self.phase {
+            SnapshotPhase::Reclaiming(departure) => Some(departure),
+            SnapshotPhase::Live | SnapshotPhase::Deleted => None,
+        }
+    }
 }
 
 /// A snapshot's way out: what it alone held is let go of at once in the end, so that a crash half-way changes nothing.
@@ -190,9 +217,9 @@ impl Books<'_> {
                 if !snapshot.volumes.contains_key(&number) {
                     continue;
                 }
-                match &mut snapshot.leaving {
+                match &mut snapshot.phase {
                     // The one that is let go of last: until then it is in the way of a crash.
-                    Some(departure) if generation > departure.generation => {
+                    SnapshotPhase::Reclaiming(departure) if generation > departure.generation => {
                         let later = |last: &&mut Departure| last.generation > departure.generation;
                         if !last.as_ref().is_some_and(later) {
                             last = Some(departure);
@@ -423,7 +450,11 @@ impl Core {
             Control::Snapshot { number } => self.snapshot(number),
             // A clone was made after whoever deletes the snapshot had looked: it needs the snapshot.
             Control::DeleteSnapshot { number } if self.has_clones(number) => {}
-            Control::DeleteSnapshot { number } => self.depart(number),
+            Control::DeleteSnapshot { number } => {
+                if let Some(snapshot) = self.snapshots.get_mut(&number).filter(|found| !found.is_deleted()) {
+                    snapshot.phase = SnapshotPhase::Deleted;
+                }
+            }
             Control::Restore { number } => {
                 self.restoring = false;
                 self.restore(number);
@@ -449,7 +480,7 @@ impl Core {
         of: VolumeNumber,
     ) {
         // One that is being deleted lets go of what the clone would need.
-        let there = self.snapshots.get(&snapshot).filter(|snapshot| snapshot.leaving.is_none());
+        let there = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
         let Some(held) = there.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
         self.origins.insert(number, snapshot);
         let volume = Volume {
@@ -476,7 +507,7 @@ impl Core {
         let Some((_, next)) = self.snapshots.range(number..).next() else { return };
         let volumes = next.volumes.iter().map(|(volume, held)| (*volume, held.clone())).collect();
         let (generation, settled) = (next.generation, next.settled);
-        self.snapshots.insert(number, Snapshot { volumes, generation, settled, leaving: None });
+        self.snapshots.insert(number, Snapshot { volumes, generation, settled, phase: SnapshotPhase::Live });
     }
 
     fn snapshot(&mut self, number: SnapshotNumber) {
@@ -490,7 +521,8 @@ impl Core {
             space: volume.space,
         };
         let volumes = self.volumes.iter().map(|(number, volume)| (*number, held(volume))).collect();
-        let snapshot = Snapshot { volumes, generation: self.generation, settled: false, leaving: None };
+        let snapshot =
+            Snapshot { volumes, generation: self.generation, settled: false, phase: SnapshotPhase::Live };
         self.snapshots.insert(number, snapshot);
         // All of it may be overwritten and stay.
         for volume in self.volumes.values_mut().filter(|volume| volume.thick.is_some()) {
@@ -500,15 +532,22 @@ impl Core {
         self.generation += 1;
     }
 
-    /// Begins to delete snapshot `number`, unless that has begun: what has been noted since is known only there.
-    pub fn depart(&mut self, number: SnapshotNumber) {
-        let heads = self.volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect();
-        let (generation, birth) = (self.generation, self.birth);
-        let snapshot = self.snapshots.get_mut(&number);
-        if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.leaving.is_none()) {
-            snapshot.leaving =
-                Some(Departure { generation, birth, heads, saved: false, released: Released::default() });
-            self.generation += 1;
+    /// Starts a reclamation batch with all snapshots that are queued for deletion.
+    ///
+    /// The newest goes first. A snapshot is compared with its successor, and after a restore the successor
+    /// may belong to the abandoned branch, which says nothing about the blocks that the volume still uses.
+    pub fn begin_reclamation(&mut self) {
+        let Self { volumes, snapshots, generation, birth, .. } = self;
+        let is_queued = |snapshot: &&mut Snapshot| matches!(snapshot.phase, SnapshotPhase::Deleted);
+        for snapshot in snapshots.values_mut().rev().filter(is_queued) {
+            snapshot.phase = SnapshotPhase::Reclaiming(Departure {
+                generation: *generation,
+                birth: *birth,
+                heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
+                saved: false,
+                released: Released::default(),
+            });
+            *generation += 1;
         }
     }
 
@@ -538,7 +577,7 @@ impl Core {
     fn leave(&mut self, number: VolumeNumber, gone: Volume) {
         // A snapshot that is leaving was compared with the volume when it began to: what both hold is the volume's.
         let holds =
-            |snapshot: &Snapshot| snapshot.leaving.is_none() && snapshot.volumes.contains_key(&number);
+            |snapshot: &Snapshot| snapshot.departure().is_none() && snapshot.volumes.contains_key(&number);
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
         let origin = gone.origin.map_or(0, |(snapshot, _)| snapshot);
         let floor = latest.map_or(0, |(number, _)| *number).max(origin);
@@ -610,20 +649,27 @@ impl Core {
         self.is_crowded = self.leaves.len() > leaves_max;
     }
 
-    /// Whether something is being let go of that looks at pages no map leads to any more.
+    /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
     #[must_use]
-    pub fn is_letting_go(&self) -> bool {
-        !self.leaving.is_empty() || self.snapshots.values().any(|snapshot| snapshot.leaving.is_some())
+    pub fn has_pending_deletions(&self) -> bool {
+        !self.leaving.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
+    }
+
+    /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
+    /// longer counted as live, so segments must be neither freed nor compacted.
+    #[must_use]
+    pub fn is_reclaiming_snapshots(&self) -> bool {
+        self.snapshots.values().any(|snapshot| snapshot.departure().is_some())
     }
 
     /// The first snapshot that leaves, if it can be let go of.
     #[must_use]
     pub fn next_departure(&self) -> Option<SnapshotNumber> {
-        // In the order in which they were deleted: each is compared with those that were there then.
-        let began = |snapshot: &Snapshot| snapshot.leaving.as_ref().map(|departure| departure.generation);
+        // In the order in which they joined the batch: each is compared with those that were there then.
+        let began = |snapshot: &Snapshot| snapshot.departure().map(|departure| departure.generation);
         let leaving = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
         let (_, (number, snapshot)) = leaving.min_by_key(|(generation, _)| *generation)?;
-        let saved = snapshot.leaving.as_ref().is_some_and(|departure| departure.saved);
+        let saved = snapshot.departure().is_some_and(|departure| departure.saved);
         (saved && snapshot.settled).then_some(*number)
     }
 
@@ -635,7 +681,7 @@ impl Core {
     /// Takes out of the table the segments of which nothing is live, and was not at the cut, and that were sealed before
     /// `position`, where the log is replayed from. The segments whose chunks may be deleted.
     pub fn dead_at_cut(&mut self, position: SegmentId) -> Vec<SegmentId> {
-        if self.is_letting_go() {
+        if self.is_reclaiming_snapshots() {
             return Vec::new();
         }
         let mut dead = Vec::new();
@@ -666,7 +712,7 @@ impl Core {
         self.counted.retain(|(since, _)| *since > cut);
         self.leaving.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
         for snapshot in self.snapshots.values_mut() {
-            if let Some(departure) = &mut snapshot.leaving {
+            if let SnapshotPhase::Reclaiming(departure) = &mut snapshot.phase {
                 departure.saved |= departure.generation <= cut;
             }
             if !snapshot.settled && snapshot.generation <= cut {
@@ -701,7 +747,7 @@ impl Core {
     pub fn has_clones(&self, number: SnapshotNumber) -> bool {
         let hangs =
             |origin: Option<(SnapshotNumber, _)>| origin.is_some_and(|(snapshot, _)| snapshot == number);
-        let there = self.snapshots.values().filter(|snapshot| snapshot.leaving.is_none());
+        let there = self.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
         let mut held = there.flat_map(|snapshot| snapshot.volumes.values());
         self.volumes.values().any(|volume| hangs(volume.origin)) || held.any(|held| hangs(held.origin))
     }
@@ -758,5 +804,6 @@ pub fn snapshot_of(shape: Shape, state: &SnapshotState) -> Snapshot {
         )
     };
     let volumes = state.volumes.iter().map(held).collect();
-    Snapshot { volumes, generation: 0, settled: true, leaving: None }
+    let phase = if state.leaving { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
+    Snapshot { volumes, generation: 0, settled: true, phase }
 }

@@ -1,9 +1,12 @@
-//! Letting go of what deleted snapshots and volumes alone held.
+//! Reclamation of the blocks that only a deleted snapshot or volume referred to.
 //!
-//! Of a snapshot that is what neither the one before nor the one after it holds; of a volume, what was written after its
-//! latest snapshot. It is gathered while writers go on, and let go of in one step in the end: a crash half-way changes
-//! nothing, and the work begins anew. Nothing is gathered before a checkpoint has saved the versions concerned, so every page
-//! of theirs has a place.
+//! For a snapshot these are the blocks that neither its predecessor nor its successor holds; for a volume,
+//! the blocks written after its latest snapshot. They are collected concurrently with writes and released in
+//! one step, so a crash in between changes nothing and the work restarts. Collection begins only after a
+//! checkpoint has saved the versions involved, so that all their pages have addresses.
+//!
+//! Deletions are reclaimed in batches. A deletion that arrives during a batch waits for the next one, so
+//! segments are freed and compacted between batches even if snapshots are deleted without pause.
 
 use std::ops::ControlFlow;
 
@@ -12,28 +15,31 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::map::{Entry, Tree};
 
-use super::core::{Core, SnapshotNumber, VolumeNumber};
+use super::core::{Core, SnapshotNumber, SnapshotPhase, VolumeNumber};
 use super::table::Released;
 use super::walk::{Seen, differing};
 use super::{Inner, LaneError};
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Lets go of all that can be. Whether anything was.
-    pub(super) async fn let_go(&self) -> Result<bool, LaneError> {
-        let mut any = false;
+    /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
+    /// Returns true if the batch was not empty.
+    pub(super) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
+        // Fixed now, because checkpoints during the batch save further deleted volumes.
+        let versions = self.core().leaving.iter().take_while(|version| version.saved).count();
+        let mut any = versions > 0;
         loop {
             let next = self.core().next_departure();
             let Some(number) = next else { break };
-            self.let_go_of_snapshot(number).await?;
+            self.reclaim_snapshot(number).await?;
             any = true;
         }
-        while self.let_go_of_version().await? {
-            any = true;
+        for _ in 0..versions {
+            self.reclaim_oldest_version().await?;
         }
         Ok(any)
     }
 
-    async fn let_go_of_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    async fn reclaim_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let mut released = Released::default();
         let neighbours = self.core().neighbours_of(number).unwrap_or_default();
         for (volume, this, next, floor) in neighbours {
@@ -42,13 +48,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // Pages that the last checkpoint names go as well.
         self.forget_base();
         let mut core = self.core();
-        let gone = core.snapshots.remove(&number).and_then(|snapshot| snapshot.leaving);
-        let under_writes = gone.as_ref().is_some_and(|departure| !departure.released.is_empty());
+        let phase = core.snapshots.remove(&number).map(|snapshot| snapshot.phase);
+        let Some(SnapshotPhase::Reclaiming(departure)) = phase else {
+            panic!("snapshot {number} left its reclamation batch");
+        };
+        let under_writes = !departure.released.is_empty();
         self.activity.note(|activity| {
             activity.departed += 1;
             activity.departed_under_writes += u64::from(under_writes);
         });
-        gone.into_iter().for_each(|departure| released.join(departure.released));
+        released.join(departure.released);
         core.release_all(&released);
         core.reclaimed_uncommitted = core.reclaimed_uncommitted.max(Some(number));
         core.want_recount();
@@ -99,13 +108,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    async fn let_go_of_version(&self) -> Result<bool, LaneError> {
-        let found = {
-            let core = self.core();
-            let version = core.leaving.first().filter(|version| version.saved);
-            version.map(|version| (version.volume, version.floor, version.tree.clone()))
+    async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
+        let (volume, floor, tree) = {
+            let version = &self.core().leaving[0];
+            (version.volume, version.floor, version.tree.clone())
         };
-        let Some((volume, floor, tree)) = found else { return Ok(false) };
         let mut released = Released::default();
         let nothing = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         self.gather(volume, &tree, &nothing, floor, &mut released).await?;
@@ -114,7 +121,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         core.leaving.remove(0);
         self.activity.note(|activity| activity.versions_left += 1);
         core.release_all(&released);
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -126,14 +133,14 @@ impl Core {
         number: SnapshotNumber,
     ) -> Option<Vec<(VolumeNumber, Tree, Tree, u32)>> {
         let snapshot = self.snapshots.get(&number)?;
-        let until = snapshot.leaving.as_ref().map_or(u32::MAX, |departure| departure.birth);
+        let until = snapshot.departure().map_or(u32::MAX, |departure| departure.birth);
         let mut all = Vec::new();
         for (volume, held) in &snapshot.volumes {
             let with = |range| {
                 let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
                 others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
             };
-            let head = match &snapshot.leaving {
+            let head = match snapshot.departure() {
                 Some(departure) => departure.heads.get(volume).cloned(),
                 None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
             };

@@ -224,7 +224,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             // Which replicas are read from now on depends on it.
             inner.seal_open(state, inventory).await?;
         }
-        let applied = inner.apply(state, digests).await;
+        let applied = inner.apply(digests).await;
         inner.refuse_older(&found, applied)?;
         // The deltas have made log segments live that the last full checkpoint did not count.
         inner.check_reachable(state, inventory)?;
@@ -677,9 +677,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         longest
     }
 
-    /// Has the maps in memory as `state` and then `digests` say.
-    async fn apply(&self, state: &State, digests: Vec<Vec<u8>>) -> Result<(), LaneError> {
-        self.begin_departures(state);
+    /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
+    async fn apply(&self, digests: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.load_all().await?;
         self.activity.note(|activity| activity.digests += u64::from(digests.iter().any(|it| !it.is_empty())));
         for digest in digests {
@@ -689,14 +688,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         Ok(())
-    }
-
-    /// Snapshots that were being deleted are again.
-    fn begin_departures(&self, state: &State) {
-        let mut core = self.core();
-        for snapshot in state.snapshots.iter().filter(|snapshot| snapshot.leaving) {
-            core.depart(snapshot.number);
-        }
     }
 
     async fn load_all(&self) -> Result<(), LaneError> {

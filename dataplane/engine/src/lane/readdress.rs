@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
 impl Core {
     fn may_readdress(&self, hosted_part: usize) -> bool {
-        !self.is_letting_go() && self.table.is_long(hosted_part)
+        !self.has_pending_deletions() && self.table.is_long(hosted_part)
     }
 
     /// `entry` of `volume` with the address at which it is now, if that is another and nobody else can hold it.
@@ -142,7 +142,9 @@ impl Core {
         ranges: &Ranges,
     ) -> Result<bool, Missing> {
         let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
-        if block >= blocks_of(volume.size_bytes) || self.is_letting_go() || volume.tree.find(block)? != entry
+        if block >= blocks_of(volume.size_bytes)
+            || self.has_pending_deletions()
+            || volume.tree.find(block)? != entry
         {
             return Ok(false);
         }

@@ -176,7 +176,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 volumes: snapshot.volumes.iter().map(|(volume, held)| (*volume, held.size_bytes)).collect(),
                 mapped_bytes: spaces().map(|(mapped, _)| mapped).sum(),
                 stored_bytes: spaces().map(|(_, stored)| stored).sum(),
-                leaving: snapshot.leaving.is_some(),
+                leaving: snapshot.is_deleted(),
             }
         });
         let chunks = self.0.segments.list().len();
@@ -233,7 +233,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let core = self.core();
             let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
             let held = core.snapshots.iter().rev().filter_map(|(number, snapshot)| {
-                let held = snapshot.volumes.get(&volume).filter(|_| snapshot.leaving.is_none())?;
+                let held = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
                 Some((*number, held.tree.clone()))
             });
             let origin = found.origin.and_then(|(number, of)| {

@@ -199,7 +199,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let core = self.0.core();
-        let found = core.snapshots.get(&number).filter(|snapshot| snapshot.leaving.is_none());
+        let found = core.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
@@ -295,7 +295,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns a deleted snapshot later than `number` that a recovery would still find.
     fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
         let core = self.0.core();
-        let deleted = core.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.leaving.is_some());
+        let deleted = core.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.is_deleted());
         deleted.map(|(later, _)| *later).or(core.reclaimed_uncommitted.filter(|later| *later > number))
     }
 

@@ -332,7 +332,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(super) async fn recount_thick(&self) {
         let mut counted = false;
         // What is being let go of may still be held.
-        while !self.core().is_letting_go() {
+        while !self.core().has_pending_deletions() {
             counted |= self.core().wants_recount();
             let Some((number, generation)) = self.core().begin_recount() else { break };
             // A map that cannot be read: it stays at what is written from now on.

@@ -203,7 +203,7 @@ impl<E: Env, C: Chunks> Member for Lane<E, C> {
 
     async fn restoring(&self) -> Result<Option<SnapshotNumber>, LaneError> {
         let core = self.0.core();
-        let there = core.snapshots.iter().rev().filter(|(_, snapshot)| snapshot.leaving.is_none());
+        let there = core.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
         let latest = there.map(|(number, _)| *number).next();
         Ok(latest.filter(|_| core.restoring))
     }

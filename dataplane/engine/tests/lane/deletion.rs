@@ -1,9 +1,12 @@
 //! Snapshot deletion: its interaction with restores and crashes, and reclamation under constant deletion.
 
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::lane::LaneError;
-use ashlar_env::Clock;
+use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use super::rules::{filled, id, read, write};
@@ -94,4 +97,52 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
         let listed: Vec<_> = lane.report().snapshots.iter().map(|snapshot| snapshot.number).collect();
         assert_eq!(listed, [first]);
     });
+}
+
+/// A backup schedule without pauses: a deletion is pending at every checkpoint, while a host overwrites
+/// several times the capacity of the device.
+#[test]
+fn space_is_reclaimed_while_snapshots_are_deleted_all_the_time() {
+    const BLOCKS: u64 = 200;
+    const WRITES: u64 = 3000;
+    for seed in seeds(0..2) {
+        run(seed, |world, env| async move {
+            let lane = world.create(&world.format().await).await;
+            let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
+            let (stop, deleted) = (Rc::new(Cell::new(false)), Rc::new(Cell::new(0)));
+            let schedule = (lane.clone(), Rc::clone(&stop), Rc::clone(&deleted));
+            world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                let (lane, stop, deleted) = schedule;
+                while !stop.get() {
+                    let number = lane.snapshot().await.unwrap();
+                    lane.delete_snapshot(number).await.unwrap();
+                    deleted.set(deleted.get() + 1);
+                }
+                stop.set(false);
+            });
+
+            let disk = lane.disk(volume, 4096);
+            let mut patterns = [None; BLOCKS as usize];
+            for nth in 0..WRITES {
+                let block = env.random_below(BLOCKS);
+                let written = disk.write(block * 4096, filled(4096, nth as u8), Durability::Fua).await;
+                assert_eq!(written, Ok(()), "write {nth}");
+                patterns[block as usize] = Some(nth as u8);
+            }
+            stop.set(true);
+            while stop.get() {
+                tick(&env).await;
+            }
+            assert!(deleted.get() > WRITES / 10, "{} deletions", deleted.get());
+            assert!(lane.activity().moved > 0, "compaction never ran");
+            drop((disk, lane));
+
+            let lane = crash_and_open(&world).await;
+            assert!(lane.check().await.unwrap().is_sound());
+            for (block, pattern) in (0..).zip(patterns) {
+                let Some(pattern) = pattern else { continue };
+                assert!(read(&lane, volume, block * 4096, 4096).await == filled(4096, pattern)[..]);
+            }
+        });
+    }
 }

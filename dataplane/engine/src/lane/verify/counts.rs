@@ -34,7 +34,7 @@ type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
 impl Core {
     /// The versions, unless some are on their way out, or copies hold blocks of them.
     fn steady_versions(&self) -> Option<Versions> {
-        let is_steady = !self.is_letting_go() && self.table.shared.len() == 0;
+        let is_steady = !self.has_pending_deletions() && self.table.shared.len() == 0;
         is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
     }
 }

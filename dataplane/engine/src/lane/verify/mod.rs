@@ -188,7 +188,7 @@ impl Core {
     fn tree_of(&self, version: Version) -> Option<&Tree> {
         match version.snapshot {
             Some(number) => {
-                let snapshot = self.snapshots.get(&number).filter(|snapshot| snapshot.leaving.is_none())?;
+                let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted())?;
                 Some(&snapshot.volumes.get(&version.volume)?.tree)
             }
             None => Some(&self.volumes.get(&version.volume)?.tree),
