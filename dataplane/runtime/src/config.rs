@@ -47,6 +47,10 @@ pub struct RuntimeConfig {
     pub inbox_capacity: usize,
     /// How many disk operations a reactor has in the kernel at once; more wait. A power of two.
     pub ring_depth: u32,
+    /// Most kernel threads that a reactor's io_uring starts; `None` leaves it to the kernel.
+    pub ring_workers_max: Option<u32>,
+    /// Fixed size of each buffer of an accepted socket, in bytes; `None` lets the kernel autotune them.
+    pub socket_buffer_bytes: Option<u32>,
 }
 
 impl Default for RuntimeConfig {
@@ -59,6 +63,8 @@ impl Default for RuntimeConfig {
             link_capacity: 1024,
             inbox_capacity: 256,
             ring_depth: 512,
+            ring_workers_max: None,
+            socket_buffer_bytes: None,
         }
     }
 }

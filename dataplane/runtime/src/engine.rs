@@ -35,6 +35,8 @@ const EDGE: u32 = libc::EPOLLET as u32;
 pub(crate) struct RingPlan {
     /// Operations at once.
     pub(crate) depth: u32,
+    /// Most kernel threads that work for the ring.
+    pub(crate) workers_max: Option<u32>,
     /// The memory to register, in the order of the slabs' numbers; empty for none.
     pub(crate) slabs: Arc<[SlabRange]>,
     /// What devices are let reach.
@@ -231,6 +233,9 @@ impl Engine {
             return Ok(());
         }
         let ring = Ring::new(self.ring_plan.depth, &self.ring_plan.slabs, Arc::clone(&self.stats))?;
+        if let Some(workers_max) = self.ring_plan.workers_max {
+            ring.limit_workers(workers_max);
+        }
         let events = libc::EPOLLIN as u32 | EDGE;
         sys::epoll_add(self.epoll.as_fd(), ring.event().as_raw_fd(), events, TOKEN_OWN)?;
         assert!(place.set(ring).is_ok(), "nothing else made a ring meanwhile");
@@ -346,7 +351,7 @@ mod tests {
     #[test]
     fn an_event_that_was_taken_keeps_the_reactor_from_sleeping() {
         let (doorbell, stats) = (Arc::new(Doorbell::new().unwrap()), Arc::default());
-        let plan = RingPlan { depth: 1, slabs: Arc::new([]), memory: Arc::default() };
+        let plan = RingPlan { depth: 1, workers_max: None, slabs: Arc::new([]), memory: Arc::default() };
         let engine = Engine::new(doorbell, stats, plan).unwrap();
         assert!(!engine.poll_sockets());
         // A controller completes a command just after it was looked at.

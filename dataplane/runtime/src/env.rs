@@ -26,11 +26,22 @@ struct Inner {
     buffers: BufPool,
     /// Has the memory of the node's own pools.
     lender: BufPool,
+    socket_buffer_bytes: Option<u32>,
 }
 
 impl ReactorEnv {
-    pub(crate) fn new(id: ReactorId, engine: Rc<Engine>, buffers: BufPool, lender: BufPool) -> Self {
-        Self { inner: Rc::new(Inner { id, engine, buffers, lender }) }
+    pub(crate) fn new(
+        id: ReactorId,
+        engine: Rc<Engine>,
+        buffers: BufPool,
+        lender: BufPool,
+        socket_buffer_bytes: Option<u32>,
+    ) -> Self {
+        Self { inner: Rc::new(Inner { id, engine, buffers, lender, socket_buffer_bytes }) }
+    }
+
+    pub(crate) fn socket_buffer_bytes(&self) -> Option<u32> {
+        self.inner.socket_buffer_bytes
     }
 
     /// The number of this reactor.

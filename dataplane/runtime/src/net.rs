@@ -3,12 +3,14 @@
 //! Sockets are watched once, edge-triggered, for both directions. A read that comes back short has emptied the
 //! socket, so the next edge is awaited without asking the kernel again (`EAGAIN` costs as much as a read).
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{SocketAddr, TcpStream as StdStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::rc::Rc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use ashlar_env::net::NetError;
 use ashlar_env::{Listener, Net, Stream};
@@ -20,6 +22,12 @@ use crate::sys;
 
 /// Connections that may wait to be accepted; the kernel lowers it to `net.core.somaxconn`.
 const BACKLOG: libc::c_int = 4096;
+
+/// Calls of `accept` after which a listener yields, so that a flood of connections does not stall I/O.
+const ACCEPTS_PER_TURN: u32 = 32;
+
+/// Least time between two warnings that a listener cannot accept.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A connection without traffic is probed after so long, then as often, and given up after so many probes without
 /// an answer; so is one whose peer acknowledges nothing for as long in all. A host that fell silent would else hold
@@ -73,13 +81,16 @@ pub struct TcpStream {
     socket: Watched,
     peer: SocketAddr,
     local: SocketAddr,
-    closed: std::cell::Cell<bool>,
+    closed: Cell<bool>,
 }
 
 /// A listening TCP socket of this reactor. One task accepts at a time.
 pub struct TcpListener {
     socket: Watched,
     local: SocketAddr,
+    /// Calls of `accept` since the last yield.
+    accepts: Cell<u32>,
+    warned: Cell<Option<Instant>>,
 }
 
 impl Net for ReactorEnv {
@@ -94,11 +105,18 @@ impl Net for ReactorEnv {
         };
         let fd = sys::tcp_socket(address).map_err(refused)?;
         sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1).map_err(refused)?;
+        if let Some(bytes) = self.socket_buffer_bytes() {
+            // Accepted sockets inherit the sizes. The kernel doubles the value for its own bookkeeping.
+            for option in [libc::SO_RCVBUF, libc::SO_SNDBUF] {
+                sys::set_option(fd.as_fd(), libc::SOL_SOCKET, option, (bytes / 2).cast_signed())
+                    .map_err(refused)?;
+            }
+        }
         sys::bind_and_listen(fd.as_fd(), address, BACKLOG).map_err(refused)?;
         let listener = std::net::TcpListener::from(fd);
         let local = listener.local_addr().map_err(refused)?;
         let socket = Watched::new(self.engine(), listener.into(), Readiness::new()).map_err(refused)?;
-        Ok(TcpListener { socket, local })
+        Ok(TcpListener { socket, local, accepts: Cell::new(0), warned: Cell::new(None) })
     }
 
     fn adopt(&self, accepted: Accepted) -> Result<TcpStream, NetError> {
@@ -173,6 +191,27 @@ fn net_error(error: &io::Error) -> NetError {
     }
 }
 
+/// Returns true if `accept` failed for one waiting connection, not for the listener (see `accept(2)`).
+fn is_of_one_connection(error: &io::Error) -> bool {
+    use libc::{
+        ECONNABORTED, ECONNRESET, EHOSTDOWN, EHOSTUNREACH, EINTR, ENETDOWN, ENETUNREACH, EPROTO, ETIMEDOUT,
+    };
+    matches!(
+        error.raw_os_error(),
+        Some(
+            ECONNABORTED
+                | ECONNRESET
+                | EHOSTDOWN
+                | EHOSTUNREACH
+                | EINTR
+                | ENETDOWN
+                | ENETUNREACH
+                | EPROTO
+                | ETIMEDOUT
+        )
+    )
+}
+
 impl TcpListener {
     fn poll_accept(&self, cx: &Context<'_>) -> Poll<Result<(Accepted, SocketAddr), NetError>> {
         let state = &self.socket.state;
@@ -181,18 +220,25 @@ impl TcpListener {
                 state.wait_readable(cx);
                 return Poll::Pending;
             }
+            if self.accepts.replace(self.accepts.get() + 1) == ACCEPTS_PER_TURN {
+                self.accepts.set(0);
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             match sys::accept(self.socket.fd.as_fd()) {
                 Ok((fd, Some(peer))) => return Poll::Ready(Ok((Accepted { fd, peer }, peer))),
                 // Of another family than those of the internet: cannot be, and is closed.
                 Ok((_, None)) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => state.drained(true),
-                Err(error) if exhausted(&error) => {
-                    return Poll::Ready(Err(NetError::Exhausted(error.to_string())));
+                Err(error) if is_of_one_connection(&error) => {}
+                // The error may last. The caller pauses, and connections wait in the backlog meanwhile.
+                Err(error) => {
+                    if self.warned.get().is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+                        self.warned.set(Some(Instant::now()));
+                        tracing::warn!(address = %self.local, %error, "cannot accept connections; retrying");
+                    }
+                    return Poll::Ready(Err(net_error(&error)));
                 }
-                // The connection broke while it waited (Linux passes errors of the new socket on): take the
-                // next.
-                Err(error) if error.raw_os_error() != Some(libc::EINVAL) => {}
-                Err(error) => return Poll::Ready(Err(NetError::Other(error.to_string()))),
             }
         }
     }

@@ -142,6 +142,17 @@ impl<W: Work> Ring<W> {
         Ok(Self { inner: inner.into(), running: Cell::new(0), registered, event, stats })
     }
 
+    /// Lowers the number of kernel threads that work for this reactor, since they count against `pids.max`.
+    /// Kernels before 5.15 cannot, and use their default.
+    pub(crate) fn limit_workers(&self, workers_max: u32) {
+        let inner = self.inner.borrow();
+        // Zeros only query the limits: of workers for files, and of those for sockets and pipes.
+        let mut limits = [0, 0];
+        if inner.uring.submitter().register_iowq_max_workers(&mut limits).is_ok() && workers_max < limits[0] {
+            let _ = inner.uring.submitter().register_iowq_max_workers(&mut [workers_max, 0]);
+        }
+    }
+
     /// What becomes readable when something completes while [`Self::prepare_sleep`] is in force.
     pub(crate) fn event(&self) -> BorrowedFd<'_> {
         self.event.as_fd()

@@ -1,7 +1,7 @@
 //! Starting, reaching and stopping reactors.
 
 use std::future::Future;
-use std::io;
+use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::pin::{Pin, pin};
@@ -23,7 +23,7 @@ use crate::inbox::{Inbox, Job};
 use crate::memory::{BufferMemory, Slab};
 use crate::mesh::{self, Ends, MeshEnd};
 use crate::poller::Poller;
-use crate::reply::{NoReply, Promise, Reply, reply};
+use crate::reply::{NoReply, Promise, Reply, aside, reply};
 use crate::ring::SlabRange;
 use crate::stats::ReactorStats;
 use crate::{memory, sys, topology};
@@ -143,6 +143,7 @@ impl<M: Send + 'static> Runtime<M> {
                 lender,
                 ring_plan: RingPlan {
                     depth: config.ring_depth,
+                    workers_max: config.ring_workers_max,
                     slabs: Arc::clone(&slabs),
                     memory: Arc::clone(&memory),
                 },
@@ -300,7 +301,10 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
 /// Ends the process if `body` panics: the panic hook has told why.
 fn guard(body: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(body)).is_err() {
-        eprintln!("ashlar: a reactor failed; the process ends so that hosts use another path at once");
+        // Standard error may be stalled or closed, and neither may delay the abort for long.
+        let last_line =
+            b"ashlar: a reactor failed; the process ends so that hosts use another path at once\n";
+        let _ = aside(|| io::stderr().write_all(last_line)).wait_for(Duration::from_millis(500));
         std::process::abort();
     }
 }
@@ -335,7 +339,8 @@ fn run_reactor<M: Send + 'static>(parts: Parts<M>, started: &mpsc::Sender<Result
                 return;
             }
         };
-        let env = ReactorEnv::new(parts.id, engine, parts.buffers, parts.lender);
+        let env =
+            ReactorEnv::new(parts.id, engine, parts.buffers, parts.lender, parts.config.socket_buffer_bytes);
         let mesh = MeshEnd::new(parts.ends, parts.stats);
         let poller = Poller::new(env, mesh, parts.inbox, parts.config.spin);
         let _ = started.send(Ok(()));

@@ -88,6 +88,46 @@ pub(crate) fn allowed_cores() -> Vec<usize> {
     (0..libc::CPU_SETSIZE as usize).filter(|&core| unsafe { libc::CPU_ISSET(core, &set) }).collect()
 }
 
+/// A resource of `getrlimit(2)`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Rlimit {
+    AddressSpace = libc::RLIMIT_AS as isize,
+    Data = libc::RLIMIT_DATA as isize,
+    LockedMemory = libc::RLIMIT_MEMLOCK as isize,
+    OpenFiles = libc::RLIMIT_NOFILE as isize,
+    Processes = libc::RLIMIT_NPROC as isize,
+}
+
+fn get_rlimit(resource: Rlimit) -> Option<libc::rlimit> {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: the kernel writes one `rlimit` through a valid pointer.
+    check(unsafe { libc::getrlimit(resource as _, &raw mut limit) }).ok().map(|_| limit)
+}
+
+/// Returns the soft limit, or `None` if there is none.
+pub(crate) fn rlimit(resource: Rlimit) -> Option<u64> {
+    get_rlimit(resource).map(|limit| limit.rlim_cur).filter(|&soft| soft != libc::RLIM_INFINITY)
+}
+
+/// Raises the soft limit to the hard limit. On failure the soft limit stays, and [`rlimit`] reports it.
+pub(crate) fn raise_rlimit(resource: Rlimit) {
+    let Some(limit) = get_rlimit(resource) else { return };
+    let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
+    // SAFETY: the kernel reads one `rlimit` through a valid pointer.
+    unsafe { libc::setrlimit(resource as _, &raw const raised) };
+}
+
+/// Bounds the number of glibc's malloc arenas. Other C libraries have none.
+pub(crate) fn limit_malloc_arenas(count: u64) {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: `mallopt` takes two integers and may be called at any time.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, count.try_into().unwrap_or(libc::c_int::MAX));
+    }
+    #[cfg(not(target_env = "gnu"))]
+    let _ = count;
+}
+
 /// Maps `count` pages of zeros, for as long as the process lives; from hugepages or not at all where `huge`.
 pub(crate) fn map_pages(count: usize, huge: bool) -> io::Result<&'static mut [Page]> {
     let bytes = count.checked_mul(size_of::<Page>()).filter(|&bytes| bytes > 0);

@@ -246,7 +246,7 @@ where
     async fn accept(self, listener: E::Listener) {
         while !self.inner.draining.get() {
             match listener.accept().await {
-                Ok((accepted, peer)) => self.place(accepted, peer),
+                Ok((accepted, peer)) => self.place(accepted, peer, listener.local_addr()),
                 Err(_) => {
                     let pause = self.inner.env.now().plus(EXHAUSTED_PAUSE);
                     self.inner.env.sleep_until(pause).await;
@@ -256,10 +256,13 @@ where
     }
 
     /// Gives an accepted connection to the next reactor in turn, or drops it where the limits forbid it.
-    fn place(&self, accepted: Accepted<E>, peer: SocketAddr) {
+    fn place(&self, accepted: Accepted<E>, peer: SocketAddr, at: SocketAddr) {
         let address: IpAddr = peer.ip().to_canonical();
         let Some(ticket) = self.inner.admission.borrow_mut().admit(address) else {
             self.inner.stats.refused_connections(1);
+            let why = "too many connections: in all, or from its address before login";
+            let (host, target) = (String::new(), String::new());
+            self.inner.on_refused.tell(&refused::Refused { host, target, from: peer, at, why });
             return;
         };
         let to = ReactorId(self.inner.next_reactor.get() % self.inner.outbox.reactors());
