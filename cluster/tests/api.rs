@@ -416,6 +416,39 @@ fn a_second_node_on_the_same_state_is_refused() {
     assert!(refusal.why.contains("control.redb") && refusal.next.contains("--data"), "{refusal:?}");
 }
 
+const HEALTHZ: &str = "GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+
+#[test]
+fn healthz_fails_for_a_hung_reactor_but_not_for_a_long_recovery() {
+    let server = Server::start();
+    for (phase, silent_s, status) in
+        [(Phase::Ready, 10, 503), (Phase::Starting, 10, 200), (Phase::Starting, 600, 503)]
+    {
+        server.notes().phase = phase;
+        let waited = Duration::from_secs(silent_s);
+        server.notes().unanswered = Some(ashlar_cluster::service::Unanswered { reactor: 1, waited });
+        let reply = server.raw(HEALTHZ);
+        assert!(reply.starts_with(&format!("HTTP/1.1 {status}")), "{reply}");
+        assert_eq!(reply.contains("reactor 1 has not answered"), status == 503, "{reply}");
+    }
+}
+
+#[test]
+fn healthz_and_status_answer_while_the_control_thread_is_blocked() {
+    let server = Server::start();
+    server.notes().blocks_control = true;
+    let client = server.client();
+    let change = std::thread::spawn(move || client.create_volume(&memory("db")).is_ok());
+    while server.notes().preparing == 0 {
+        std::thread::yield_now();
+    }
+    let status = server.client().status();
+    let health = status.is_ok().then(|| server.raw(HEALTHZ));
+    server.notes().blocks_control = false;
+    assert!(health.is_some_and(|reply| reply.starts_with("HTTP/1.1 200")), "{status:?}");
+    assert!(change.join().unwrap());
+}
+
 #[test]
 fn health_readiness_and_metrics() {
     let server = Server::start();

@@ -206,15 +206,21 @@ fn slow_clients_are_cut_off_and_hold_nobody_up() {
 }
 
 #[test]
-fn a_flood_of_connections_is_bounded_and_passes() {
-    let server = Server::start();
-    let flood: Vec<_> = (0..CONNECTIONS_MAX + 20).map(|_| server.connect()).collect();
-    // All places are taken by clients that say nothing; they are cut off, and then it is our turn.
-    let start = Instant::now();
-    assert!(server.client().status().is_ok());
-    assert!(start.elapsed() < Duration::from_secs(15), "{:?}", start.elapsed());
-    drop(flood);
-    let start = Instant::now();
-    assert!(server.client().status().is_ok());
-    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+fn a_flood_of_idle_and_slow_connections_does_not_block_new_clients() {
+    let slow_body = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
+                     content-length: 100\r\n\r\n{";
+    for sent in ["", "GET /healthz HTTP/1.1\r\nhost: loc", slow_body] {
+        let server = Server::start();
+        let connect = |_| {
+            let mut stream = server.connect();
+            stream.write_all(sent.as_bytes()).unwrap();
+            stream
+        };
+        let mut flood: Vec<_> = (0..CONNECTIONS_MAX + 20).map(connect).collect();
+        server.client().status().unwrap();
+        // The oldest connection was evicted: a timeout would have answered a slow body with 408.
+        let mut reply = Vec::new();
+        let _ = flood[0].read_to_end(&mut reply);
+        assert_eq!(String::from_utf8_lossy(&reply), "");
+    }
 }

@@ -7,7 +7,7 @@
 //!
 //! ```
 //! let config = ashlar_config::Config::parse("node.toml", "[memory]\nbuffers = \"1GiB\"\n").unwrap();
-//! assert_eq!(config.memory.buffers.get(), 1 << 30);
+//! assert_eq!(config.memory.buffers.unwrap().get(), 1 << 30);
 //!
 //! let refused = ashlar_config::Config::parse("node.toml", "[memory]\nbufers = \"1GiB\"\n").unwrap_err();
 //! assert!(refused.to_string().contains("did you mean `buffers`?"));

@@ -88,16 +88,8 @@ fn read_tables<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Config {
             spin: reactors.read("spin", default.reactors.spin, value::spin),
         },
         memory: Memory {
-            buffers: memory.read(
-                "buffers",
-                default.memory.buffers,
-                value::size(Bytes::from_mib(4)..=Bytes::from_mib(1 << 20)),
-            ),
-            map_cache: memory.read(
-                "map_cache",
-                default.memory.map_cache,
-                value::size(Bytes::from_mib(4)..=Bytes::from_mib(1 << 20)),
-            ),
+            buffers: memory.read("buffers", default.memory.buffers, value::memory),
+            map_cache: memory.read("map_cache", default.memory.map_cache, value::memory),
         },
         devices: device::read_all(root, problems),
         scrub: Scrub { rate: scrub.read("rate", default.scrub.rate, value::rate) },

@@ -90,14 +90,21 @@ pub enum Spin {
     Always,
 }
 
-/// `[memory]`
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// `[memory]`. `None` stands for `"auto"`: the node derives the size from the memory it is granted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
     /// `buffers`: all I/O buffers of the node together, shared out evenly between its reactors.
-    pub buffers: Bytes,
+    pub buffers: Option<Bytes>,
     /// `map_cache`: what the leaves of the maps of log-structured volumes take in memory, shared out evenly between the
     /// groups.
-    pub map_cache: Bytes,
+    pub map_cache: Option<Bytes>,
+}
+
+impl Memory {
+    /// The size of `buffers = "auto"` on a machine with enough memory.
+    pub const AUTO_BUFFERS_MAX: Bytes = Bytes::from_mib(512);
+    /// The size of `map_cache = "auto"` on a machine with enough memory.
+    pub const AUTO_MAP_CACHE_MAX: Bytes = Bytes::from_mib(256);
 }
 
 /// `[scrub]`
@@ -150,6 +157,14 @@ pub struct Limits {
     pub queue_depth: u16,
     /// `max_transfer`: data of one command at most (MDTS). A power of two.
     pub max_transfer: Bytes,
+}
+
+impl Limits {
+    /// Returns the smallest `memory.buffers`: 16 of the largest transfers. With fewer, one host with large
+    /// commands would stall all others.
+    pub const fn buffers_min(&self) -> Bytes {
+        Bytes::new(self.max_transfer.get() * 16)
+    }
 }
 
 /// `[iscsi]`
@@ -288,12 +303,6 @@ impl Default for Node {
 impl Default for Reactors {
     fn default() -> Self {
         Self { cores: Cores::All, numa_node: NumaNode::Auto, spin: Spin::For(Duration::from_micros(50)) }
-    }
-}
-
-impl Default for Memory {
-    fn default() -> Self {
-        Self { buffers: Bytes::from_mib(512), map_cache: Bytes::from_mib(256) }
     }
 }
 

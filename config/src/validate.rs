@@ -6,10 +6,6 @@ use std::ops::Range;
 use crate::section::{Problems, Section};
 use crate::{Bytes, Config, IscsiLimits, Limits};
 
-/// How many of the largest transfers must fit the buffers at a time: fewer, and one host with large
-/// commands would stall all others.
-const TRANSFERS_BUFFERED_MIN: u64 = 16;
-
 /// The tables whose keys are checked against each other, to point at them.
 pub(crate) struct Sections<'s, 'a> {
     pub(crate) memory: Section<'s, 'a>,
@@ -90,9 +86,8 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, problems: &Problems<
 }
 
 fn check_buffers(config: &Config, sections: &Sections<'_, '_>, problems: &Problems<'_>) {
-    let (buffers, transfer) = (config.memory.buffers, config.nvmeof.limits.max_transfer);
-    let least = Bytes::new(transfer.get() * TRANSFERS_BUFFERED_MIN);
-    if buffers < least {
+    let (least, transfer) = (config.nvmeof.limits.buffers_min(), config.nvmeof.limits.max_transfer);
+    if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < least) {
         problems.add(
             first_set(&[(&sections.memory, "buffers"), (&sections.limits, "max_transfer")]),
             format!("`memory.buffers` of {buffers} is too little for transfers of {transfer}"),

@@ -81,6 +81,14 @@ pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> R
     }
 }
 
+/// An amount of memory from 4 MiB to 1 TiB, or `None` for `"auto"`.
+pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, Refusal> {
+    if value.get_ref().as_str() == Some("auto") {
+        return Ok(None);
+    }
+    size(Bytes::from_mib(4)..=Bytes::from_mib(1 << 20))(value).map(Some)
+}
+
 /// What is read in a second: 0 for nothing, or a size from 64 KiB to 1 TiB.
 pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, Refusal> {
     if text("a size", value).is_ok_and(|text| text == "0") {

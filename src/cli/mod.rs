@@ -183,9 +183,6 @@ impl Serve {
         if let Some(data) = self.data {
             config.node.data = data;
         }
-        for warning in config.warnings() {
-            output::note(&format!("warning: {warning}"));
-        }
         Ok(config)
     }
 }

@@ -49,6 +49,9 @@ fn table(status: &StatusView) -> String {
         ),
     ];
     rows.extend(status.scrub.map(|scrubbed| ("Scrubbing", scrub(scrubbed))));
+    if !node.reduced_limits.is_empty() {
+        rows.push(("Limits", node.reduced_limits.join("\n")));
+    }
     rows.push(("Attention", attention));
     fields(rows)
 }

@@ -22,6 +22,7 @@ impl RunningNode {
         let mut live = Live {
             uptime_ms: u64::try_from((Instant::now() - self.started).as_millis()).unwrap_or(u64::MAX),
             reactors: self.reactors.len() as u32,
+            reduced_limits: self.budget.reduced.clone(),
             storage: self.storage.report().await,
             open_to_all: self.open_to_all,
             ..Live::default()
@@ -43,6 +44,7 @@ impl RunningNode {
         }
         let asked: Vec<_> =
             self.reactors.iter().map(|handle| handle.call(|_, _| async { here().report() })).collect();
+        let mut nvme_connections = 0;
         for (number, answer) in (0..).zip(asked) {
             let Ok(report) = answer.await else { continue };
             let stats = self.reactors[number].stats();
@@ -54,6 +56,7 @@ impl RunningNode {
                 connections: report.connections as u64,
             });
             live.connections += report.connections as u64;
+            nvme_connections += report.nvme_connections;
             live.controllers += report.controllers.len() as u64;
             for (id, counts) in &report.volumes {
                 live.io.entry(state::VolumeId(id.0)).or_default().add(counts);
@@ -66,6 +69,8 @@ impl RunningNode {
                 place(&mut live, state, controller, report.now);
             }
         }
+        let iscsi_connections = live.connections as usize - nvme_connections;
+        live.attention.extend(self.connection_warnings(nvme_connections, iscsi_connections));
         live
     }
 

@@ -3,7 +3,9 @@
 //! The control thread holds no part of the data path. It keeps the book of open volumes, and asks reactors to open,
 //! resize and close them and to follow the configuration.
 
+mod budget;
 mod busy;
+mod capacity;
 mod devices;
 mod disk;
 mod image;
@@ -23,6 +25,7 @@ mod space_metrics;
 mod storage;
 mod view;
 mod volume_metrics;
+mod watchdog;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,20 +34,23 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::Phase;
-use ashlar_cluster::service::{BoxFuture, ControlHandle, Live, Node, Storage};
+use ashlar_cluster::service::{BoxFuture, ControlHandle, Live, Node, Storage, Unanswered};
 use ashlar_cluster::state::{Action, Backing as Stored, Event, Reason, Refusal, RefusalKind, State, Volume};
-use ashlar_config::{Config, Device, Iscsi, Nvmeof, Spin};
+use ashlar_config::{Config, Cores, Device, Iscsi, Nvmeof, Reactors, Spin};
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::hub::HubConfig;
 use ashlar_nvmeof::view::Port;
-use ashlar_runtime::{OpenDevice, OpenError, ReactorHandle, Runtime, RuntimeConfig, Topology, aside};
+use ashlar_runtime::{
+    OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, aside,
+};
 use ashlar_volume::Ledger;
 use ashlar_volume::qos::Limits;
 use ashlar_volume::striped::info_of;
 
+use budget::Budget;
 use busy::surely;
 use images::Images;
 
@@ -55,6 +61,7 @@ use qos::WaitsByName;
 use reactor::{Backing, Common, HUB_REACTOR, Place, TargetLimits, VolumeSpec, here};
 use reservations::{Control, restore};
 use storage::NodeStorage;
+use watchdog::Watchdog;
 
 /// How long a node that stops waits for what its hosts have in flight.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(8);
@@ -71,6 +78,8 @@ pub(crate) struct RunningNode {
     runtime: Mutex<Option<Runtime<NodeMessage>>>,
     reactors: Vec<ReactorHandle<NodeMessage>>,
     stats: Vec<ReactorStats>,
+    budget: Budget,
+    watchdog: Watchdog<NodeMessage>,
     book: Mutex<Book>,
     control: Control,
     images: Arc<Images>,
@@ -123,19 +132,31 @@ impl RunningNode {
     /// as long as this node runs: it is not kept, since the next may be reached from elsewhere.
     ///
     /// # Errors
-    /// Why not, for people.
+    /// The node does not fit `resources`, or a reactor cannot be started.
     pub fn start(
         config: &Config,
+        resources: &Resources,
         state: &State,
         open_to_all: bool,
         first_session: u64,
-    ) -> Result<Arc<Self>, String> {
+    ) -> Result<Arc<Self>, Reason> {
+        let failed = |why: String| Reason::new(RefusalKind::Failed, why);
         let usable: Vec<u32> = ashlar_runtime::usable_cores().into_iter().map(|core| core as u32).collect();
         let known = state.devices().values().filter(|device| device.is_open());
         let disks =
             known.map(|device| Path::new(&device.path)).chain(config.devices.iter().map(Device::path));
-        let cores = placement::place(&config.reactors, &usable, &Topology::read(disks))?;
-        let per_reactor = config.memory.buffers.get() / cores.len() as u64;
+        let topology = Topology::read(disks);
+        let mut cores = placement::place(&config.reactors, &usable, &topology).map_err(failed)?;
+        let budget =
+            Budget::fit(config, resources, cores.len(), state.disks().count() + config.devices.len())?;
+        if budget.reactors < cores.len() {
+            let fewer = Reactors { cores: Cores::Count(budget.reactors as u32), ..config.reactors.clone() };
+            cores = placement::place(&fewer, &usable, &topology).map_err(failed)?;
+        }
+        for sentence in &budget.reduced {
+            tracing::warn!("fitted to the machine: {sentence}");
+        }
+        let per_reactor = budget.buffer_bytes / cores.len() as u64;
         let runtime = Runtime::start(RuntimeConfig {
             cores: cores.iter().map(|&core| core as usize).collect(),
             spin: match config.reactors.spin {
@@ -143,25 +164,28 @@ impl RunningNode {
                 Spin::Always => ashlar_runtime::Spin::Always,
             },
             buffer_bytes: usize::try_from(per_reactor).unwrap_or(usize::MAX),
+            ring_workers_max: budget.ring_workers_max,
+            socket_buffer_bytes: budget.socket_buffer_bytes,
             ..RuntimeConfig::default()
         });
-        let runtime = runtime.map_err(|error| error.to_string())?;
+        let runtime = runtime.map_err(|error| failed(error.to_string()))?;
         let reactors = runtime.reactors().to_vec();
-        let limits = limits(config);
         let common = Common::default();
         let control = Control::clone(&common.control);
-        let stats = reactors.iter().map(|handle| set_up(handle, &limits, first_session, &common));
-        let stats = stats.collect::<Result<_, String>>()?;
-        let storage = NodeStorage::new(reactors.clone(), Arc::clone(&control), config);
+        let stats = reactors.iter().map(|handle| set_up(handle, &budget.targets, first_session, &common));
+        let stats = stats.collect::<Result<_, String>>().map_err(failed)?;
+        let storage = NodeStorage::new(reactors.clone(), Arc::clone(&control), config, budget.lane_config());
         let images = Arc::new(Images::default());
         let watched = (Arc::clone(&images), Control::clone(&control));
         let watch = move |env, _| async move { images::watch(&env, watched.0, watched.1) };
         let devices_at = usize::from(storage.devices_at().0);
-        reactors[devices_at].call(watch).wait().map_err(|error| error.to_string())?;
+        reactors[devices_at].call(watch).wait().map_err(|error| failed(error.to_string()))?;
         Ok(Arc::new(Self {
             runtime: Mutex::new(Some(runtime)),
+            watchdog: Watchdog::new(&reactors),
             reactors,
             stats,
+            budget,
             book: Mutex::default(),
             control,
             images,
@@ -205,6 +229,11 @@ impl RunningNode {
     /// Where the metrics come from.
     pub fn set_metrics(&self, metrics: NodeMetrics) {
         assert!(self.metrics.set(metrics).is_ok(), "there is one registry");
+    }
+
+    /// Returns how many connections the API may serve at once.
+    pub fn api_connections(&self) -> usize {
+        self.budget.api_connections
     }
 
     /// The counters of each reactor.
@@ -254,6 +283,8 @@ impl RunningNode {
         let id = VolumeId(volume.id.0);
         let opened = if volume.backing.is_log() {
             self.storage.open_volume(volume, &state.groups()[&volume.group()]).await
+        } else if let Err(why) = self.check_capacity_to_open(state, volume) {
+            Err(why)
         } else {
             self.open_as_is(volume).await
         };
@@ -530,6 +561,7 @@ impl Node for RunningNode {
         action: &'a mut Action,
     ) -> BoxFuture<'a, Result<(), Refusal>> {
         Box::pin(async move {
+            self.check_capacity(state, action).map_err(|reason| reason.refuse(action.describe()))?;
             if let Action::ResizeVolume { volume, size_bytes, .. } = &*action
                 && let Some(found) = state.volume(volume)
                 && *size_bytes > found.size_bytes
@@ -656,6 +688,10 @@ impl Node for RunningNode {
             phase if phase == Phase::Draining as u8 => Phase::Draining,
             _ => Phase::Starting,
         }
+    }
+
+    fn probe(&self, since: Instant) -> Option<Unanswered> {
+        self.watchdog.probe(since)
     }
 
     fn metrics(&self, state: &State, live: Option<&Live>) -> String {

@@ -456,6 +456,7 @@ impl Reactor {
         ReactorReport {
             now: self.env.now(),
             connections: self.connections(),
+            nvme_connections: self.nvme.connections(),
             controllers: self.nvme.controllers(),
             sessions: self.iscsi.sessions(),
             volumes: [self.nvme.volume_counts(), self.iscsi.volume_counts()].concat(),
@@ -468,6 +469,8 @@ pub(crate) struct ReactorReport {
     /// The reactor's time, to which the ages of controllers and sessions relate.
     pub now: Instant,
     pub connections: usize,
+    /// Those of `connections` that are NVMe/TCP.
+    pub nvme_connections: usize,
     pub controllers: Vec<ControllerReport>,
     pub sessions: Vec<SessionReport>,
     /// What hosts did to each volume, by either protocol.

@@ -1,18 +1,226 @@
 //! The log: structured events to standard error, as text for people or JSON for machines.
+//!
+//! Only the log thread writes to standard error. Other threads append to a bounded queue, so a reader that
+//! stalls costs log lines, never I/O. The oldest lines are dropped first, and a notice marks each gap.
 
-use std::io::{IsTerminal, stderr};
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind, IsTerminal, Write, stderr};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use ashlar_config::{Log, LogFormat};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+
+/// Most bytes that wait for the reader.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
+/// How long each of the two stages of [`Queue::flush`] waits for the reader.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(750);
+/// What [`Queue::flush`] retains for a slow reader, in bytes.
+const TAIL_BYTES: usize = 4096;
+/// Pause before a write to a full non-blocking pipe is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Lines on their way to standard error.
+#[derive(Default)]
+pub(super) struct Queue {
+    state: Mutex<State>,
+    filled: Condvar,
+    drained: Condvar,
+    dropped_total: Counter,
+}
+
+#[derive(Default)]
+struct State {
+    lines: VecDeque<Vec<u8>>,
+    bytes: usize,
+    /// Lines dropped since the log thread last took one.
+    dropped: u64,
+    is_writing: bool,
+}
 
 /// Starts the log. The environment variable `ASHLAR_LOG` overrides the level, by module if need be.
-pub(super) fn start(log: &Log) {
+///
+/// # Errors
+/// The log thread cannot be started.
+pub(super) fn start(log: &Log) -> io::Result<Arc<Queue>> {
+    let queue = Queue::start(stderr(), log.format)?;
     let filter = EnvFilter::try_from_env("ASHLAR_LOG").unwrap_or_else(|_| EnvFilter::new(log.level.as_str()));
-    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(stderr);
-    // Where the log cannot be written there is nobody to tell; trying would panic on the thread that logs.
+    let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(Arc::clone(&queue));
+    // Internal errors would go straight to standard error.
     let lines = lines.log_internal_errors(false);
     match log.format {
         LogFormat::Text => lines.with_ansi(stderr().is_terminal()).init(),
         LogFormat::Json => lines.json().init(),
+    }
+    // The default hook would block on a stalled reader, and a failed reactor would never end the process.
+    let for_panics = Arc::clone(&queue);
+    std::panic::set_hook(Box::new(move |panic| {
+        let (thread, backtrace) = (std::thread::current(), Backtrace::capture());
+        let mut text = format!("thread '{}' {panic}\n", thread.name().unwrap_or("<unnamed>"));
+        if backtrace.status() == BacktraceStatus::Captured {
+            text += &format!("stack backtrace:\n{backtrace}");
+        }
+        for_panics.push(text.into());
+        for_panics.flush();
+    }));
+    Ok(queue)
+}
+
+impl Queue {
+    fn start(sink: impl Write + Send + 'static, format: LogFormat) -> io::Result<Arc<Self>> {
+        let queue = Arc::new(Self::default());
+        let drained = Arc::clone(&queue);
+        std::thread::Builder::new().name("log".into()).spawn(move || drained.drain(sink, format))?;
+        Ok(queue)
+    }
+
+    /// Adds the count of dropped lines to the metrics.
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "Log lines that were dropped because standard error was stalled or closed";
+        registry.register("ashlar_log_dropped_lines", help, self.dropped_total.clone());
+    }
+
+    /// Appends `line`, which ends in a newline. Never waits for the reader.
+    pub fn push(&self, line: Vec<u8>) {
+        let mut state = self.lock();
+        state.bytes += line.len();
+        state.lines.push_back(line);
+        self.trim(&mut state, QUEUE_BYTES_MAX);
+        drop(state);
+        self.filled.notify_one();
+    }
+
+    /// Waits until all lines are written, for at most 1.5 s. For a slow reader it skips to the last lines,
+    /// which say why the process ends.
+    pub fn flush(&self) {
+        let wait = |state| {
+            let is_busy = |state: &mut State| state.is_writing || !state.lines.is_empty();
+            let waited = self.drained.wait_timeout_while(state, FLUSH_TIMEOUT, is_busy);
+            waited.unwrap_or_else(PoisonError::into_inner).0
+        };
+        let mut state = wait(self.lock());
+        self.trim(&mut state, TAIL_BYTES);
+        drop(wait(state));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Drops the oldest lines until `bytes_max` or a single line remain.
+    fn trim(&self, state: &mut State, bytes_max: usize) {
+        while state.bytes > bytes_max && state.lines.len() > 1 {
+            state.bytes -= state.lines.pop_front().map_or(0, |line| line.len());
+            state.dropped += 1;
+            self.dropped_total.inc();
+        }
+    }
+
+    /// Runs the log thread.
+    fn drain(&self, mut sink: impl Write, format: LogFormat) {
+        let mut unreported = 0;
+        let mut state = self.lock();
+        loop {
+            let Some(line) = state.lines.pop_front() else {
+                state.is_writing = false;
+                self.drained.notify_all();
+                state = self.filled.wait(state).unwrap_or_else(PoisonError::into_inner);
+                continue;
+            };
+            state.bytes -= line.len();
+            state.is_writing = true;
+            unreported += std::mem::take(&mut state.dropped);
+            drop(state);
+            if unreported > 0 && write_line(&mut sink, gap_notice(format, unreported).as_bytes()).is_ok() {
+                unreported = 0;
+            }
+            if write_line(&mut sink, &line).is_err() {
+                unreported += 1;
+                self.dropped_total.inc();
+            }
+            state = self.lock();
+        }
+    }
+}
+
+/// The subscriber writes each event with one call.
+impl Write for &Queue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.push(line.to_vec());
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes all of `line`, also to a pipe that a supervisor has made non-blocking.
+fn write_line(sink: &mut impl Write, mut line: &[u8]) -> io::Result<()> {
+    while !line.is_empty() {
+        match sink.write(line) {
+            Ok(0) => return Err(ErrorKind::WriteZero.into()),
+            Ok(written) => line = &line[written..],
+            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_PAUSE),
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+/// Formats the notice directly: as an event it would join the end of the queue, or be filtered out.
+fn gap_notice(format: LogFormat, dropped: u64) -> String {
+    let (target, message) = (module_path!(), "log lines were dropped: standard error was stalled or closed");
+    let mut time = String::new();
+    let _ = SystemTime.format_time(&mut Writer::new(&mut time));
+    match format {
+        LogFormat::Text => format!("{time}  WARN {target}: {message} dropped={dropped}\n"),
+        LogFormat::Json => {
+            let fields = serde_json::json!({ "message": message, "dropped": dropped });
+            let event =
+                serde_json::json!({ "timestamp": time, "level": "WARN", "fields": fields, "target": target });
+            format!("{event}\n")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn a_stalled_reader_gets_the_last_lines_and_the_number_of_the_dropped_ones() {
+        const LINES: u64 = 4000;
+        let (reader, writer) = io::pipe().unwrap();
+        let queue = Queue::start(writer, LogFormat::Json).unwrap();
+        for number in 0..LINES {
+            queue.push(format!("{number:1000}\n").into());
+            assert!(queue.lock().bytes <= QUEUE_BYTES_MAX);
+        }
+        queue.flush();
+        assert!(queue.lock().bytes <= TAIL_BYTES);
+
+        let (mut next, mut dropped) = (0, 0);
+        let mut lines = BufReader::new(reader).lines();
+        while next < LINES {
+            let line: serde_json::Value = serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap();
+            if let Some(gap) = line["fields"]["dropped"].as_u64() {
+                (next, dropped) = (next + gap, dropped + gap);
+                assert!(next < LINES, "the last line was dropped");
+            } else {
+                assert_eq!(line, next);
+                next += 1;
+            }
+        }
+        assert!(dropped > 0);
+        assert_eq!(queue.dropped_total.get(), dropped);
     }
 }

@@ -2,7 +2,7 @@
 
 mod log;
 
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -12,6 +12,7 @@ use ashlar_cluster::http;
 use ashlar_cluster::service::{self, ControlMetrics, ControlPlane};
 use ashlar_cluster::state::{Name, Refusal, RefusalKind, State};
 use ashlar_config::Config;
+use ashlar_runtime::Resources;
 use prometheus_client::registry::Registry;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
@@ -23,23 +24,45 @@ const CONTROL_FILE: &str = "control.redb";
 
 /// Runs a node until it is told to stop. `embedded`: without a configuration file. `drop_newer`: see [`RunningNode::open_all`].
 pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode {
-    log::start(&config.log);
-    match serve(config, embedded, drop_newer) {
+    let resources = Resources::acquire();
+    let log = match log::start(&config.log) {
+        Ok(log) => log,
+        Err(error) => {
+            let _ = writeln!(
+                std::io::stderr(),
+                "error: start a thread: {error}\n  check pids.max and `ulimit -a`"
+            );
+            return ExitCode::FAILURE;
+        }
+    };
+    for warning in config.warnings() {
+        tracing::warn!("{warning}");
+    }
+    let code = match serve(config, &resources, &log, embedded, drop_newer) {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
-            eprintln!("error: {}: {}", refusal.what, refusal.why);
+            let mut text = format!("error: {}: {}\n", refusal.what, refusal.why);
             for line in [&refusal.not_lost, &refusal.next] {
                 if !line.is_empty() {
-                    eprintln!("  {line}");
+                    text += &format!("  {line}\n");
                 }
             }
+            log.push(text.into());
             ExitCode::from(refusal.kind.exit_code())
         }
-    }
+    };
+    log.flush();
+    code
 }
 
-fn serve(config: &Config, embedded: bool, drop_newer: bool) -> Result<(), Refusal> {
-    // Before any thread starts, so that none of them gets the signals.
+fn serve(
+    config: &Config,
+    resources: &Resources,
+    log: &log::Queue,
+    embedded: bool,
+    drop_newer: bool,
+) -> Result<(), Refusal> {
+    // First of all, so that a signal during startup does not kill the node.
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
     let mut signals = signals.map_err(|error| failed("watch for signals", &error))?;
     let data = &config.node.data;
@@ -51,9 +74,10 @@ fn serve(config: &Config, embedded: bool, drop_newer: bool) -> Result<(), Refusa
     let api_address = api.local_addr().unwrap_or(config.api.listen);
 
     let open_to_all = embedded && config.is_loopback_only();
-    let node = RunningNode::start(config, &state, open_to_all, first_session());
-    let node = node.map_err(|why| Refusal::new(RefusalKind::Failed, "start the reactors", why))?;
+    let node = RunningNode::start(config, resources, &state, open_to_all, first_session());
+    let node = node.map_err(|reason| reason.refuse("start the node"))?;
     let mut registry = Registry::default();
+    log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
     node.set_metrics(NodeMetrics::new(registry, node.stats().to_vec(), node.scrub_counts(), node.waits()));
     let opened = state.clone();
@@ -63,7 +87,8 @@ fn serve(config: &Config, embedded: bool, drop_newer: bool) -> Result<(), Refusa
     let (stop, shutdown) = http::shutdown();
     let serving = std::thread::Builder::new().name("control".into());
     let names = [&config.api.names[..], &[name.to_string(), host_name()]].concat();
-    let serving = serving.spawn(move || http::serve(api, plane, names, shutdown));
+    let api_connections = node.api_connections();
+    let serving = serving.spawn(move || http::serve(api, plane, names, api_connections, shutdown));
     let serving = serving.map_err(|error| failed("start the control thread", &error))?;
     node.open_all(&opened, drop_newer);
     let bound = match node.listen(&opened) {

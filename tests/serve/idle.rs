@@ -70,7 +70,7 @@ fn assert_idle(process: u32) {
 fn an_idle_node_costs_nothing_alone_or_with_a_connected_host() {
     let (alone, visited) = (Place::new(), Place::new());
     let (alone, visited) = (alone.start(), visited.start());
-    visited.client.create_volume(&volume("ram", Backing::Memory, Some(1 << 30))).unwrap();
+    visited.client.create_volume(&volume("ram", Backing::Memory, Some(256 << 20))).unwrap();
     visited.target("vm", &["ram"]);
     let host = HostOptions { kato_ms: 5000, ..visited.host("vm") };
     let mut controller = Controller::connect(&host).unwrap();

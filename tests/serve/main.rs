@@ -14,6 +14,7 @@ mod initiator;
 mod iscsi;
 mod lanes;
 mod lifecycle;
+mod limits;
 mod log;
 mod node;
 mod qos;

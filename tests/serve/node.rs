@@ -170,8 +170,23 @@ impl Node {
 
     /// What this node has logged so far.
     pub fn log(&self) -> String {
+        self.wait_for_log_thread();
         let bytes = std::fs::read(&self.log).unwrap();
         String::from_utf8(bytes[self.skip..].to_vec()).unwrap()
+    }
+
+    /// Waits until the node's log thread sleeps, which it does only when it has written all queued lines.
+    fn wait_for_log_thread(&self) {
+        let is_writing = || {
+            let tasks =
+                std::fs::read_dir(format!("/proc/{}/task", self.id())).into_iter().flatten().flatten();
+            let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
+            stats.any(|stat| stat.contains("(log) R") || stat.contains("(log) D"))
+        };
+        let deadline = Instant::now() + PATIENCE;
+        while is_writing() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Sends a signal.

@@ -91,6 +91,9 @@ pub struct NodeView {
     pub created_ms: u64,
     /// Number of reactors.
     pub reactors: u32,
+    /// Settings that the node lowered to fit the machine, one sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reduced_limits: Vec<String>,
     /// Addresses that NVMe/TCP listens on.
     #[schema(value_type = Vec<String>)]
     pub nvme_listen: Vec<SocketAddr>,

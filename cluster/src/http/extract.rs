@@ -1,5 +1,6 @@
 //! Reads requests, and answers unreadable ones in the form of every other error.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -9,6 +10,7 @@ use axum::http::{StatusCode, header, request::Parts};
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
+use super::slots::Slot;
 use crate::state::{Refusal, RefusalKind};
 
 /// Largest body of a request, in bytes.
@@ -38,6 +40,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
         if announced_bytes(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
             return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
         }
+        // A client that withholds its body must be as evictable as an idle one.
+        let (slot, uri) = (request.extensions().get::<Arc<Slot>>().cloned(), request.uri().clone());
+        if let Some(slot) = &slot {
+            slot.await_client();
+        }
         let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, state)).await;
         let bytes = match read {
             Ok(Ok(bytes)) => bytes,
@@ -56,6 +63,9 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
                 return bad(StatusCode::REQUEST_TIMEOUT, why);
             }
         };
+        if let Some(slot) = &slot {
+            slot.begin_work(&what, uri.path())?;
+        }
         match axum::Json::<T>::from_bytes(&bytes) {
             Ok(axum::Json(value)) => Ok(ApiJson(value)),
             Err(JsonRejection::JsonDataError(e)) => bad(StatusCode::BAD_REQUEST, cause(&e)),

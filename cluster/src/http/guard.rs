@@ -4,11 +4,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::error::ApiError;
+use super::slots::Slot;
 use crate::patience::answered_within;
 use crate::service::ControlHandle;
 use crate::state::{Refusal, RefusalKind};
@@ -25,12 +26,17 @@ pub struct Guard {
 pub async fn guard(State(Guard { control, names }): State<Guard>, request: Request, next: Next) -> Response {
     let method = label(request.method());
     let what = format!("{method} {}", request.uri().path());
-    let response = if let Some(host) = asked(request.headers()).filter(|host| !is_own(host, &names)) {
+    let slot = request.extensions().get::<Arc<Slot>>().cloned();
+    let mut response = if let Some(host) = asked(request.headers()).filter(|host| !is_own(host, &names)) {
         let why = format!("the request is addressed to {host:?}, which is no name of this node");
         let next = "ask by the node's address; or, if that is a name of it, add it to `names` in [api] of the \
                     configuration and restart the node";
         let refusal = Refusal::new(RefusalKind::Invalid, what, why).next(next);
         ApiError::with_status(StatusCode::MISDIRECTED_REQUEST, refusal).into_response()
+    } else if let Some(Err(overloaded)) =
+        slot.as_ref().map(|slot| slot.begin_work(&what, request.uri().path()))
+    {
+        overloaded.into_response()
     } else {
         let timeout = answered_within(request.uri().path());
         match tokio::time::timeout(timeout, next.run(request)).await {
@@ -48,6 +54,13 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
             }
         }
     };
+    if let Some(slot) = slot {
+        slot.await_client();
+        // Clients that send one request after another are never idle, and would hold their slots for good.
+        if slot.is_contended() {
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+    }
     control.metrics().count_request(method, response.status().as_u16());
     response
 }

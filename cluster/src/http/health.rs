@@ -1,5 +1,7 @@
 //! Status for people, health for supervisors, metrics for Prometheus.
 
+use std::time::{Duration, Instant};
+
 use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
@@ -9,7 +11,12 @@ use utoipa_axum::routes;
 
 use crate::api::{LoadView, Phase, StatusView};
 use crate::metrics::CONTENT_TYPE;
-use crate::service::{ControlHandle, load_view, status_view};
+use crate::service::{ControlHandle, Unanswered, load_view, status_view};
+
+/// How long a reactor may leave a probe unanswered before the node counts as hung.
+const HUNG_AFTER: Duration = Duration::from_secs(2);
+/// That limit during startup and shutdown, when recovery or a checkpoint may occupy a reactor for long.
+const HUNG_AFTER_UNLESS_READY: Duration = Duration::from_secs(120);
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -40,10 +47,29 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     load_view(&state, &live)
 }
 
-/// Whether the process is alive
-#[utoipa::path(get, path = "/healthz", tag = "status", responses((status = 200, body = String)))]
-async fn healthz() -> &'static str {
-    "ok\n"
+/// Whether the node is alive: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)
+#[utoipa::path(
+    get, path = "/healthz", tag = "status",
+    responses((status = 200, body = String), (status = 503, body = String))
+)]
+async fn healthz(State(control): State<ControlHandle>) -> impl IntoResponse {
+    let (node, asked) = (control.node(), Instant::now());
+    while let Some(Unanswered { reactor, waited }) = node.probe(asked) {
+        let is_ready = node.phase() == Phase::Ready;
+        if waited >= if is_ready { HUNG_AFTER } else { HUNG_AFTER_UNLESS_READY } {
+            let why = format!(
+                "the data path hangs: reactor {reactor} has not answered for {} s\n",
+                waited.as_secs()
+            );
+            return (StatusCode::SERVICE_UNAVAILABLE, why);
+        }
+        if !is_ready {
+            break;
+        }
+        // The pause grows with the wait: a healthy reactor answers within the first.
+        tokio::time::sleep((waited / 8).max(Duration::from_millis(1))).await;
+    }
+    (StatusCode::OK, "ok\n".to_owned())
 }
 
 /// Whether the node takes I/O and changes: 503 while it starts or drains

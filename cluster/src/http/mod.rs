@@ -4,7 +4,8 @@
 //!
 //! | What | Bound |
 //! |---|---|
-//! | connections | [`CONNECTIONS_MAX`]; more wait in the kernel's backlog |
+//! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts the longest idle one |
+//! | requests in progress | 3/4 of the connections, then 503; status and health checks are exempt |
 //! | a request's head | 16 KiB, 64 headers, 5 s |
 //! | a request's body | [`BODY_BYTES_MAX`], 5 s |
 //! | answering a request | 30 s |
@@ -24,6 +25,7 @@ mod guard;
 mod health;
 mod hosts;
 mod server;
+mod slots;
 mod snapshots;
 mod targets;
 mod volumes;

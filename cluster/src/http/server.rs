@@ -2,25 +2,30 @@
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
 use super::router;
+use super::slots::{Slot, Slots};
 use crate::service::ControlPlane;
 use crate::state::{Refusal, RefusalKind};
 
-/// Most connections that are served at once.
+/// Most connections that are served at once, on a machine with enough descriptors and memory.
 pub const CONNECTIONS_MAX: usize = 256;
+/// Connections in the kernel's backlog per slot. Evictions work through so many in less than 1 s.
+const BACKLOG_PER_SLOT: usize = 16;
 /// Largest head of a request, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Most headers of a request.
@@ -35,6 +40,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after the kernel could not hand a connection over, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Least time between two warnings about that.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Stops a server from any thread. Dropping it does, too.
 #[derive(Debug)]
@@ -90,7 +97,9 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, Refusal> {
     })
 }
 
-/// Runs the control plane and its API on this thread until `shutdown`. `names`: those of the node, by which it may be asked.
+/// Runs the control plane on this thread until `shutdown`, and the API on another, so that a busy control
+/// task delays no health check. `names`: those of the node, by which it may be asked. `connections_max`: at
+/// least 2.
 ///
 /// Then it stops accepting, finishes the requests in flight, carries out what is in the control
 /// plane's queue, and returns. The store is closed when it returns.
@@ -103,64 +112,76 @@ pub fn serve(
     listener: TcpListener,
     plane: ControlPlane,
     names: Vec<String>,
+    connections_max: usize,
     shutdown: Shutdown,
 ) -> io::Result<()> {
     let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build()?;
-    runtime.block_on(async move {
+        || tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
+    let (control_runtime, api_runtime) = (runtime()?, runtime()?);
+    let listener = {
+        let _context = api_runtime.enter();
         listener.set_nonblocking(true)?;
-        let listener = tokio::net::TcpListener::from_std(listener)?;
-        let router = router(plane.handle(), names.into());
-        let (served, stop_plane) = tokio::sync::oneshot::channel::<()>();
-        let mut plane = tokio::spawn(plane.run(async move {
-            let _ = stop_plane.await;
-        }));
-        tokio::select! {
-            () = accept(listener, router, shutdown) => {}
-            // It ends before it is told to only by a panic; an API without it would be of no use.
-            ended = &mut plane => return ended.map_err(io::Error::other),
-        }
-        let _ = served.send(());
-        plane.await.map_err(io::Error::other)
-    })
+        // Listening again changes the backlog, which the standard library fixes at 128.
+        let backlog = u32::try_from(connections_max * BACKLOG_PER_SLOT).unwrap_or(u32::MAX);
+        TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?
+    };
+    let router = router(plane.handle(), names.into());
+    // Either side ends the other by dropping its end. The plane ends first only by a panic.
+    let (mut api_end, plane_end) = tokio::sync::oneshot::channel::<()>();
+    let api = std::thread::Builder::new().name("api".into()).spawn(move || {
+        api_runtime.block_on(async move {
+            tokio::select! {
+                () = accept(listener, router, Slots::new(connections_max), shutdown) => {}
+                () = api_end.closed() => {}
+            }
+        });
+    })?;
+    let ended = control_runtime.block_on(control_runtime.spawn(plane.run(async move {
+        let _ = plane_end.await;
+    })));
+    api.join().map_err(|_| io::Error::other("the API thread has panicked"))?;
+    ended.map_err(io::Error::other)
 }
 
-async fn accept(listener: tokio::net::TcpListener, router: Router, shutdown: Shutdown) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let mut stop = std::pin::pin!(shutdown.clone().wait());
-    loop {
-        let slot = tokio::select! {
-            biased;
-            () = &mut stop => break,
-            slot = slots.clone().acquire_owned() => slot.expect("the semaphore is never closed"),
-        };
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stop => break,
-            accepted = listener.accept() => accepted,
-        };
-        match accepted {
-            Ok((stream, _)) => {
-                tokio::spawn(connection(stream, router.clone(), shutdown.clone(), slot));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection to the API");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Slots>, shutdown: Shutdown) {
+    let accepting = async {
+        let mut warned: Option<Instant> = None;
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let slot = Arc::new(slots.acquire().await);
+                    tokio::spawn(connection(stream, router.clone(), shutdown.clone(), slot));
+                }
+                Err(error) => {
+                    if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+                        warned = Some(Instant::now());
+                        tracing::warn!(%error, "cannot accept connections to the API; retrying");
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
             }
         }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.clone().wait() => {}
+        () = accepting => {}
     }
     drop(listener);
-    let all = u32::try_from(CONNECTIONS_MAX).expect("a small number");
-    if tokio::time::timeout(STOP_TIMEOUT, slots.acquire_many(all)).await.is_err() {
+    if tokio::time::timeout(STOP_TIMEOUT, slots.drained()).await.is_err() {
         tracing::warn!("some API requests were still in flight when the node stopped");
     }
 }
 
-/// Serves one connection until either side ends it.
-async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: OwnedSemaphorePermit) {
+/// Serves one connection until either side ends it, or it is evicted.
+async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: Arc<Slot>) {
     // Replies are sent whole; waiting for more would only delay them.
     let _ = stream.set_nodelay(true);
-    let service = TowerToHyperService::new(router);
+    let (routes, of_requests) = (TowerToHyperService::new(router), Arc::clone(&slot));
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(Arc::clone(&of_requests));
+        routes.call(request)
+    });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_TIMEOUT)
@@ -170,15 +191,17 @@ async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot:
     let mut connection = std::pin::pin!(connection);
     let deadline = tokio::time::sleep(CONNECTION_TIMEOUT);
     tokio::select! {
-        _ = connection.as_mut() => {}
+        // Eviction goes first, so that no request begins on a connection that is about to be closed.
+        biased;
+        () = slot.evicted() => {}
         () = deadline => {}
+        _ = connection.as_mut() => {}
         () = shutdown.wait() => {
             // Ends after the request in flight, or at once if there is none.
             connection.as_mut().graceful_shutdown();
             let _ = tokio::time::timeout(STOP_TIMEOUT, connection).await;
         }
     }
-    drop(slot);
 }
 
 /// A stream that fails when a write makes no progress for [`WRITE_TIMEOUT`].

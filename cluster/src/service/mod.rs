@@ -13,7 +13,7 @@ pub(crate) use check::check_view;
 pub use check::{CheckedGroup, Damaged};
 pub use control::{ControlHandle, ControlPlane, Done, open};
 pub use metrics::ControlMetrics;
-pub use node::{BoxFuture, Live, LiveController, LiveSession, LiveTarget, Node};
+pub use node::{BoxFuture, Live, LiveController, LiveSession, LiveTarget, Node, Unanswered};
 pub use storage::{Diff, DiffQuery, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
 pub use storage_views::{device_view, volume_group_view};
 pub(crate) use storage_views::{operation_view, snapshot_view};

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use ashlar_env::counts::VolumeCounts;
 
@@ -58,6 +59,15 @@ pub struct LiveTarget {
     pub iscsi_addresses: Vec<SocketAddr>,
 }
 
+/// A reactor that has yet to answer [`Node::probe`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unanswered {
+    /// The reactor's number.
+    pub reactor: u32,
+    /// The age of its oldest unanswered probe.
+    pub waited: Duration,
+}
+
 /// What goes on in a node, gathered when somebody asks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Live {
@@ -65,7 +75,9 @@ pub struct Live {
     pub uptime_ms: u64,
     /// Number of reactors.
     pub reactors: u32,
-    /// How each has spent its time.
+    /// Settings that the node lowered to fit the machine, one sentence each.
+    pub reduced_limits: Vec<String>,
+    /// How each reactor has spent its time.
     pub loads: Vec<ReactorLoadView>,
     /// Every target lets any host in, whatever the state says: only this machine can reach them.
     pub open_to_all: bool,
@@ -129,6 +141,10 @@ pub trait Node: Send + Sync + 'static {
 
     /// Where the node is in its life. `/readyz` and the refusal of changes follow it. Must not block.
     fn phase(&self) -> Phase;
+
+    /// Probes the reactors that have not answered at or after `since`, and returns the one that has been
+    /// silent longest, or `None` once all have answered. `/healthz` polls it. Must not block.
+    fn probe(&self, since: Instant) -> Option<Unanswered>;
 
     /// Metrics in the text format that `/metrics` serves, with the names of `state` and what goes on from `live`: `None` where the
     /// data path has not said. [`crate::metrics::render`] makes it from a registry. Must not block.

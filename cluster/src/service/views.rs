@@ -171,6 +171,7 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
             uptime_ms: live.uptime_ms,
             created_ms,
             reactors: live.reactors,
+            reduced_limits: live.reduced_limits.clone(),
             nvme_listen: live.nvme_listen.clone(),
             iscsi_listen: live.iscsi_listen.clone(),
             changes: state.applied(),

@@ -10,14 +10,14 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::{Phase, ReactorLoadView};
 use ashlar_cluster::client::Client;
 use ashlar_cluster::http::{self, ShutdownTrigger};
 use ashlar_cluster::service::{
     self, BoxFuture, ControlHandle, ControlMetrics, ControlPlane, Live, LiveController, LiveSession,
-    LiveTarget, Node, Storage,
+    LiveTarget, Node, Storage, Unanswered,
 };
 use ashlar_cluster::state::{Action, Backing, Event, Name, Refusal, RefusalKind, State};
 use ashlar_env::counts::VolumeCounts;
@@ -42,6 +42,10 @@ pub struct Notes {
     pub live_delay: Duration,
     /// How long `prepare` takes.
     pub prepare_delay: Duration,
+    /// While true, `prepare` blocks the control thread.
+    pub blocks_control: bool,
+    /// What `probe` returns.
+    pub unanswered: Option<Unanswered>,
 }
 
 pub struct FakeNode {
@@ -63,6 +67,9 @@ impl Node for FakeNode {
                 notes.prepare_delay
             };
             tokio::time::sleep(delay).await;
+            while self.notes.lock().unwrap().blocks_control {
+                std::thread::sleep(Duration::from_millis(1));
+            }
             let what = action.describe();
             let mut notes = self.notes.lock().unwrap();
             notes.prepared += 1;
@@ -130,6 +137,7 @@ impl Node for FakeNode {
                 storage,
                 uptime_ms: 1234,
                 reactors: 2,
+                reduced_limits: Vec::new(),
                 open_to_all: false,
                 nvme_listen: vec!["127.0.0.1:4420".parse().unwrap()],
                 connections: 5,
@@ -151,6 +159,10 @@ impl Node for FakeNode {
 
     fn phase(&self) -> Phase {
         self.notes.lock().unwrap().phase
+    }
+
+    fn probe(&self, _: Instant) -> Option<Unanswered> {
+        self.notes.lock().unwrap().unanswered
     }
 
     fn metrics(&self, _: &State, _: Option<&Live>) -> String {
@@ -186,6 +198,8 @@ impl Server {
             abandoned: 0,
             live_delay: Duration::ZERO,
             prepare_delay: Duration::ZERO,
+            blocks_control: false,
+            unanswered: None,
         };
         let node = Arc::new(FakeNode { notes: Mutex::new(notes), storage: FakeStorage::default(), registry });
         let (store, state) =
@@ -195,8 +209,9 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = http::shutdown();
-        let thread =
-            std::thread::spawn(move || http::serve(listener, plane, vec!["rack1-a".into()], stopped));
+        let thread = std::thread::spawn(move || {
+            http::serve(listener, plane, vec!["rack1-a".into()], http::CONNECTIONS_MAX, stopped)
+        });
         Server { address, node, control, stop: Some(stop), thread: Some(thread), directory: Some(directory) }
     }
 

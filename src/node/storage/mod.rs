@@ -73,9 +73,6 @@ const SILENT: &str =
 /// How long to wait for a device that this node has closed.
 const CLOSING: Duration = Duration::from_secs(2);
 
-/// What a leaf of a map takes in memory, in bytes: 512 entries and what holds them.
-const LEAF_BYTES: u64 = 8 << 10;
-
 /// Names how many bytes are logged between two checkpoints, for tests that want many checkpoints.
 const CHECKPOINT_BYTES: &str = "ASHLAR_TEST_CHECKPOINT_BYTES";
 
@@ -97,8 +94,13 @@ pub(crate) struct NodeStorage {
 }
 
 impl NodeStorage {
-    /// The engine on `reactors`, as `config` wants it.
-    pub fn new(reactors: Vec<ReactorHandle<NodeMessage>>, control: Control, config: &Config) -> Self {
+    /// The engine on `reactors`, as `config` wants it, with the memory limits of `lanes`.
+    pub fn new(
+        reactors: Vec<ReactorHandle<NodeMessage>>,
+        control: Control,
+        config: &Config,
+        lanes: LaneConfig,
+    ) -> Self {
         let seats = Arc::new(Seats::new(reactors));
         Self {
             seats,
@@ -111,15 +113,11 @@ impl NodeStorage {
             scrub: Arc::default(),
             all_devices_present: Arc::default(),
         }
-        .with_engine(config)
+        .with_engine(config, lanes)
     }
 
-    fn with_engine(self, node: &Config) -> Self {
-        let mut config = LaneConfig {
-            leaves_max: usize::try_from(node.memory.map_cache.get() / LEAF_BYTES).unwrap_or(usize::MAX),
-            scrub_bytes_per_second: node.scrub.rate.get(),
-            ..LaneConfig::default()
-        };
+    fn with_engine(self, node: &Config, lanes: LaneConfig) -> Self {
+        let mut config = LaneConfig { scrub_bytes_per_second: node.scrub.rate.get(), ..lanes };
         config.log.latency_floor = SLOW_DEVICE;
         config.log.answer_max = SILENT_DEVICE;
         if let Some(bytes) = std::env::var(CHECKPOINT_BYTES).ok().and_then(|text| text.parse().ok()) {

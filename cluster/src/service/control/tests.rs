@@ -56,6 +56,9 @@ impl Node for Notebook {
             Live::default()
         })
     }
+    fn probe(&self, _: std::time::Instant) -> Option<crate::service::Unanswered> {
+        None
+    }
     fn storage(&self) -> &dyn Storage {
         self
     }
