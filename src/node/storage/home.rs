@@ -63,6 +63,8 @@ pub(super) struct Home {
     pub groups: Groups<ReactorEnv, Device>,
     /// All reactors.
     pub seats: Arc<Seats>,
+    /// The control plane, once it runs.
+    pub control: Control,
     way: Way,
     /// Drains, rebuilds and checks under way, by operation.
     pub drains: RefCell<BTreeMap<u64, Progress>>,
@@ -147,6 +149,7 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
         env: env.clone(),
         groups,
         seats,
+        control: Control::clone(&control),
         way,
         drains: RefCell::default(),
         checks: super::check::Checks::default(),

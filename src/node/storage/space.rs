@@ -1,14 +1,17 @@
 //! The space that is left for log-structured volumes, and whether it is low: what the log, `ashlar status`, `/metrics` and iSCSI
 //! hosts are told comes from here.
 
-use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use ashlar_engine::chunks::Chunks;
+use ashlar_cluster::api::Phase;
+use ashlar_engine::ids::GroupId;
 use ashlar_engine::lane::LaneReport;
+use ashlar_engine::store::pool::Capacity;
 use ashlar_iscsi::scsi::space::Space;
+use uuid::Uuid;
 
 use super::home::Home;
 
@@ -27,13 +30,13 @@ pub(super) struct Gauge {
     /// It is low when less than this part is free, in percent.
     warn_below_percent: u8,
     last: Cell<Space>,
-    /// What segments held in vain, and until when that is believed.
-    stale: Cell<Option<(u64, Instant)>>,
+    /// Reclaimable bytes by device, and when that figure expires.
+    reclaimable: RefCell<Option<(BTreeMap<Uuid, u64>, Instant)>>,
 }
 
 impl Gauge {
     pub fn new(warn_below_percent: u8) -> Self {
-        Self { warn_below_percent, last: Cell::default(), stale: Cell::default() }
+        Self { warn_below_percent, last: Cell::default(), reclaimable: RefCell::default() }
     }
 
     fn threshold(&self, total_bytes: u64) -> u64 {
@@ -72,50 +75,54 @@ impl Gauge {
 }
 
 impl Home {
-    /// The space of all devices that work. What has been overwritten is free, though compaction has to give it back first.
+    /// Measures the free space, counting reclaimable space as free. On devices of unequal size, groups with more
+    /// replicas run out of space first, so the result is that of the replica count with the least free share.
     pub async fn look_at_space(&self) -> Space {
-        let stores = self.groups.pool().stores();
-        let sound = stores.iter().filter(|store| store.failure().is_none());
-        let (total_bytes, mut free_bytes) = sound.fold((0, 0), |(total, free), store| {
-            let info = store.info();
-            let bytes = |slots: u32| u64::from(slots) * u64::from(info.chunk_bytes);
-            (total + bytes(info.slots), free + bytes(info.free))
-        });
-        if total_bytes == 0 {
+        let Some(control) = self.control.get() else { return self.gauge.last.get() };
+        let mut replica_counts = BTreeSet::from([1]);
+        replica_counts.extend(control.state().groups().values().map(|group| group.policy.copies));
+        let tightest = |reclaimable: &BTreeMap<Uuid, u64>| {
+            let all =
+                replica_counts.iter().map(|replicas| self.groups.pool().capacity(*replicas, reclaimable));
+            let free_share = |it: &Capacity| it.free_bytes as f64 / it.total_bytes.max(1) as f64;
+            all.min_by(|a, b| free_share(a).total_cmp(&free_share(b))).unwrap_or_default()
+        };
+        let mut capacity = tightest(&BTreeMap::new());
+        // Other reactors are not woken while there is enough anyway.
+        if capacity.free_bytes < self.gauge.enough(capacity.total_bytes).max(capacity.total_bytes / 2) {
+            // During startup and shutdown, groups that are closed for the moment would cause a false warning.
+            if control.node().phase() != Phase::Ready {
+                return self.gauge.last.get();
+            }
+            let Some(reclaimable) = self.reclaimable_bytes().await else { return self.gauge.last.get() };
+            capacity = tightest(&reclaimable);
+        }
+        if capacity.total_bytes == 0 {
             // Without devices it is neither low nor enough.
             return self.gauge.last.get();
         }
-        // What thick volumes have reserved and not taken yet is free for nobody else.
-        let pool = self.groups.pool();
-        free_bytes = free_bytes.saturating_sub(pool.promised() * u64::from(pool.info().chunk_bytes));
-        // Other reactors are not woken while there is enough anyway.
-        if free_bytes < self.gauge.enough(total_bytes).max(total_bytes / 2) {
-            let Some(stale) = self.stale_bytes_of_all().await else { return self.gauge.last.get() };
-            free_bytes = (free_bytes + stale).min(total_bytes);
-        }
-        self.gauge.read(total_bytes, free_bytes)
+        self.gauge.read(capacity.total_bytes, capacity.free_bytes)
     }
 
-    /// The same of all reactors; `None` while there is a group that is not open, as at a start: nobody knows that of it.
-    async fn stale_bytes_of_all(&self) -> Option<u64> {
+    /// Returns the bytes that compaction can reclaim, by device; `None` if a reactor does not answer. A group that
+    /// is not open reclaims nothing.
+    async fn reclaimable_bytes(&self) -> Option<BTreeMap<Uuid, u64>> {
         let begun = Instant::now();
-        if let Some((stale, _)) = self.gauge.stale.get().filter(|(_, until)| begun < *until) {
-            return Some(stale);
+        if let Some((cached, _)) = self.gauge.reclaimable.borrow().clone().filter(|(_, until)| begun < *until)
+        {
+            return Some(cached);
         }
-        let look = |home: Rc<Self>| async move { (home.stale_bytes(), home.groups.open_groups()) };
-        let looks = self.seats.run_on_all(look).await.ok()?;
-        let open: BTreeSet<_> = looks.iter().flat_map(|(_, open)| open.iter().copied()).collect();
-        let all_open = self.groups.pool().groups().is_subset(&open);
-        let stale = looks.iter().map(|(stale, _)| stale).sum();
+        let look = |home: Rc<Self>| async move {
+            let reports = home.groups.reports().into_iter();
+            reports.map(|(group, lane)| (group, stale_bytes(&lane))).collect::<Vec<_>>()
+        };
+        let by_group: BTreeMap<GroupId, u64> =
+            self.seats.run_on_all(look).await.ok()?.into_iter().flatten().collect();
+        let by_device = self.groups.pool().apportion(&by_group);
         // All segments are gone through for that, a million perhaps, and hosts wait meanwhile: a hundredth of the time at most.
         let age_max = (begun.elapsed() * 100).min(STALE_AGE_MAX);
-        self.gauge.stale.set(all_open.then(|| (stale, Instant::now() + age_max)));
-        all_open.then_some(stale)
-    }
-
-    /// What segments of this reactor's groups take beyond what lives in them, or is reserved in them.
-    fn stale_bytes(&self) -> u64 {
-        self.groups.reports().values().map(stale_bytes).sum()
+        self.gauge.reclaimable.replace(Some((by_device.clone(), Instant::now() + age_max)));
+        Some(by_device)
     }
 }
 

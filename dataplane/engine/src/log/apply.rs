@@ -128,8 +128,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let fails =
                 |replica: &Replica<C::Chunk>| replica.shard == failed.shard && replica.chunk.is_failing();
             let mut state = self.state.borrow_mut();
-            // The device may have been replaced by another since.
-            if !old.iter().any(fails) || state.current.replicas.iter().any(fails) {
+            let device_in = |replicas: &[Replica<C::Chunk>]| {
+                let replica = replicas.iter().find(|replica| replica.shard == failed.shard);
+                replica.map(|replica| replica.chunk.device())
+            };
+            // The replica may have moved to another device since.
+            let has_moved = old.iter().any(fails) || device_in(&old) != device_in(&state.current.replicas);
+            if !has_moved || state.current.replicas.iter().any(fails) {
                 state.break_shard(failed);
             }
             drop(state);

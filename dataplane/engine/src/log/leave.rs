@@ -82,6 +82,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 let wider = Spare::Ready(wider);
                 self.give_back(if is_next { std::mem::replace(&mut spare, wider) } else { wider });
             }
+            // The preallocated segment may be on another device, which may have failed unnoticed by the log.
+            if matches!(&spare, Spare::Ready(next) if !next.failing().without(broken).is_empty()) {
+                self.give_back(std::mem::replace(&mut spare, Spare::Missing));
+            }
             if let Spare::Ready(mut next) = spare {
                 next.replicas.retain(|replica| !broken.contains(replica.shard));
                 self.segments.leave(next.segment, broken);

@@ -34,6 +34,8 @@ enum Step {
     Refuse(Vec<Queued>),
     /// What is next takes no space, and needs a segment from the reserve.
     Reserved,
+    /// The preallocated segment is on a failed device that the current segment does not use.
+    ReplaceSpare,
     /// Nothing can be sent now.
     Wait,
 }
@@ -96,6 +98,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     self.make_reserved_spare();
                     return moved;
                 }
+                Step::ReplaceSpare => {
+                    self.replace_spare();
+                    return moved;
+                }
                 Step::Refuse(mut refused) => {
                     self.make_spare();
                     self.end(&mut refused, &Err(LogError::Full));
@@ -141,7 +147,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if !rolls {
             return Step::Record(self.collect(&mut state));
         }
-        if matches!(state.spare, Spare::Ready(_)) {
+        if let Spare::Ready(spare) = &state.spare {
+            if !spare.failing().without(state.current.failing()).is_empty() {
+                return Step::ReplaceSpare;
+            }
             let asked = state.queue.pop_front_if(|queued| matches!(queued.item, Item::Roll));
             return Step::Next(asked);
         }

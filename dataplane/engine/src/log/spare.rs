@@ -1,6 +1,8 @@
 //! The segment made ahead.
 
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::Poll;
 
 use ashlar_env::Env;
 
@@ -80,15 +82,48 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let number = state.tries;
         state.spare = Spare::Making(number);
         let shards = state.healthy();
+        let may_be_pinned = shards.len() > 1 && state.is_rolling();
         drop(state);
         let shared = Rc::clone(self);
         self.env.spawn(async move {
-            let made = shared.make_segment(shards, reserved).await;
+            let mut made = shared.make_segment(shards, reserved).await;
+            let error = made.as_ref().err().map(|failed| &failed.error);
+            if may_be_pinned && matches!(error, Some(StoreError::Full | StoreError::NoDevice)) {
+                // The previous segment pins its devices until it is sealed: see `store/pool/placement.rs`.
+                if shared.is_wanted_after_roll(number).await {
+                    made = shared.make_segment(shards, reserved).await;
+                }
+            }
             if let Some(segment) = shared.spare_made(number, reserved, made) {
                 // What cannot be deleted now is found by the next recovery.
                 let _ = shared.segments.delete(segment, shared.epoch).await;
             }
         });
+    }
+
+    /// Waits until all segments before the current one are sealed. Returns true if the log still waits for
+    /// attempt `number` to preallocate a segment.
+    async fn is_wanted_after_roll(&self, number: u64) -> bool {
+        poll_fn(|cx| {
+            let mut state = self.state.borrow_mut();
+            let is_awaited = matches!(state.spare, Spare::Making(wanted) if wanted == number);
+            let is_wanted = is_awaited && state.failed.is_none() && !state.closed;
+            if is_wanted && state.is_rolling() {
+                // Data waits: the rest of the current segment may be all that is left for freeing space.
+                state.full = true;
+                state.settlers.push(cx.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(is_wanted)
+        })
+        .await
+    }
+
+    /// Replaces the preallocated segment. The log has not written to it, so nothing is lost.
+    pub fn replace_spare(self: &Rc<Self>) {
+        let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
+        self.give_back(spare);
+        self.make_spare();
     }
 
     /// Makes a segment on `shards`, perhaps from the stores' reserve; a store that does not answer in time has failed if another

@@ -5,6 +5,7 @@ use std::task::Waker;
 
 use ashlar_env::Instant;
 
+use crate::chunks::Chunk;
 use crate::ids::SegmentId;
 use crate::segment::{Replicas, SHARDS_MAX, ShardError, ShardSet, no_answer};
 
@@ -57,6 +58,14 @@ impl<K> Open<K> {
     }
 }
 
+impl<K: Chunk> Open<K> {
+    /// Returns the replicas whose devices have failed.
+    pub fn failing(&self) -> ShardSet {
+        let failing = self.replicas.iter().filter(|replica| replica.chunk.is_failing());
+        failing.map(|replica| replica.shard).collect()
+    }
+}
+
 /// The segment made ahead.
 pub(super) enum Spare<K> {
     /// There is none, and none is being made: the last try failed.
@@ -105,6 +114,11 @@ impl<K> State<K> {
     /// The replicas written to that have not failed.
     pub fn healthy(&self) -> ShardSet {
         self.current.shards().without(self.broken)
+    }
+
+    /// Returns true while a segment before the current one has records in flight or is not sealed yet.
+    pub fn is_rolling(&self) -> bool {
+        self.unsealed > 0 || self.applied.segment != self.current.segment
     }
 
     /// Whether the log has to go on in a segment on other stores: a replica that is written to is to be left behind, or

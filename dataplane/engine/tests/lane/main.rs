@@ -7,6 +7,7 @@ mod at_once;
 mod atomic;
 mod away;
 mod buffers;
+mod capacity;
 mod copies;
 mod crash;
 mod crowd;

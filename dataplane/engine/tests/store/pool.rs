@@ -173,7 +173,7 @@ fn both_replicas_of_a_segment_are_made_again_where_they_were() {
         for (segment, first) in [(1, 0), (2, 1)] {
             let stores = CopyStore::all(&pool, 2);
             for at in [first, 1 - first] {
-                stores[usize::from(at)].create(shard(segment, at), Epoch(1)).await.unwrap();
+                stores[usize::from(at)].create(shard(segment, at), Epoch(segment.into())).await.unwrap();
             }
             if segment == 1 {
                 continue;
@@ -181,7 +181,7 @@ fn both_replicas_of_a_segment_are_made_again_where_they_were() {
             assert!(homes(1)[0] == homes(2)[1] && homes(1)[1] == homes(2)[0]);
             for at in 0..2 {
                 let other_name = shard(1, at + SHARDS_MAX as u8);
-                let again = stores[usize::from(at)].create(other_name, Epoch(1)).await.unwrap();
+                let again = stores[usize::from(at)].create(other_name, Epoch(2)).await.unwrap();
                 assert_eq!(again.device(), homes(1)[usize::from(at)]);
             }
         }

@@ -4,35 +4,30 @@
 //! two shards of one segment are never on one device. So a copy is not tied to a device, and one that failed takes no
 //! copy out of the group for longer than it takes to begin new segments elsewhere.
 //!
-//! Segments of the log keep to the devices of those before them, as long as these take chunks: a device that fails while
-//! one segment follows another must not take different shards of the two, or the log would have no replica left that has
-//! everything. And a shard whose device has failed does not go to that of another: it is the one that is missing then.
+//! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
-use std::cell::Cell;
 use std::future::Future;
-use std::rc::Rc;
 
 use ashlar_env::{Disk, Env};
-use uuid::Uuid;
 
 use super::drain::is_sealed;
+use super::placement::Pin;
 use super::promise::most_segments;
 use super::{Inner, Pool, PoolChunk, Wish};
 use crate::chunks::{ChunkStat, Chunks, Help, Promise, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use crate::segment::SHARDS_MAX;
 
 /// The store of one shard in a pool. Cloning gives the same.
 pub struct CopyStore<E, D> {
     pool: Pool<E, D>,
     shard: u8,
-    /// The devices that have the log's last segment, by shard.
-    homes: Rc<[Cell<Option<Uuid>>]>,
+    replicas: usize,
 }
 
 impl<E, D> Clone for CopyStore<E, D> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), shard: self.shard, homes: Rc::clone(&self.homes) }
+        Self { pool: self.pool.clone(), shard: self.shard, replicas: self.replicas }
     }
 }
 
@@ -62,14 +57,38 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let places = self.places.borrow();
         usize::from(id.shard) >= SHARDS_MAX || places.range(names).any(|(_, place)| is_sealed(place))
     }
+
+    /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest first.
+    /// Includes chunks that are being created. The log seals a segment only after it has applied all records up
+    /// to that segment's end, so the search stops at the first sealed replica.
+    pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
+        let bound = |segment| ChunkId { segment: SegmentId(segment), shard: 0, ..new };
+        let places = self.places.borrow();
+        let mut open: Vec<(SegmentId, Pin)> = Vec::new();
+        for (id, place) in places.range(bound(0)..bound(u32::MAX)).rev() {
+            if id.kind != SegmentKind::Log || *id == new {
+                continue;
+            }
+            if is_sealed(place) {
+                open.retain(|(segment, _)| *segment > id.segment);
+                break;
+            }
+            let written = Self::stat(place).filter(|stat| stat.epoch == epoch).map(|_| place.device.get());
+            if let Some(device) =
+                written.or(place.coming.get()).filter(|_| usize::from(id.shard) < SHARDS_MAX)
+            {
+                open.push((id.segment, Pin { device, replica: id.shard }));
+            }
+        }
+        open.into_iter().map(|(_, pin)| pin).collect()
+    }
 }
 
 impl<E: Env, D: Disk> CopyStore<E, D> {
     /// The stores of shards 0 to `copies` - 1 in `pool`.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, copies: usize) -> Vec<Self> {
-        let homes: Rc<[Cell<Option<Uuid>>]> = (0..copies).map(|_| Cell::new(None)).collect();
-        let store = |shard| Self { pool: pool.clone(), shard, homes: Rc::clone(&homes) };
+        let store = |shard| Self { pool: pool.clone(), shard, replicas: copies };
         (0..copies as u8).map(store).collect()
     }
 
@@ -79,27 +98,14 @@ impl<E: Env, D: Disk> CopyStore<E, D> {
         epoch: Epoch,
         from_reserve: bool,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        let sticks =
-            id.kind == SegmentKind::Log && self.homes.len() > 1 && !self.pool.inner.is_made_again(id);
         let mut wish = Wish::default();
-        if self.homes.len() > 1 {
+        if self.replicas > 1 {
             // Rather than there the segment has a replica less.
             wish.off = self.pool.inner.hanging();
+            let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_made_again(id);
+            wish.log = is_new_log.then_some((epoch, self.replicas));
         }
-        if sticks {
-            let others = self.homes.iter().enumerate().filter(|(shard, _)| *shard != usize::from(self.shard));
-            wish.on = self.homes[usize::from(self.shard)].get();
-            wish.off.extend(others.filter_map(|(_, home)| home.get()));
-        }
-        let created = self.pool.begin_create(id, epoch, from_reserve, wish);
-        let (homes, shard) = (Rc::clone(&self.homes), usize::from(self.shard));
-        async move {
-            let chunk = created.await?;
-            if sticks {
-                homes[shard].set(Some(chunk.device()));
-            }
-            Ok(chunk)
-        }
+        self.pool.begin_create(id, epoch, from_reserve, wish)
     }
 
     /// Whether a chunk of this name is of this shard, under either of the names that a replica may have.
@@ -112,7 +118,7 @@ impl<E: Env, D: Disk> Chunks for CopyStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        self.pool.info_for(self.homes.len())
+        self.pool.info_for(self.replicas)
     }
 
     fn can_hold(&self, beside: usize) -> bool {

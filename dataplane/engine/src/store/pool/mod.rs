@@ -1,6 +1,6 @@
 //! Several chunk stores of one node as one.
 //!
-//! A new chunk goes to the store with most free space of those that have no other shard of the same segment; where there
+//! A new chunk goes to a store that has no other replica of the same segment (`placement.rs`); if there
 //! is none, it is refused. Reads and appends go straight to the store that has the chunk: a handle knows it. Fences are raised
 //! on every store, so it does not matter which one a writer's chunks are on; a store that comes to the pool takes over
 //! the pool's fences, and the pool its, before it gets a chunk.
@@ -10,11 +10,13 @@
 //!
 //! Slots may be *promised* to lanes: see [`Chunks::promise`]. Where none is free, lanes ask each other: [`Chunks::ask_others`].
 
+mod capacity;
 mod copies;
 mod drain;
 mod error;
 mod help;
 mod patience;
+mod placement;
 mod promise;
 mod whole;
 
@@ -41,11 +43,13 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, S
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
 use crate::segment::SHARDS_MAX;
 use crate::signal::Signal;
+pub use capacity::Capacity;
 pub use copies::CopyStore;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use help::Helpers;
 use patience::Patience;
+use placement::{Candidate, FreeSlots, Pin, Request, choose};
 use promise::{Places, Promises};
 
 /// How long other devices are waited for once one has a fence durably: much less than a recovery waits for all of it.
@@ -92,18 +96,14 @@ impl<E: Env, D: Disk> Member<E, D> {
     }
 }
 
-/// Where a chunk is wanted, if it can be.
+/// Constraints on the device of a new chunk.
 #[derive(Clone, Default)]
 struct Wish {
-    /// There rather than elsewhere.
-    on: Option<Uuid>,
-    /// Not there.
+    /// For a new segment of a replicated log: the writer's epoch and the replica count.
+    log: Option<(Epoch, usize)>,
+    /// Devices to avoid.
     off: SmallVec<[Uuid; 4]>,
 }
-
-/// How well a store suits a chunk: whether it is where it is wanted, whether it has made all chunks that it was asked for, and free slots.
-/// A segment whose other replicas a device has kept waiting must not have its only one there.
-type Rank = (bool, bool, u32);
 
 /// Where a chunk is.
 struct Place<E, D> {
@@ -537,41 +537,40 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     /// Whether every store that takes chunks has another shard of the segment.
     fn is_alone(&self, id: ChunkId, except: &[Uuid], wish: &Wish) -> bool {
-        let mut siblings = self.siblings(id);
+        let (mut siblings, pins) = (self.siblings(id), self.pins(id, wish));
         siblings.extend(&wish.off);
+        siblings.extend(pins.iter().filter(|pin| pin.replica != id.shard).map(|pin| pin.device));
         let takes = |member: &&Rc<Member<E, D>>| {
             let device = member.store.device();
-            let open = !member.closed.get() && !member.store.info().failed;
-            open && !siblings.contains(&device) && !except.contains(&device)
+            member.is_open() && !siblings.contains(&device) && !except.contains(&device)
         };
         !siblings.is_empty() && !self.members.borrow().iter().any(|member| takes(&member))
     }
 
-    /// The store for a chunk: of those without a sibling the one with most space.
+    /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
     fn best(&self, id: ChunkId, tried: &[Uuid], from_reserve: bool, wish: &Wish) -> Option<ChunkStore<E, D>> {
-        let free = |store: &ChunkStore<E, D>| {
-            if from_reserve { store.free_with_reserve() } else { store.info().free }
+        let candidate = |member: &Rc<Member<E, D>>| {
+            let (store, device) = (&member.store, member.store.device());
+            let for_hosts = store.info().free;
+            let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
+            let is_usable = member.is_open() && !wish.off.contains(&device);
+            let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
+            let free = FreeSlots { for_hosts, for_chunk };
+            (is_usable && has_slot).then(|| Candidate { device, free, is_busy: store.is_creating() })
         };
-        let siblings = self.siblings(id);
-        let mut best: Option<(Rank, ChunkStore<E, D>)> = None;
-        for member in self.members.borrow().iter() {
-            let store = &member.store;
-            let space = free(store);
-            let device = store.device();
-            let others = siblings.contains(&device) || wish.off.contains(&device);
-            let taken = tried.contains(&device) || others;
-            if member.closed.get() || store.info().failed || space == 0 || taken {
-                continue;
-            }
-            if !from_reserve && !self.can_spare(device) {
-                continue;
-            }
-            let rank = (wish.on == Some(device), !store.is_creating(), space);
-            if best.as_ref().is_none_or(|(highest, _)| rank > *highest) {
-                best = Some((rank, store.clone()));
-            }
-        }
-        best.map(|(_, store)| store)
+        let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
+        let mut excluded = self.siblings(id);
+        excluded.extend(tried);
+        let replicas = wish.log.map_or(1, |(_, replicas)| replicas);
+        let request =
+            Request { replica: id.shard, replicas, excluded: &excluded, pins: &self.pins(id, wish) };
+        let device = choose(&request, &candidates)?;
+        self.member(device).ok().map(|member| member.store.clone())
+    }
+
+    /// Returns the open log chunks that constrain the placement of chunk `id`, newest first.
+    fn pins(&self, id: ChunkId, wish: &Wish) -> Vec<Pin> {
+        wish.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
     /// The devices that have other shards of the segment. The two names that one replica may have are of one shard.

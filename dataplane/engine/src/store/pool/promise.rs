@@ -65,7 +65,7 @@ impl<E, D> Places<E, D> {
     }
 
     /// The chunks that a lane has, or has asked for.
-    fn held(&self, lane: LaneId) -> u32 {
+    pub fn held(&self, lane: LaneId) -> u32 {
         self.held.get(&lane).copied().unwrap_or(0)
     }
 }
@@ -74,7 +74,7 @@ impl<E, D> Places<E, D> {
 pub(super) type Promises = BTreeMap<LaneId, Promise>;
 
 /// Segments of so many replicas each that are outstanding, by the number of replicas.
-type Demands = BTreeMap<u8, u64>;
+pub(super) type Demands = BTreeMap<u8, u64>;
 
 impl<E: Env, D: Disk> Inner<E, D> {
     /// Promises a lane what is asked for, in place of what it was promised before; `force`: also where it cannot be had now.
@@ -115,7 +115,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     /// What each lane was promised and has not taken.
-    fn demands(&self) -> Demands {
+    pub fn demands(&self) -> Demands {
         let places = self.places.borrow();
         let mut demands = Demands::new();
         for (lane, promise) in self.promises.borrow().iter() {
@@ -161,6 +161,21 @@ pub(super) fn most_segments(copies: usize, mut free: Vec<u64>) -> u64 {
     (0..copies).map(without).min().unwrap_or(0)
 }
 
+/// Returns how many segments of `copies` replicas fit on devices with so many free slots, in addition to `demands`.
+pub(super) fn most_segments_beside(demands: &Demands, copies: u8, free: &[u64]) -> u64 {
+    let fits = |segments: u64| {
+        let mut all = demands.clone();
+        *all.entry(copies).or_default() += segments;
+        find_devices(&all, free)
+    };
+    let (mut least, mut most) = (0, most_segments(copies.into(), free.to_vec()));
+    while least < most {
+        let middle = most - (most - least) / 2;
+        if fits(middle) { least = middle } else { most = middle - 1 }
+    }
+    least
+}
+
 /// Whether segments find places on devices with so many free slots, each replica on another one.
 fn find_devices(demands: &Demands, free: &[u64]) -> bool {
     let (mut segments, mut chunks) = (0, 0);
@@ -195,6 +210,21 @@ mod tests {
             free in proptest::collection::vec(0u64..15, 0..5),
         ) {
             prop_assert_eq!(find_devices(&demands, &free), place(&demands, &free));
+        }
+
+        #[test]
+        fn the_free_space_beside_reservations_can_be_placed_and_no_more(
+            demands in proptest::collection::btree_map(1u8..4, 0u64..6, 0..3),
+            copies in 1u8..4,
+            free in proptest::collection::vec(0u64..25, 0..5),
+        ) {
+            let with = |segments| {
+                let mut all = demands.clone();
+                *all.entry(copies).or_default() += segments;
+                place(&all, &free)
+            };
+            let most = most_segments_beside(&demands, copies, &free);
+            prop_assert!((most == 0 || with(most)) && !with(most + 1));
         }
 
         #[test]

@@ -1,0 +1,170 @@
+//! The placement rule: which device gets a new chunk. It is a pure function, [`choose`].
+//!
+//! **Capacity.** Placing each segment of N replicas on the N devices with the most free slots fills a pool as
+//! far as the replica count allows, for any mix of device sizes (see `promise.rs`). The rule stays close to
+//! that.
+//!
+//! **Safety.** The log tracks failures by replica index, and it has several segments open at a time: the
+//! current one, the preallocated one, and earlier ones with records in flight. If one device held replica 0
+//! of one of them and replica 1 of another, its failure would take out both replicas. So a device that holds
+//! an open log chunk is *pinned* to that chunk's replica index. A replica moves only to a device that no
+//! other replica pins, and its old device becomes available to the others once its segments there are sealed.
+
+use uuid::Uuid;
+
+/// Free slots of a device, in the order in which they count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FreeSlots {
+    /// Slots available to host writes.
+    pub for_hosts: u32,
+    /// Slots available to this chunk, which may be allowed to use the reserve.
+    pub for_chunk: u32,
+}
+
+/// A working device that has a slot for the chunk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub device: Uuid,
+    pub free: FreeSlots,
+    /// True while the device is creating another chunk. It may be hanging, so idle devices are preferred: a
+    /// segment whose other replicas timed out on a device must not have its only replica there.
+    pub is_busy: bool,
+}
+
+/// An open chunk of a lane's log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pin {
+    pub device: Uuid,
+    pub replica: u8,
+}
+
+/// The chunk to place.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request<'a> {
+    /// The chunk's replica index.
+    pub replica: u8,
+    /// The replica count of the chunk's lane.
+    pub replicas: usize,
+    /// Devices that hold another replica of the segment, or that have already rejected the chunk.
+    pub excluded: &'a [Uuid],
+    /// For a new log segment, the open chunks of the log, newest first. Empty for all other chunks.
+    pub pins: &'a [Pin],
+}
+
+impl Request<'_> {
+    /// Returns true if `device` may hold the chunk, given a free slot.
+    pub fn allows(&self, device: Uuid) -> bool {
+        let is_pinned_by_other = |pin: &Pin| pin.device == device && pin.replica != self.replica;
+        !self.excluded.contains(&device) && !self.pins.iter().any(is_pinned_by_other)
+    }
+
+    /// Returns the device of the newest open log chunk of `replica`, if that device is a candidate.
+    fn current<'c>(&self, replica: u8, candidates: &'c [Candidate]) -> Option<&'c Candidate> {
+        let pin = self.pins.iter().find(|pin| pin.replica == replica)?;
+        candidates.iter().find(|candidate| candidate.device == pin.device)
+    }
+}
+
+/// Returns the device for a chunk, or `None` if no candidate may hold it.
+pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<Uuid> {
+    let allowed = candidates.iter().filter(|candidate| request.allows(candidate.device));
+    // Reversed, so that the first of equal devices wins.
+    let best = allowed.rev().max_by_key(|candidate| (!candidate.is_busy, candidate.free))?;
+    let current = request.current(request.replica, candidates);
+    let Some(current) = current.filter(|current| request.allows(current.device)) else {
+        return Some(best.device);
+    };
+    // A replica stays while its device is among the N emptiest. If it always took the emptiest one, it would
+    // alternate between two devices and keep both pinned.
+    let rank = candidates.iter().filter(|candidate| candidate.free >= current.free).count();
+    // A move pins a second device, which a replica without a device may need.
+    let all_placed =
+        (0..request.replicas as u8).all(|replica| request.current(replica, candidates).is_some());
+    let moves = rank > request.replicas && all_placed && !best.is_busy && best.free > current.free;
+    Some(if moves { best.device } else { current.device })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use proptest::prelude::*;
+
+    use super::super::promise::most_segments;
+    use super::*;
+
+    fn candidates(free: &[u32]) -> Vec<Candidate> {
+        let candidate = |(at, &slots): (usize, &u32)| Candidate {
+            device: Uuid::from_u128(at as u128),
+            free: FreeSlots { for_hosts: slots, for_chunk: slots },
+            is_busy: false,
+        };
+        free.iter().enumerate().filter(|(_, slots)| **slots > 0).map(candidate).collect()
+    }
+
+    /// Places one segment replica by replica, as the pool does. `open`: the log's open segments, newest first.
+    fn place(free: &mut [u32], replicas: usize, open: &VecDeque<Vec<Pin>>) -> Option<Vec<Pin>> {
+        let (mut left, mut segment) = (free.to_vec(), Vec::<Pin>::new());
+        for replica in 0..replicas as u8 {
+            let excluded: Vec<_> = segment.iter().map(|pin| pin.device).collect();
+            let pins: Vec<_> = segment.iter().chain(open.iter().flatten()).copied().collect();
+            let request = Request { replica, replicas, excluded: &excluded, pins: &pins };
+            let device = choose(&request, &candidates(&left))?;
+            left[device.as_u128() as usize] -= 1;
+            segment.push(Pin { device, replica });
+        }
+        free.copy_from_slice(&left);
+        Some(segment)
+    }
+
+    /// Fills the devices from `logs` logs in turn, each with up to `open_max` unsealed segments when it asks
+    /// for the next. Returns the number of segments placed before the first failure.
+    fn fill(mut free: Vec<u32>, replicas: usize, logs: usize, open_max: usize) -> u64 {
+        let mut logs = vec![VecDeque::new(); logs];
+        for placed in 0.. {
+            let turn = placed % logs.len();
+            let open = &mut logs[turn];
+            let segment = place(&mut free, replicas, open).or_else(|| {
+                // The log tries again once all segments before the current one are sealed.
+                open.truncate(1);
+                place(&mut free, replicas, open)
+            });
+            let Some(segment) = segment else { return placed as u64 };
+            open.push_front(segment);
+            let pins = || open.iter().flatten();
+            assert!(
+                pins().all(|a| pins().all(|b| a.device != b.device || a.replica == b.replica)),
+                "one device failure would take out two replicas: {open:?}"
+            );
+            open.truncate(open_max);
+        }
+        unreachable!("the devices fill up")
+    }
+
+    /// Free slots of a device: from the smallest that a node accepts (1 GiB) to 40 times that.
+    fn device_slots() -> impl Strategy<Value = u32> {
+        prop_oneof![Just(50_u32), 50_u32..200, 50_u32..2000]
+    }
+
+    proptest! {
+        #[test]
+        fn logs_fill_90_percent_of_what_the_replica_count_allows(
+            free in proptest::collection::vec(device_slots(), 1..10),
+            replicas in 1_usize..=3,
+            logs in 1_usize..5,
+            open_max in 0_usize..4,
+        ) {
+            let possible = most_segments(replicas, free.iter().map(|slots| u64::from(*slots)).collect());
+            let placed = fill(free, replicas, logs, open_max);
+            prop_assert!(placed <= possible && placed * 10 >= possible * 9, "{placed} of {possible}");
+        }
+    }
+
+    #[test]
+    fn a_log_with_a_missing_replica_leaves_the_other_devices_unpinned() {
+        let pins = [Pin { device: Uuid::from_u128(0), replica: 1 }];
+        let request = |replica| Request { replica, replicas: 2, excluded: &[], pins: &pins };
+        assert_eq!(choose(&request(1), &candidates(&[1, 9, 9])), Some(Uuid::from_u128(0)));
+        assert_eq!(choose(&request(0), &candidates(&[9, 0, 0])), None);
+    }
+}
