@@ -26,6 +26,7 @@ fn create(index: u64) -> Command {
         copies: None,
         lanes: None,
         limits: ashlar_cluster::state::QosLimits::default(),
+        lazy: false,
     };
     Command { time_ms: index, action: Action::CreateVolume(new) }
 }

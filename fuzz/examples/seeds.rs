@@ -104,6 +104,7 @@ fn requests() -> Seeds {
             copies: Some(2),
             lanes: Some(4),
             limits: QosLimits::default(),
+            lazy: false,
         })
     };
     let cut = |text: &str, id: u64| Action::CreateSnapshot {
@@ -127,6 +128,7 @@ fn requests() -> Seeds {
             copies: None,
             lanes: None,
             limits: QosLimits::default(),
+            lazy: false,
         }),
         Action::CreateTarget(NewTarget {
             id: uuid(3),

@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::rc::Rc;
 
+use ashlar_engine::groups::UnwrittenDisk;
 use ashlar_engine::lane::VolumeDisk;
 use ashlar_engine::remote::AnyStore;
 use ashlar_env::buf::{Buf, BufMut};
@@ -12,8 +13,29 @@ use ashlar_env::units::ByteRange;
 use ashlar_runtime::{Device, ReactorEnv};
 use ashlar_volume::Replaceable;
 
+type LaneDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
+
 /// A volume of the engine.
-pub(crate) type LogDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
+pub(crate) enum LogDisk {
+    Lane(LaneDisk),
+    /// Its group had never been written when the disk was last used.
+    Unwritten(UnwrittenDisk<ReactorEnv, Device>),
+}
+
+impl LogDisk {
+    /// Returns the disk for the next operation, and switches to the lane once there is one.
+    fn now(&mut self) -> Now {
+        if let Self::Unwritten(disk) = self
+            && let Some(disk) = disk.materialized()
+        {
+            *self = Self::Lane(disk);
+        }
+        match self {
+            Self::Lane(disk) => Now::Log(disk.clone()),
+            Self::Unwritten(disk) => Now::Unwritten(disk.clone()),
+        }
+    }
+}
 
 /// A disk of either kind.
 #[derive(Clone)]
@@ -29,7 +51,8 @@ pub(crate) enum NodeDisk {
 enum Now {
     Device(Device),
     Image(Replaceable<Device>),
-    Log(LogDisk),
+    Log(LaneDisk),
+    Unwritten(UnwrittenDisk<ReactorEnv, Device>),
 }
 
 impl NodeDisk {
@@ -37,7 +60,7 @@ impl NodeDisk {
         match self {
             Self::Device(device) => Now::Device(device.clone()),
             Self::Image(disk) => Now::Image(disk.clone()),
-            Self::Log(disk) => Now::Log(disk.borrow().clone()),
+            Self::Log(disk) => disk.borrow_mut().now(),
         }
     }
 }
@@ -52,6 +75,7 @@ macro_rules! pass {
                 Now::Device($it) => $operation.await,
                 Now::Image($it) => $operation.await,
                 Now::Log($it) => Box::pin($operation).await,
+                Now::Unwritten($it) => Box::pin($operation).await,
             }
         }
     }};
@@ -66,6 +90,7 @@ macro_rules! pass_flat {
                 Now::Device($it) => $operation.await,
                 Now::Image($it) => $operation.await,
                 Now::Log($it) => $operation.await,
+                Now::Unwritten($it) => Box::pin($operation).await,
             }
         }
     }};
@@ -76,7 +101,10 @@ impl Disk for NodeDisk {
         match self {
             Self::Device(device) => device.info(),
             Self::Image(disk) => disk.info(),
-            Self::Log(volume) => volume.borrow().info(),
+            Self::Log(volume) => match &*volume.borrow() {
+                LogDisk::Lane(disk) => disk.info(),
+                LogDisk::Unwritten(disk) => disk.info(),
+            },
         }
     }
 

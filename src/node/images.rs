@@ -197,6 +197,7 @@ mod tests {
             copies: None,
             lanes: None,
             limits: QosLimits::default(),
+            lazy: false,
         };
         let served = apply(Action::CreateVolume(new));
         let (images, own) = (Images::default(), VolumeId(id.0));

@@ -23,5 +23,6 @@ mod sequences;
 mod signals;
 mod small;
 mod space;
+mod thin;
 mod top;
 mod unkept;

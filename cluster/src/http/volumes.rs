@@ -14,7 +14,7 @@ use crate::api::{
     CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use crate::service::{ControlHandle, Done, volume_view};
-use crate::state::{Action, NewVolume, Reason, Refusal, RefusalKind, VolumeId, VolumeName};
+use crate::state::{Action, Backing, NewVolume, Reason, Refusal, RefusalKind, VolumeId, VolumeName};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -72,6 +72,7 @@ async fn create(
     let new = NewVolume {
         id: VolumeId(Uuid::new_v4()),
         name: parse(VolumeName::parse(&request.name), &what)?,
+        lazy: request.backing == Backing::Log { thick: false },
         backing: request.backing,
         size_bytes: request.size_bytes,
         block_size_bytes: request.block_size_bytes,

@@ -46,6 +46,8 @@ pub struct LogVolume {
     pub is_first: bool,
     /// Whether the group is made with it. Otherwise the engine may have known the group before.
     pub is_new: bool,
+    /// Whether the group is made with it and takes no space until it is written.
+    pub is_lazy: bool,
     /// What the group's storage is to be like, if it is made.
     pub policy: Policy,
     /// Size in bytes, a multiple of `block_size_bytes`.
@@ -317,6 +319,7 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         group: group.id,
         is_first: group.snapshots.is_empty() && !after.volumes().iter().any(is_other),
         is_new: after.volumes_of(&volume.group()).count() == 1 && group.snapshots.is_empty(),
+        is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).count() == 1,
         policy: group.policy,
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,

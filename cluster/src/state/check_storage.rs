@@ -23,6 +23,9 @@ impl State {
             ensure((1..=LANES_MAX).contains(&group.policy.lanes), || {
                 format!("group {name} has {} lanes", group.policy.lanes)
             })?;
+            ensure(group.unwritten_lanes.iter().all(|lane| *lane < group.policy.lanes), || {
+                format!("group {name} lists an unwritten lane that it does not have")
+            })?;
             for volume in self.volumes_of(name) {
                 check_spread(&volume.backing, volume.size_bytes, group.policy.lanes)
                     .map_err(|reason| format!("volume {}: {}", volume.name, reason.why))?;

@@ -56,6 +56,10 @@ pub struct NewVolume {
     /// What all hosts together may do to it.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
+    /// If the volume is thin and the first of its group, the group takes no space until it is written. False in
+    /// the logged commands of earlier releases, whose groups are all on the devices.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lazy: bool,
 }
 
 /// A volume to be made from what a snapshot holds.

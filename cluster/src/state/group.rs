@@ -1,6 +1,6 @@
 //! Volume groups: their identity, their policy, and the rules for both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -117,6 +117,10 @@ pub struct Group {
     /// Its snapshots by the sequence number that the engine gave them: a later one has a larger number.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: BTreeMap<u64, Snapshot>,
+    /// The numbers of its lanes that were never written. They take no space and read as zeros. Every other lane
+    /// has data on the devices, and is unavailable if that cannot be reached.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unwritten_lanes: BTreeSet<u8>,
 }
 
 impl Group {
@@ -246,16 +250,17 @@ impl State {
         check_spread(&new.backing, new.size_bytes.unwrap_or(0), lanes)
     }
 
-    /// Makes the group of the new volume `first` unless it is there.
-    pub(super) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy) {
+    /// Makes the group of the new volume `first` unless it is there. With `lazy`, its lanes start unwritten.
+    pub(super) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
         if self.groups.contains_key(&name) {
             return;
         }
-        let taken: std::collections::BTreeSet<u32> =
-            self.groups.values().map(|group| group.ana_group_id).collect();
+        let taken: BTreeSet<u32> = self.groups.values().map(|group| group.ana_group_id).collect();
         let ana_group_id = (1..).find(|id| !taken.contains(id)).expect("fewer groups than numbers");
         let id = self.free_group_id(first);
-        self.groups.insert(name, Group { id, ana_group_id, policy, snapshots: BTreeMap::new() });
+        let unwritten_lanes = (0..policy.lanes).filter(|_| lazy).collect();
+        self.groups
+            .insert(name, Group { id, ana_group_id, policy, snapshots: BTreeMap::new(), unwritten_lanes });
     }
 
     /// The identity of a group whose first volume is `first`. Zero is no identity.

@@ -63,6 +63,8 @@ pub enum LaneNote {
         /// The segment at which recovery from it begins.
         begins: u32,
     },
+    /// The lane is on the devices and about to be written for the first time.
+    Written,
     /// The lane is gone for good.
     Forget,
 }
@@ -81,6 +83,13 @@ impl State {
             Err(Reason::new(RefusalKind::Conflict, why))
         };
         match note {
+            LaneNote::Written => {
+                let was_unwritten = self.groups.values_mut().any(|of| {
+                    let number = group.0.checked_sub(of.id.0).and_then(|number| u8::try_from(number).ok());
+                    number.is_some_and(|number| of.unwritten_lanes.remove(&number))
+                });
+                return Ok(if was_unwritten { vec![Event::LaneNoted { group, lane }] } else { Vec::new() });
+            }
             LaneNote::Forget => {
                 let Some(lanes) = self.lanes.get_mut(&group) else { return Ok(Vec::new()) };
                 let known = lanes.remove(&lane).is_some();
@@ -117,8 +126,8 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::Action;
-    use crate::state::testing::command;
+    use crate::state::testing::{command, log_volume, name, new_device, run};
+    use crate::state::{Action, NewVolume};
 
     fn seal(epoch: u64) -> LaneSeal {
         LaneSeal { epoch, length: 4096, without: 2, next: 8, next_shards: 1 }
@@ -127,6 +136,25 @@ mod tests {
     fn note(state: &mut State, note: LaneNote) -> Result<usize, RefusalKind> {
         let action = Action::NoteLane { group: GroupId(7), lane: 0, note };
         state.apply(&command(action)).map(|events| events.len()).map_err(|refusal| refusal.kind)
+    }
+
+    #[test]
+    fn lanes_are_unwritten_until_noted_and_groups_of_earlier_releases_have_data() {
+        let mut state = State::default();
+        let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };
+        let old = serde_json::to_string(&log_volume("old")).unwrap();
+        assert!(!old.contains("lazy"));
+        let old = serde_json::from_str(&old).unwrap();
+        run(
+            &mut state,
+            [Action::AddDevice(new_device("/d")), Action::CreateVolume(new), Action::CreateVolume(old)],
+        );
+        let unwritten =
+            |state: &State, group| Vec::from_iter(state.groups()[&name(group)].unwritten_lanes.clone());
+        assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
+        let group = state.groups()[&name("new")].lanes().last().unwrap();
+        run(&mut state, [Action::NoteLane { group, lane: 0, note: LaneNote::Written }]);
+        assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         copies: None,
         lanes: None,
         limits: QosLimits::default(),
+        lazy: false,
     }
 }
 

@@ -82,7 +82,8 @@ impl State {
             copies: new.copies.unwrap_or(Policy::default().copies),
             lanes: new.lanes.unwrap_or(Policy::default().lanes),
         };
-        self.join_group(new.name.group(), new.id, policy);
+        let lazy = new.lazy && new.backing == Backing::Log { thick: false };
+        self.join_group(new.name.group(), new.id, policy, lazy);
         self.volume_names.insert(new.name.clone(), new.id);
         self.volumes.insert(
             new.id,
@@ -201,6 +202,9 @@ impl State {
         let group_id = self.groups[&group].id;
         if self.volumes_of(&group).next().is_none() {
             self.groups.remove(&group);
+        } else if !self.volumes_of(&group).any(|volume| volume.backing.is_log()) {
+            // The engine drops its lanes, and creates them with the next log-structured volume.
+            self.groups.get_mut(&group).expect("a volume's group exists").unwritten_lanes.clear();
         }
         Ok(vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }])
     }

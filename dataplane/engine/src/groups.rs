@@ -3,6 +3,8 @@
 //! One reactor of a node has the pool. Groups may be there or on others ([`Groups::away`]), and their volumes are reached from other
 //! reactors by message. What operators know as a group that is spread over reactors is one here for each of its lanes.
 
+mod unwritten;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
@@ -23,6 +25,8 @@ use crate::remote::{AnyPool, AnyStore, Near, RemotePool};
 use crate::segment::SHARDS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
+use unwritten::Unwritten;
+pub use unwritten::{UnwrittenDisk, UnwrittenGroup};
 
 /// Leaves of maps that every group may have in memory, however many groups there are.
 const LEAVES_MIN: usize = 16;
@@ -60,6 +64,8 @@ struct Inner<E: Env, D: Disk> {
     config: LaneConfig,
     coordinator: RefCell<Rc<dyn Coordinator>>,
     lanes: RefCell<BTreeMap<GroupId, PoolLane<E, D>>>,
+    /// Groups that the control state records as never written. One that is being materialized has a lane too.
+    unwritten: RefCell<BTreeMap<GroupId, Rc<Unwritten>>>,
     /// Groups of the node's other reactors.
     elsewhere: Cell<usize>,
 }
@@ -82,8 +88,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
     fn over(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
         let coordinator: Rc<dyn Coordinator> = Rc::new(LocalCoordinator::default());
         let coordinator = RefCell::new(coordinator);
-        let (lanes, elsewhere) = (RefCell::default(), Cell::new(0));
-        let inner = Rc::new(Inner { env, pool, config, coordinator, lanes, elsewhere });
+        let (lanes, unwritten, elsewhere) = (RefCell::default(), RefCell::default(), Cell::new(0));
+        let inner = Rc::new(Inner { env, pool, config, coordinator, lanes, unwritten, elsewhere });
         if config.scrub_bytes_per_second > 0 {
             inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
         }
@@ -139,10 +145,17 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.pool().list(None).into_iter().map(|stat| stat.id.lane.group).collect()
     }
 
-    /// The open groups.
+    /// The open groups, including those that were never written and have no lane.
     #[must_use]
     pub fn open_groups(&self) -> Vec<GroupId> {
-        self.inner.lanes.borrow().keys().copied().collect()
+        let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
+        lanes.keys().chain(unwritten.keys()).copied().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns true if `group` is one of [`Self::open_groups`].
+    #[must_use]
+    pub fn is_open(&self, group: GroupId) -> bool {
+        self.lane(group).is_some() || self.unwritten(group).is_some()
     }
 
     /// The lane of an open group.
@@ -184,11 +197,13 @@ impl<E: Env, D: Disk> Groups<E, D> {
                 }
             }
         };
-        inner.lanes.borrow_mut().insert(group, lane);
+        inner.lanes.borrow_mut().insert(group, lane.clone());
         if copies > 1 {
             inner.pool.delete_shadowed(group).await;
         }
         self.share_cache();
+        // Before the next group is opened, which may need the slot.
+        lane.release_empty_log_segments().await;
         Ok(recovery)
     }
 
@@ -227,10 +242,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = match self.lane(group) {
-            Some(lane) => lane,
-            None => self.create(group, copies, compression).await?,
-        };
+        if let Some(unwritten) = self.unwritten_at_rest(group).await
+            && self.lane(group).is_none()
+        {
+            return unwritten.add(id, size_bytes);
+        }
+        let lane = self.lane_for_volume(group, copies, compression).await?;
         let made = lane.create_volume(id, size_bytes).await;
         if made.is_err() && lane.report().volumes.is_empty() {
             self.delete(group).await?;
@@ -250,10 +267,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = match self.lane(group) {
-            Some(lane) => lane,
-            None => self.create(group, copies, compression).await?,
-        };
+        let lane = self.lane_for_volume(group, copies, compression).await?;
         let mut made = lane.create_thick_volume(id, size_bytes).await;
         if matches!(made, Err(LaneError::Unreserved { .. })) {
             self.make_space(Some(group)).await;
@@ -275,14 +289,33 @@ impl<E: Env, D: Disk> Groups<E, D> {
         }
     }
 
-    async fn create(
+    /// Returns the lane in which a volume is to be created, and creates it if the group has none.
+    async fn lane_for_volume(
         &self,
         group: GroupId,
         copies: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
+        self.materialize(group).await?;
+        match self.lane(group) {
+            Some(lane) => Ok(lane),
+            None => self.create(group, copies, copies, compression).await,
+        }
+    }
+
+    /// Creates a lane of `copies` replicas, if at least `devices_min` devices accept chunks.
+    async fn create(
+        &self,
+        group: GroupId,
+        copies: usize,
+        devices_min: usize,
+        compression: Compression,
+    ) -> Result<PoolLane<E, D>, LaneError> {
         let inner = &self.inner;
         let (env, mut stores) = (inner.env.clone(), inner.pool.enter(lane_of(group), Some(copies)).await);
+        if devices_min > 1 && !stores[0].can_hold(devices_min - 1) {
+            return Err(StoreError::NoDevice.into());
+        }
         let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(group))).collect();
         if left.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint) {
             return Err(LaneError::Absent("the group has data on devices and is not open".into()));
@@ -330,9 +363,16 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// # Errors
     /// What the log or the stores say.
     pub async fn delete_volume(&self, group: GroupId, id: VolumeId) -> Result<(), LaneError> {
+        let unwritten = self.unwritten_at_rest(group).await;
+        let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
+        let others_in_memory = unwritten.is_some_and(|unwritten| unwritten.has_volumes());
+        let is_empty = |lane: PoolLane<E, D>| lane.report().volumes.is_empty();
+        if was_in_memory && !others_in_memory && self.lane(group).is_none_or(is_empty) {
+            return self.delete(group).await;
+        }
         let Some(lane) = self.lane(group) else { return Ok(()) };
         if let Some(number) = lane.number_of(id) {
-            if lane.report().volumes.len() == 1 {
+            if lane.report().volumes.len() == 1 && !others_in_memory {
                 return self.delete(group).await;
             }
             lane.delete_volume(number).await?;
@@ -348,6 +388,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
 
     /// Closes a group as it is, since what it needs is gone. Its volumes' disks say so until it is opened again.
     pub async fn shut(&self, group: GroupId) {
+        if self.unwritten_at_rest(group).await.is_some() {
+            self.inner.unwritten.borrow_mut().remove(&group);
+        }
         let lane = self.inner.lanes.borrow_mut().remove(&group);
         if let Some(lane) = lane {
             lane.abandon().await;
@@ -376,7 +419,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
         lanes.iter().filter(|(_, lane)| lane.has_unreachable_data()).map(|(group, _)| *group).collect()
     }
 
-    /// A volume as a disk of blocks of `block_bytes`.
+    /// A volume as a disk of blocks of `block_bytes`. `None` in a group that was never written: see
+    /// [`Self::unwritten_disk`].
     #[must_use]
     pub fn disk(
         &self,
@@ -384,7 +428,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         id: VolumeId,
         block_bytes: u32,
     ) -> Option<VolumeDisk<E, AnyStore<E, D>>> {
-        let lane = self.lane(group)?;
+        let lane = self.lane(group).filter(|_| self.unwritten(group).is_none())?;
         Some(lane.disk(lane.number_of(id)?, block_bytes))
     }
 
@@ -406,6 +450,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
 
     /// Makes all that was written durable in checkpoints, so that the next start replays nothing, and closes the groups.
     pub async fn close(&self) {
+        self.inner.unwritten.borrow_mut().clear();
         let lanes = std::mem::take(&mut *self.inner.lanes.borrow_mut());
         for lane in lanes.into_values() {
             // What was acknowledged is in the log; a checkpoint only makes the next start shorter.
@@ -466,7 +511,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// What is in each open group.
     #[must_use]
     pub fn reports(&self) -> BTreeMap<GroupId, LaneReport> {
-        self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.report())).collect()
+        let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
+        let unwritten = unwritten.iter().map(|(group, unwritten)| (*group, unwritten.report()));
+        unwritten.chain(lanes.iter().map(|(group, lane)| (*group, lane.report()))).collect()
     }
 }
 

@@ -101,9 +101,16 @@ impl Home {
         let check = self.checks.borrow().get(&operation).cloned().unwrap_or_default();
         let (mut verified, mut before) = (Vec::new(), 0);
         for group in self.groups_of(group) {
-            let Some(lane) = self.groups.lane(group) else { continue };
+            if !self.groups.is_open(group) {
+                continue;
+            }
             let found = Rc::<RefCell<Verified>>::default();
             check.found.borrow_mut().push((group, Rc::clone(&found)));
+            let Some(lane) = self.groups.lane(group) else {
+                // It was never written, so there is nothing to read.
+                verified.push(group);
+                continue;
+            };
             let watched = async {
                 while !check.is_stopped.get() {
                     self.note_bytes(operation, before + found.borrow().bytes);

@@ -13,7 +13,7 @@ use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
 use ashlar_cluster::state::{Compression, Reason, RefusalKind};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
-use ashlar_engine::groups::Groups;
+use ashlar_engine::groups::{Groups, UnwrittenGroup};
 use ashlar_engine::ids::{BLOCK_BYTES, GroupId};
 use ashlar_engine::lane::{self, Copies, LaneConfig, LaneError, SnapshotNumber, SnapshotReport};
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
@@ -49,7 +49,7 @@ const COUNT_EVERY: Duration = Duration::from_secs(5);
 const RETURN_MAX: Duration = Duration::from_secs(5);
 
 /// What the engine calls it.
-fn engine_compression(policy: Compression) -> lane::Compression {
+pub(super) fn engine_compression(policy: Compression) -> lane::Compression {
     match policy {
         Compression::None => lane::Compression::None,
         Compression::Lz4 => lane::Compression::Lz4,
@@ -424,7 +424,12 @@ impl Home {
         let compression = engine_compression(new.policy.compression);
         let (group, id) = (GroupId(new.group.0), VolumeId(new.volume.0));
         let copies = usize::from(new.policy.copies);
-        if !new.is_first && self.groups.lane(group).is_none() {
+        if new.is_lazy {
+            let volumes = BTreeMap::from([(id, new.size_bytes)]);
+            self.groups.declare_unwritten(group, UnwrittenGroup { replicas: copies, compression, volumes });
+            return Ok(());
+        }
+        if !new.is_first && !self.groups.is_open(group) {
             return Err(Reason::new(
                 RefusalKind::Unavailable,
                 "the data of its group cannot be reached now; they stay as they are",
@@ -451,6 +456,9 @@ impl Home {
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<Option<u64>, Reason> {
+        if let Some(before) = self.groups.resize_unwritten(group, id, |before| before.max(size_bytes)).await {
+            return Ok((before < size_bytes).then_some(before));
+        }
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoVolume))?;
         let number = lane.number_of(id).ok_or_else(|| reason(&LaneError::NoVolume))?;
         let report = lane.report();
@@ -469,6 +477,9 @@ impl Home {
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<(), LaneError> {
+        if self.groups.resize_unwritten(group, id, |_| size_bytes).await.is_some() {
+            return Ok(());
+        }
         let lane = self.groups.lane(group).ok_or(LaneError::NoVolume)?;
         lane.resize_volume(lane.number_of(id).ok_or(LaneError::NoVolume)?, size_bytes).await
     }
@@ -479,10 +490,12 @@ impl Home {
         let Backing::Log(group, volume) = spec.backing else {
             return Err("it is not log-structured".into());
         };
-        let disk = self.groups.disk(group, volume, spec.block_size.bytes());
-        let disk = disk.ok_or(
+        let block_bytes = spec.block_size.bytes();
+        let slot = self.log_disk(group, volume, block_bytes).ok_or(
             "its data cannot be reached now; they stay as they are, and the log of the node says why",
         )?;
+        let slot = Rc::new(RefCell::new(slot));
+        let disk = NodeDisk::Log(Rc::clone(&slot));
         let (has_bytes, wanted_bytes) = (disk.info().size_bytes, spec.size_bytes);
         if has_bytes != wanted_bytes {
             if !may_change {
@@ -492,18 +505,21 @@ impl Home {
             }
             disk.resize(wanted_bytes).await.map_err(|error| error.to_string())?;
         }
-        let disk = Rc::new(RefCell::new(disk));
-        let block_bytes = spec.block_size.bytes();
-        let served = Served { group, volume, block_bytes, disk: Rc::downgrade(&disk) };
+        let served = Served { group, volume, block_bytes, disk: Rc::downgrade(&slot) };
         self.served.borrow_mut().insert(spec.id, served);
-        Ok(NodeDisk::Log(disk))
+        Ok(disk)
+    }
+
+    fn log_disk(&self, group: GroupId, volume: VolumeId, block_bytes: u32) -> Option<LogDisk> {
+        let unwritten = self.groups.unwritten_disk(group, volume, block_bytes).map(LogDisk::Unwritten);
+        unwritten.or_else(|| self.groups.disk(group, volume, block_bytes).map(LogDisk::Lane))
     }
 
     /// Serves the volumes of groups that were closed and are open again from what these are now.
     pub fn renew_disks(&self) {
         self.served.borrow_mut().retain(|_, served| {
             let Some(disk) = served.disk.upgrade() else { return false };
-            if let Some(now) = self.groups.disk(served.group, served.volume, served.block_bytes) {
+            if let Some(now) = self.log_disk(served.group, served.volume, served.block_bytes) {
                 *disk.borrow_mut() = now;
             }
             true
@@ -533,6 +549,7 @@ impl Home {
 
     pub async fn set_compression(&self, group: GroupId, policy: Compression) -> Result<(), LaneError> {
         let wanted = engine_compression(policy);
+        self.groups.compress_unwritten(group, wanted).await;
         match self.groups.lane(group) {
             Some(lane) if lane.report().compression != wanted => lane.set_compression(wanted).await,
             _ => Ok(()),

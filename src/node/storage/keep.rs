@@ -136,6 +136,10 @@ impl Coordinator for KeptDecisions {
         Box::pin(self.keep(lane, note))
     }
 
+    fn commit_written(&self, lane: LaneId) -> Committed {
+        Box::pin(self.keep(lane, LaneNote::Written))
+    }
+
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         self.record(lane, |record| CheckpointMin {
             lane,

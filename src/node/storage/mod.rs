@@ -22,6 +22,7 @@ mod scrub;
 mod seats;
 mod service;
 mod space;
+mod unwritten;
 mod watch;
 mod whole;
 
@@ -296,6 +297,7 @@ impl NodeStorage {
         for (group, copies) in without_space {
             let _ = self.recover(group, copies).await;
         }
+        self.start_unwritten(state, &open, all_there).await;
         let is_new = |group: &&Group| group.lanes().any(|lane| !open.contains(&EngineGroup(lane.0)));
         for group in state.groups().values().filter(is_new) {
             self.finish_restore(EngineGroup(group.id.0)).await;
@@ -542,8 +544,7 @@ impl NodeStorage {
         if self.seats.reactors().len() == 1 || self.away().contains(&GroupId(group.0)) {
             return;
         }
-        let is_open =
-            |home: Rc<Home>, lane: Lane| async move { (lane, home.groups.lane(lane.group).is_some()) };
+        let is_open = |home: Rc<Home>, lane: Lane| async move { (lane, home.groups.is_open(lane.group)) };
         for (lane, is_open) in self.seats.run_in_lanes(group, is_open).await.unwrap_or_default() {
             if !is_open {
                 self.seats.forget(lane.group);

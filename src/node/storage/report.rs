@@ -19,7 +19,6 @@ use uuid::Uuid;
 use super::alone::{FRESH, Holder, REST};
 use super::home::Home;
 use super::lanes::Lane;
-use super::space::stale_bytes;
 use super::watch::is_refusal;
 
 /// Damages of a group that are told one by one.
@@ -33,7 +32,7 @@ impl Home {
         let mut live = LiveStorage::default();
         for (group, lane) in self.groups.reports() {
             let of = self.seats.lane(group).of;
-            live.stale_bytes += stale_bytes(&lane);
+            live.stale_bytes += lane.reclaimable_bytes;
             add_group(&mut live, (group, of), &lane, &self.shares);
         }
         self.shares.refresh(self.env(), &self.groups);

@@ -262,6 +262,7 @@ impl Storage for NodeStorage {
         let group = EngineGroup(group.0);
         let lanes = self.seats.lanes(group);
         Box::pin(async move {
+            self.materialize(group).await?;
             if lanes.len() > 1 {
                 return self.seats.run_in(group, |home| home.snapshot_all(lanes)).await?;
             }
@@ -358,6 +359,8 @@ impl Storage for NodeStorage {
 
     fn report(&self) -> BoxFuture<'_, LiveStorage> {
         Box::pin(async move {
+            // Space can run out between two periodic looks, and the warning must not trail a failed write.
+            let _ = self.seats.run(|home| async move { home.look_at_space().await }).await;
             let reports = self.seats.run_on_all(|home| async move { home.report() }).await;
             let mut live = LiveStorage { is_incomplete: reports.is_err(), ..LiveStorage::default() };
             reports.unwrap_or_default().into_iter().for_each(|report| report::add_report(&mut live, report));

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::Phase;
 use ashlar_engine::ids::GroupId;
-use ashlar_engine::lane::LaneReport;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_iscsi::scsi::space::Space;
 use uuid::Uuid;
@@ -17,13 +16,6 @@ use super::home::Home;
 
 /// How long what segments hold in vain is believed at most.
 const STALE_AGE_MAX: Duration = Duration::from_secs(60);
-
-/// What the segments of a lane take beyond what lives in them, or is reserved in them.
-pub(super) fn stale_bytes(lane: &LaneReport) -> u64 {
-    let reserved: u64 = lane.volumes.iter().map(|volume| volume.reserved_bytes).sum();
-    let needed = (lane.live_bytes + reserved) * u64::from(lane.copies);
-    lane.physical_bytes.saturating_sub(needed)
-}
 
 /// The space of all devices, as it was seen last.
 pub(super) struct Gauge {
@@ -114,7 +106,7 @@ impl Home {
         }
         let look = |home: Rc<Self>| async move {
             let reports = home.groups.reports().into_iter();
-            reports.map(|(group, lane)| (group, stale_bytes(&lane))).collect::<Vec<_>>()
+            reports.map(|(group, lane)| (group, lane.reclaimable_bytes)).collect::<Vec<_>>()
         };
         let by_group: BTreeMap<GroupId, u64> =
             self.seats.run_on_all(look).await.ok()?.into_iter().flatten().collect();

@@ -158,7 +158,7 @@ impl Home {
         let sound = |home: Rc<Self>| async move {
             let open = home.groups.open_groups().into_iter();
             let is_sound =
-                |group: &GroupId| home.groups.lane(*group).is_some_and(|lane| lane.failure().is_none());
+                |group: &GroupId| home.groups.lane(*group).is_none_or(|lane| lane.failure().is_none());
             open.filter(is_sound).collect::<Vec<_>>()
         };
         let sound = self.seats.run_on_all(sound).await.ok()?.into_iter().flatten();

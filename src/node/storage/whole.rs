@@ -4,13 +4,14 @@ use std::rc::Rc;
 
 use ashlar_cluster::service::{ControlHandle, LogVolume};
 use ashlar_cluster::state::{GroupId, Reason};
+use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::GroupId as EngineGroup;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::together::Unrestored;
 use ashlar_env::units::VolumeId as EngineVolume;
 
 use super::NodeStorage;
-use super::home::Home;
+use super::home::{Home, reason};
 use super::lanes::{self, Lane};
 
 impl NodeStorage {
@@ -23,6 +24,9 @@ impl NodeStorage {
         let open = self.open_groups().await.unwrap_or_default();
         let why = if lanes.iter().any(|lane| !open.contains(&lane.group)) {
             "some of its lanes cannot be opened".to_owned()
+        } else if self.has_unwritten_lane(group).await {
+            // A snapshot materializes all lanes, so there is none to restore.
+            return;
         } else {
             match self.seats.run_in(group, move |home: Rc<Home>| home.finish_restore(lanes)).await {
                 Ok(Ok(())) => return,
@@ -49,6 +53,13 @@ impl NodeStorage {
     /// Makes a volume in every lane of its group.
     pub(super) async fn create_in_lanes(&self, new: LogVolume) -> Result<(), Reason> {
         let group = EngineGroup(new.group.0);
+        if new.is_lazy {
+            let devices =
+                self.seats.run(|home| async move { home.groups.pool().devices_that_take() }).await?;
+            if devices < new.policy.copies.into() {
+                return Err(reason(&StoreError::NoDevice.into()));
+            }
+        }
         let create = move |home: Rc<Home>, lane: Lane| async move {
             let (group, size_bytes) = (GroupId(lane.group.0), lane.share_of(new.size_bytes));
             home.create_volume(&LogVolume { group, size_bytes, ..new }).await

@@ -189,6 +189,7 @@ mod tests {
             copies: None,
             lanes: None,
             limits: state::QosLimits::default(),
+            lazy: false,
         })
     }
 

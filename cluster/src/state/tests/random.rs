@@ -56,6 +56,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 copies,
                 lanes,
                 limits: QosLimits::default(),
+                lazy: size_bytes != Some(512),
             })
         },
     )

@@ -91,14 +91,18 @@ struct Frozen {
 }
 
 impl Frozen {
-    /// Parts of maps that are to be saved.
-    fn steps(&self) -> usize {
+    /// Returns all maps of the cut.
+    fn trees(&self) -> impl Iterator<Item = &Tree> {
         let held = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
         let heads = self.heads.iter().map(|(.., tree)| tree);
         let leaving = self.leaving.iter().map(|(.., tree)| tree);
         let volumes = self.volumes.iter().map(|volume| &volume.tree);
-        let all = held.chain(heads).chain(leaving).chain(volumes);
-        all.map(|tree| unsaved(tree).get(1).map_or(0, Vec::len)).sum()
+        held.chain(heads).chain(leaving).chain(volumes)
+    }
+
+    /// Parts of maps that are to be saved.
+    fn steps(&self) -> usize {
+        self.trees().map(|tree| unsaved(tree).get(1).map_or(0, Vec::len)).sum()
     }
 }
 
@@ -218,6 +222,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let taken = self.pages.borrow_mut().take();
         let mut stream = match taken {
             Some(stream) => stream,
+            // An idle lane takes no slot for pages. A new one does, while its space is reserved.
+            None if !frozen.volumes.is_empty()
+                && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
+            {
+                return self.write_whole(self.state(frozen)).await;
+            }
             None => self.stream(SegmentKind::Map).await?,
         };
         self.core().volatile_from.get_or_insert(stream.end());

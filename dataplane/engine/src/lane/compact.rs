@@ -150,8 +150,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         victims
     }
 
-    /// Adds those of `segments` that can be compacted, and what that is worth.
-    fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
+    /// Adds those of `segments` that can be compacted, and what that is worth. With `urgent`, the worth is
+    /// the negated number of granules that the live data would take elsewhere.
+    pub(super) fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
         let core = self.core();
         let position = self.log().position().segment;
         let pages = self.pages.borrow().as_ref().map(Stream::segment);

@@ -55,8 +55,22 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 }
 
+/// Returns the properties of a volume of `size_bytes` with blocks of `block_bytes`.
+pub(crate) const fn disk_info(size_bytes: u64, block_bytes: u32) -> DiskInfo {
+    DiskInfo {
+        size_bytes,
+        block_bytes,
+        physical_block_bytes: BLOCK_BYTES as u32,
+        volatile_cache: false,
+        read_only: false,
+        discard_granularity_bytes: BLOCK_BYTES as u32,
+        discard_zeroes: true,
+        atomic_write_bytes: atomic_bytes(block_bytes),
+    }
+}
+
 /// What a lane's error means for whoever uses a disk.
-fn disk_error(error: LaneError) -> DiskError {
+pub(crate) fn disk_error(error: LaneError) -> DiskError {
     match error {
         LaneError::Full => DiskError::NoSpace,
         LaneError::OutOfRange => DiskError::OutOfRange,
@@ -228,16 +242,7 @@ const fn whole_blocks(start: u64, end: u64) -> (u64, u64) {
 
 impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     fn info(&self) -> DiskInfo {
-        DiskInfo {
-            size_bytes: self.size_bytes(),
-            block_bytes: self.block_bytes,
-            physical_block_bytes: BLOCK_BYTES as u32,
-            volatile_cache: false,
-            read_only: false,
-            discard_granularity_bytes: BLOCK_BYTES as u32,
-            discard_zeroes: true,
-            atomic_write_bytes: atomic_bytes(self.block_bytes),
-        }
+        disk_info(self.size_bytes(), self.block_bytes)
     }
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {

@@ -7,15 +7,33 @@ use std::time::Duration;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
+use crate::ids::SegmentKind;
 
-use super::Inner;
 use super::background::Want;
+use super::{Inner, Lane};
 
 /// How long after the first write that the last whole checkpoint has not seen, less [`QUIET`].
 const AFTER: Duration = Duration::from_secs(9);
 
 /// Writers have stopped when they have written nothing for so long.
 const QUIET: Duration = Duration::from_secs(1);
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a new
+    /// segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every crash.
+    pub(crate) async fn release_empty_log_segments(&self) {
+        let is_due = {
+            let core = self.0.core();
+            let mut log = core.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
+            // A pending deletion ends with a checkpoint, and may take too long to wait for.
+            log.any(|(_, segment)| segment.sealed == Some(0)) && !core.has_pending_deletions()
+        };
+        if is_due && self.0.config.free_part > 0 {
+            // If this fails, the lane reports the failure.
+            let _ = self.0.turn(Want::Checkpoint).await;
+        }
+    }
+}
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Asks for checkpoints until the lane is closed or has failed. Sleeps without a timer while nothing is written.

@@ -82,6 +82,7 @@ pub use self::check::{CheckReport, DamagedBlock, Holders, Maps};
 pub use self::config::{LaneConfig, Planted};
 pub use self::core::{SnapshotNumber, VolumeNumber};
 pub use self::disk::VolumeDisk;
+pub(crate) use self::disk::{disk_error, disk_info};
 pub use self::error::LaneError;
 pub use self::open::Recovery;
 pub(crate) use self::open::delete_chunk;

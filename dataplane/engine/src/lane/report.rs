@@ -66,6 +66,8 @@ pub struct LaneReport {
     pub live_bytes: u64,
     /// What its segments take on devices, all replicas together, in bytes.
     pub physical_bytes: u64,
+    /// The part of `physical_bytes` that compaction can release for other lanes.
+    pub reclaimable_bytes: u64,
     /// How many replicas everything has when all is well.
     pub copies: u8,
     /// Segments that the stores have promised it in all, for thick volumes; each has `copies` chunks.
@@ -147,6 +149,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// be counted twice until the next.
     #[must_use]
     pub fn report(&self) -> LaneReport {
+        let chunks = self.0.segments.list().len() as u64;
+        let reclaimable_chunks = self.0.reclaimable_chunks(chunks);
         let core = self.0.core();
         let volumes = core.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = bytes(volume.space);
@@ -179,12 +183,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 leaving: snapshot.is_deleted(),
             }
         });
-        let chunks = self.0.segments.list().len();
         LaneReport {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             live_bytes: core.table.live().max(0) as u64 * GRANULE_BYTES as u64,
-            physical_bytes: chunks as u64 * u64::from(self.0.segments.segment_bytes()),
+            physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
+            reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
             copies: self.0.segments.stores().len() as u8,
             promised_segments: self.0.promised.get(),
             known_segments: core.table.all().count(),
@@ -227,6 +231,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however empty
+    /// they are, nor do slots that would only return to the lane's own reservation.
+    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
+        let segments: Vec<_> = self.core().table.all().map(|(id, _)| id).collect();
+        let mut victims = Vec::new();
+        self.score(&segments, true, &mut victims);
+        let live_bytes = victims.iter().map(|(worth, _)| -worth as u64).sum::<u64>() * GRANULE_BYTES as u64;
+        let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
+        let released = ((victims.len() + self.core().dead.len()) as u64).saturating_sub(needed);
+        let reserved = u64::from(self.promised.get()) * self.segments.stores().len() as u64;
+        (released * self.log().shards().len() as u64).min(chunks.saturating_sub(reserved))
+    }
+
     /// See [`Lane::exclusive_bytes_of`].
     pub(super) async fn alone_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {

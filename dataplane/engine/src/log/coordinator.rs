@@ -64,6 +64,16 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
+    /// Commits that a lane which was never written has data from now on, so that it is not taken for an empty
+    /// one while its devices are missing. Ready when the commit is durable.
+    ///
+    /// # Errors
+    /// [`Refused`]: it may have been committed all the same.
+    fn commit_written(&self, lane: LaneId) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+        let _ = lane;
+        Box::pin(ready(Ok(())))
+    }
+
     /// The lane is gone for good: nothing of it is asked for again.
     fn forget(&self, lane: LaneId) {
         let _ = lane;

@@ -85,7 +85,7 @@ impl<E: Env, C: Chunks, S: Sink> Drop for Handle<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Begins the log of a new lane: makes its first segment, on all stores of `segments`. [`Self::position`] is then
+    /// Begins the log of a new lane: makes its first segment, on all stores that have a device. [`Self::position`] is then
     /// where a recovery has to start until there is a checkpoint.
     ///
     /// # Errors
@@ -98,14 +98,13 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         config: LogConfig,
         sink: S,
     ) -> Result<Self, LogError> {
-        let made =
-            segments.create_until(segments.patience(), false, SegmentKind::Log, epoch, segments.all()).await;
+        let made = segments.create_some(false, SegmentKind::Log, epoch, segments.all()).await;
         let (segment, replicas) = made.map_err(|failed| match failed.error {
             StoreError::Full => LogError::Full,
             _ => failed.into(),
         })?;
         let open = Open { segment, replicas, end: 0 };
-        let position = Position { segment, ..Position::origin(segments.all()) };
+        let position = Position { segment, ..Position::origin(open.shards()) };
         Ok(Self::start(env, segments, coordinator, epoch, config, sink, open, position))
     }
 

@@ -40,5 +40,6 @@ mod space;
 mod thick;
 mod together;
 mod twins;
+mod unwritten;
 mod verify;
 mod world;

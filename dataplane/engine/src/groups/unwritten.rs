@@ -1,0 +1,421 @@
+//! Groups that were never written. Such a group has no lane and takes no slot: its volumes exist only in the
+//! control state and in memory, and read as zeros.
+//!
+//! The first write *materializes* the group: it creates the lane and its volumes, then has the coordinator commit
+//! that the group has data. No write reaches the lane before that commit.
+//!
+//! | Crash | What startup finds ([`Groups::open_unwritten`]) |
+//! |---|---|
+//! | before the lane's first checkpoint | chunks that hold no data; they are deleted |
+//! | after it, before the commit | a lane that may lack volumes; it is opened and completed |
+//! | after the commit | an ordinary group, which is unavailable while its devices are missing |
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::rc::Rc;
+
+use ashlar_env::buf::{Buf, BufMut};
+use ashlar_env::disk::{DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::units::{ByteRange, VolumeId};
+use ashlar_env::{Disk, Env};
+
+use super::{Groups, PoolLane, lane_of};
+use crate::chunks::{Chunks, Promise, StoreError};
+use crate::ids::GroupId;
+use crate::lane::{
+    Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
+};
+use crate::remote::AnyStore;
+use crate::signal::Signal;
+
+/// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
+const NEW_LANE_SEGMENTS: u32 = 4;
+
+/// A group that was never written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnwrittenGroup {
+    /// The replica count of its future lane.
+    pub replicas: usize,
+    /// The compression of its future lane.
+    pub compression: Compression,
+    /// The sizes of its volumes in bytes.
+    pub volumes: BTreeMap<VolumeId, u64>,
+}
+
+/// The state of a group until the coordinator has committed that it has data.
+pub(super) struct Unwritten {
+    /// A volume leaves this once the lane has it.
+    group: RefCell<UnwrittenGroup>,
+    is_materializing: Cell<bool>,
+    /// The number of attempts to materialize that have ended, and the result of the last one.
+    attempts: RefCell<(u64, Result<(), LaneError>)>,
+    attempt_ended: Signal,
+}
+
+impl Unwritten {
+    /// Returns the report of a lane that holds the volumes and no data.
+    pub fn report(&self) -> LaneReport {
+        let group = self.group.borrow();
+        let volume = |(number, (&id, &size_bytes))| VolumeReport {
+            number,
+            id,
+            size_bytes,
+            mapped_bytes: 0,
+            stored_bytes: 0,
+            origin: None,
+            may_share: false,
+            thick: false,
+            reserved_bytes: 0,
+        };
+        LaneReport {
+            volumes: (1..).zip(&group.volumes).map(volume).collect(),
+            snapshots: Vec::new(),
+            live_bytes: 0,
+            physical_bytes: 0,
+            reclaimable_bytes: 0,
+            copies: group.replicas as u8,
+            promised_segments: 0,
+            known_segments: 0,
+            logged_bytes: 0,
+            backlog: 0,
+            compression: group.compression,
+            scrub: ScrubReport::default(),
+        }
+    }
+
+    /// Returns true if a volume exists in memory only.
+    pub fn has_volumes(&self) -> bool {
+        !self.group.borrow().volumes.is_empty()
+    }
+
+    /// Adds a volume.
+    pub fn add(&self, id: VolumeId, size_bytes: u64) -> Result<(), LaneError> {
+        let volumes = &mut self.group.borrow_mut().volumes;
+        if volumes.contains_key(&id) {
+            return Err(LaneError::Exists);
+        }
+        volumes.insert(id, size_bytes);
+        Ok(())
+    }
+
+    /// Removes a volume. Returns false if it is not one of those in memory.
+    pub fn remove(&self, id: VolumeId) -> bool {
+        self.group.borrow_mut().volumes.remove(&id).is_some()
+    }
+}
+
+impl<E: Env, D: Disk> Groups<E, D> {
+    /// Registers a group that is not on any device. The caller's control state must record that the group was
+    /// never written, until [`Coordinator::commit_written`](crate::log::Coordinator::commit_written).
+    pub fn declare_unwritten(&self, id: GroupId, group: UnwrittenGroup) {
+        let unwritten = Unwritten {
+            group: RefCell::new(group),
+            is_materializing: Cell::new(false),
+            attempts: RefCell::new((0, Ok(()))),
+            attempt_ended: Signal::default(),
+        };
+        self.inner.unwritten.borrow_mut().entry(id).or_insert_with(|| Rc::new(unwritten));
+    }
+
+    /// Opens a group that the control state records as never written. The devices may hold a lane all the same:
+    /// after a crash during the first write, or if the control state was restored from a backup. That lane is
+    /// used. The caller must make sure that no missing device can hold a part of it.
+    ///
+    /// # Errors
+    /// As [`Self::open_copies`], if there is a lane that may hold data and cannot be opened.
+    pub async fn open_unwritten(&self, id: GroupId, group: UnwrittenGroup) -> Result<(), LaneError> {
+        if self.lane(id).is_none() {
+            let stores = self.inner.pool.enter(lane_of(id), Some(group.replicas)).await;
+            let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(id))).collect();
+            if !chunks.is_empty() {
+                match self.open_copies(id, group.replicas).await {
+                    // Creating a lane seals nothing.
+                    Err(LaneError::Damaged(_)) if chunks.iter().all(|chunk| chunk.sealed.is_none()) => {
+                        self.discard(id).await?;
+                    }
+                    opened => drop(opened?),
+                }
+            }
+        }
+        self.declare_unwritten(id, group);
+        if let Some((lane, unwritten)) = self.lane(id).zip(self.unwritten(id)) {
+            unwritten.group.borrow_mut().volumes.retain(|volume, _| lane.number_of(*volume).is_none());
+            // If this fails, the first write tries again.
+            let _ = self.materialize(id).await;
+        }
+        Ok(())
+    }
+
+    pub(super) fn unwritten(&self, id: GroupId) -> Option<Rc<Unwritten>> {
+        self.inner.unwritten.borrow().get(&id).cloned()
+    }
+
+    /// Waits until the group is not being materialized. If it is still unwritten, returns its state, which the
+    /// caller may change until its next await.
+    pub(super) async fn unwritten_at_rest(&self, id: GroupId) -> Option<Rc<Unwritten>> {
+        let unwritten = self.unwritten(id)?;
+        unwritten.attempt_ended.wait_until(|| !unwritten.is_materializing.get()).await;
+        self.unwritten(id)
+    }
+
+    /// Sets the size of a volume that exists in memory only to `resize` of its size, in bytes. Returns the
+    /// previous size, or `None` if there is no such volume.
+    pub async fn resize_unwritten(
+        &self,
+        group: GroupId,
+        id: VolumeId,
+        resize: impl FnOnce(u64) -> u64,
+    ) -> Option<u64> {
+        let unwritten = self.unwritten_at_rest(group).await?;
+        let mut group = unwritten.group.borrow_mut();
+        let size_bytes = group.volumes.get_mut(&id)?;
+        Some(std::mem::replace(size_bytes, resize(*size_bytes)))
+    }
+
+    /// Sets the compression of a group's future lane. Does nothing to a group that has data.
+    pub async fn compress_unwritten(&self, id: GroupId, compression: Compression) {
+        if let Some(unwritten) = self.unwritten_at_rest(id).await {
+            unwritten.group.borrow_mut().compression = compression;
+        }
+    }
+
+    /// Returns a volume of a group that was never written as a disk with blocks of `block_bytes`.
+    #[must_use]
+    pub fn unwritten_disk(
+        &self,
+        group: GroupId,
+        id: VolumeId,
+        block_bytes: u32,
+    ) -> Option<UnwrittenDisk<E, D>> {
+        self.unwritten(group)?;
+        let volume =
+            UnwrittenVolume { groups: self.clone(), group, id, block_bytes, size_bytes: Cell::new(0) };
+        volume.contents().ok()?;
+        Some(UnwrittenDisk(Rc::new(volume)))
+    }
+
+    /// Creates the lane of a group that was never written, and commits that the group has data. Does nothing to
+    /// any other group. Concurrent callers share one attempt, which continues if they are dropped.
+    ///
+    /// # Errors
+    /// [`LaneError::Full`] if there is no space for a lane, or the error of a store or of the coordinator. The
+    /// group's volumes still read as before, and the next call tries again.
+    pub async fn materialize(&self, id: GroupId) -> Result<(), LaneError> {
+        let Some(unwritten) = self.unwritten(id) else { return Ok(()) };
+        let ended = unwritten.attempts.borrow().0;
+        if !unwritten.is_materializing.replace(true) {
+            let (groups, unwritten) = (self.clone(), Rc::clone(&unwritten));
+            self.inner.env.spawn(async move {
+                let result = groups.try_materialize(id, &unwritten).await;
+                if result.is_ok() {
+                    groups.inner.unwritten.borrow_mut().remove(&id);
+                }
+                *unwritten.attempts.borrow_mut() = (ended + 1, result);
+                unwritten.is_materializing.set(false);
+                unwritten.attempt_ended.notify();
+            });
+        }
+        unwritten.attempt_ended.wait_until(|| unwritten.attempts.borrow().0 > ended).await;
+        unwritten.attempts.borrow().1.clone()
+    }
+
+    async fn try_materialize(&self, id: GroupId, unwritten: &Unwritten) -> Result<(), LaneError> {
+        let UnwrittenGroup { replicas, compression, volumes } = unwritten.group.borrow().clone();
+        let lane = match self.lane(id) {
+            Some(lane) => lane,
+            None => self.create_in_reserved_space(id, replicas).await?,
+        };
+        if lane.report().compression != compression {
+            lane.set_compression(compression).await?;
+        }
+        for (volume, size_bytes) in volumes {
+            lane.create_volume(volume, size_bytes).await?;
+            unwritten.remove(volume);
+        }
+        // A commit that fails may be durable all the same, so the lane stays.
+        self.coordinator().commit_written(lane_of(id)).await.map_err(|refused| {
+            let why = format!("the control state cannot record the group's first write: {refused}");
+            StoreError::Disk(DiskError::Medium(why)).into()
+        })
+    }
+
+    /// Creates a lane, with fewer replicas while devices are missing. Its slots are reserved first: otherwise
+    /// many first writes at once would use up the compaction reserve, and busy lanes would take each slot that
+    /// they free.
+    async fn create_in_reserved_space(
+        &self,
+        id: GroupId,
+        replicas: usize,
+    ) -> Result<PoolLane<E, D>, LaneError> {
+        let lane = lane_of(id);
+        let store = self.inner.pool.enter(lane, Some(replicas)).await.swap_remove(0);
+        let copies = (0..replicas).filter(|beside| store.can_hold(*beside)).count() as u8;
+        if copies == 0 {
+            return Err(StoreError::NoDevice.into());
+        }
+        let reserve = |segments| store.promise(lane, Promise { segments, copies }, false);
+        let mut may_gain = true;
+        let created = loop {
+            match reserve(NEW_LANE_SEGMENTS).await {
+                Ok(()) => break self.create(id, replicas, 1, Compression::None).await,
+                Err(possible) if may_gain => {
+                    let _ = reserve(possible).await;
+                    may_gain = store.ask_others(lane).await;
+                }
+                Err(_) => break Err(LaneError::Full),
+            }
+        };
+        // Releasing a reservation cannot fail.
+        let _ = reserve(0).await;
+        created.map_err(|error| if error == StoreError::Full.into() { LaneError::Full } else { error })
+    }
+}
+
+/// A volume of a group that was never written, as a disk. The first write materializes the group, and the disk
+/// forwards to the lane from then on. Clones refer to the same volume.
+pub struct UnwrittenDisk<E: Env, D: Disk>(Rc<UnwrittenVolume<E, D>>);
+
+impl<E: Env, D: Disk> Clone for UnwrittenDisk<E, D> {
+    fn clone(&self) -> Self {
+        Self(Rc::clone(&self.0))
+    }
+}
+
+struct UnwrittenVolume<E: Env, D: Disk> {
+    groups: Groups<E, D>,
+    group: GroupId,
+    id: VolumeId,
+    block_bytes: u32,
+    /// The size that was seen last, in bytes: a disk keeps its size while its group is closed.
+    size_bytes: Cell<u64>,
+}
+
+type LaneDisk<E, D> = VolumeDisk<E, AnyStore<E, D>>;
+
+impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
+    /// Returns the volume in the group's lane, or `None` while the volume exists in memory only.
+    fn contents(&self) -> Result<Option<LaneDisk<E, D>>, DiskError> {
+        let unwritten = self.groups.unwritten(self.group);
+        if let Some(size_bytes) = unwritten.and_then(|it| it.group.borrow().volumes.get(&self.id).copied()) {
+            self.size_bytes.set(size_bytes);
+            return Ok(None);
+        }
+        let lane = self.groups.lane(self.group).ok_or(DiskError::Gone)?;
+        let disk = lane.disk(lane.number_of(self.id).ok_or(DiskError::Gone)?, self.block_bytes);
+        self.size_bytes.set(disk.info().size_bytes);
+        Ok(Some(disk))
+    }
+
+    /// Returns [`Self::contents`] after checking that `range` is aligned and within the volume.
+    fn contents_for(&self, range: ByteRange) -> Result<Option<LaneDisk<E, D>>, DiskError> {
+        let (contents, block) = (self.contents()?, u64::from(self.block_bytes));
+        let is_aligned = range.start.is_multiple_of(block) && range.len.is_multiple_of(block);
+        let is_inside = range.start.checked_add(range.len).is_some_and(|end| end <= self.size_bytes.get());
+        if is_aligned && is_inside { Ok(contents) } else { Err(DiskError::OutOfRange) }
+    }
+
+    /// Materializes the group, and returns the volume in its lane.
+    async fn writable(&self) -> Result<LaneDisk<E, D>, DiskError> {
+        self.groups.materialize(self.group).await.map_err(disk_error)?;
+        self.groups.disk(self.group, self.id, self.block_bytes).ok_or(DiskError::Gone)
+    }
+}
+
+impl<E: Env, D: Disk> UnwrittenDisk<E, D> {
+    /// Returns the volume in its lane once the group is materialized. It can replace this disk.
+    #[must_use]
+    pub fn materialized(&self) -> Option<VolumeDisk<E, AnyStore<E, D>>> {
+        self.0.groups.disk(self.0.group, self.0.id, self.0.block_bytes)
+    }
+}
+
+impl<E: Env, D: Disk> Disk for UnwrittenDisk<E, D> {
+    fn info(&self) -> DiskInfo {
+        // Refreshes the size.
+        let _ = self.0.contents();
+        disk_info(self.0.size_bytes.get(), self.0.block_bytes)
+    }
+
+    fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
+        let contents = self.0.contents_for(ByteRange { start, len: buf.len() as u64 });
+        async move {
+            if let Some(disk) = contents? {
+                return disk.read(start, buf).await;
+            }
+            buf.fill(0);
+            Ok(buf)
+        }
+    }
+
+    fn write(
+        &self,
+        start: u64,
+        data: Buf,
+        durability: Durability,
+    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let volume = Rc::clone(&self.0);
+        async move {
+            volume.contents_for(ByteRange { start, len: data.len() as u64 })?;
+            volume.writable().await?.write(start, data, durability).await
+        }
+    }
+
+    fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let contents = self.0.contents();
+        async move {
+            match contents? {
+                Some(disk) => disk.flush().await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let volume = Rc::clone(&self.0);
+        async move {
+            match volume.contents_for(range)? {
+                Some(_) => volume.writable().await?.discard(range).await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    fn write_zeroes(
+        &self,
+        range: ByteRange,
+        free: bool,
+        durability: Durability,
+    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let volume = Rc::clone(&self.0);
+        async move {
+            match volume.contents_for(range)? {
+                Some(_) => volume.writable().await?.write_zeroes(range, free, durability).await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    fn allocation(
+        &self,
+        range: ByteRange,
+    ) -> impl Future<Output = Result<Box<[DiskExtent]>, DiskError>> + 'static {
+        let contents = self.0.contents_for(range);
+        async move {
+            match contents? {
+                Some(disk) => disk.allocation(range).await,
+                None => Ok(Box::from([DiskExtent { range, allocated: false }])),
+            }
+        }
+    }
+
+    fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let volume = Rc::clone(&self.0);
+        async move {
+            if volume.groups.resize_unwritten(volume.group, volume.id, |_| size_bytes).await.is_some() {
+                return Ok(());
+            }
+            volume.contents()?.ok_or(DiskError::Gone)?.resize(size_bytes).await
+        }
+    }
+}
