@@ -14,10 +14,10 @@ pub type BlocksCrc = fn(u32, &[[u8; CRC_BLOCK_BYTES]]) -> u32;
 
 static FOR_BLOCKS: OnceLock<BlocksCrc> = OnceLock::new();
 
-/// From now on [`crc32c`] and [`crc32c_append`] use `way` for whole blocks: for whoever may use instructions that this crate may not. It must
+/// From now on [`crc32c`] and [`crc32c_append`] use `implementation` for whole blocks: for whoever may use instructions that this crate may not. It must
 /// come to the same. Only the first call counts.
-pub fn use_for_blocks(way: BlocksCrc) {
-    FOR_BLOCKS.get_or_init(|| way);
+pub fn use_for_blocks(implementation: BlocksCrc) {
+    FOR_BLOCKS.get_or_init(|| implementation);
 }
 
 /// The CRC32C of `data`.
@@ -33,10 +33,10 @@ pub fn crc32c(data: &[u8]) -> u32 {
 #[must_use]
 pub fn crc32c_append(mut crc: u32, mut data: &[u8]) -> u32 {
     if data.len() >= CRC_BLOCK_BYTES
-        && let Some(way) = FOR_BLOCKS.get()
+        && let Some(implementation) = FOR_BLOCKS.get()
     {
         let (blocks, rest) = data.as_chunks();
-        crc = way(crc, blocks);
+        crc = implementation(crc, blocks);
         if rest.is_empty() {
             return crc;
         }
@@ -59,7 +59,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// Bit by bit, from the polynomial (reflected 82F63B78h).
-    fn slow(data: &[u8]) -> u32 {
+    fn reference(data: &[u8]) -> u32 {
         let mut crc = u32::MAX;
         for &byte in data {
             crc ^= u32::from(byte);
@@ -80,14 +80,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_ways_agree_with_the_slow_twin(
+        fn all_functions_match_the_bitwise_reference(
             a in proptest::collection::vec(any::<u8>(), 0..600),
             b in proptest::collection::vec(any::<u8>(), 0..600),
         ) {
             let both: Vec<u8> = a.iter().chain(&b).copied().collect();
-            prop_assert_eq!(crc32c(&both), slow(&both));
-            prop_assert_eq!(crc32c_append(crc32c(&a), &b), slow(&both));
-            prop_assert_eq!(crc32c_combine(crc32c(&a), crc32c(&b), b.len() as u64), slow(&both));
+            prop_assert_eq!(crc32c(&both), reference(&both));
+            prop_assert_eq!(crc32c_append(crc32c(&a), &b), reference(&both));
+            prop_assert_eq!(crc32c_combine(crc32c(&a), crc32c(&b), b.len() as u64), reference(&both));
         }
     }
 }

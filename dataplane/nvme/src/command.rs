@@ -101,7 +101,13 @@ impl Entry {
 
 /// The command for `blocks` blocks from `lba` of a namespace, without its data pointer. That of a deallocation is to point
 /// to a [`deallocate_range`].
-pub(crate) fn bare(info: &NamespaceInfo, nsid: u32, operation: Operation, lba: u64, blocks: u32) -> Entry {
+pub(crate) fn io_command(
+    info: &NamespaceInfo,
+    nsid: u32,
+    operation: Operation,
+    lba: u64,
+    blocks: u32,
+) -> Entry {
     // Each block is protected by its number: the controller refuses, or notes, another one.
     let (pract, reference) = if info.protected { (PRACT, lba as u32) } else { (0, 0) };
     let fua = |fua: bool| if fua { FUA } else { 0 };
@@ -137,19 +143,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protected_blocks_are_named_by_their_reference_tag() {
+    fn protected_blocks_carry_their_lba_as_reference_tag() {
         let plain = NamespaceInfo::unknown();
         let protected = NamespaceInfo { protected: true, ..plain.clone() };
         let zeroes = Operation::WriteZeroes { fua: false, deallocate: false };
         for operation in [Operation::Read, Operation::Write { fua: true }, zeroes, Operation::Verify] {
-            let tag = |info| bare(info, 1, operation, 0x5_0102_0304, 8).0[56..60].to_vec();
+            let tag = |info| io_command(info, 1, operation, 0x5_0102_0304, 8).0[56..60].to_vec();
             assert_eq!((tag(&protected), tag(&plain)), (vec![4, 3, 2, 1], vec![0; 4]));
         }
-        assert_eq!(bare(&protected, 1, Operation::Flush, 0, 0).0[40..], [0; 24]);
+        assert_eq!(io_command(&protected, 1, Operation::Flush, 0, 0).0[40..], [0; 24]);
     }
 
     #[test]
-    fn fields_lie_where_the_specification_has_them() {
+    fn field_offsets_match_the_specification() {
         let mut entry =
             Entry::new(nvm::WRITE).namespace(7).prps(0x1122, 0x3344).lba(0x1_0000_0002).dword(12, FUA | 7);
         entry.set_cid(0xABCD);

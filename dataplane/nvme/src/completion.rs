@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_lie_where_the_specification_has_them() {
+    fn field_offsets_match_the_specification() {
         let mut bytes = [0; 16];
         bytes[0] = 9;
         bytes[8..12].copy_from_slice(&[0x34, 0x12, 2, 0]);

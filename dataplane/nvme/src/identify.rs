@@ -122,7 +122,7 @@ pub fn forgets_fua(model: &str) -> bool {
 impl ControllerInfo {
     /// Whether data may lie at any byte; else at multiples of 4.
     #[must_use]
-    pub fn takes_any_byte(&self) -> bool {
+    pub fn supports_byte_alignment(&self) -> bool {
         self.sgl == Some(SglAlign::Byte)
     }
 
@@ -164,7 +164,7 @@ impl ControllerInfo {
             },
             atomic_blocks: u32::from(u16_at(page, 528)) + 1,
             events: u32_at(page, 92),
-            limits: Limits::untold(page[77]),
+            limits: Limits::from_mdts(page[77]),
         })
     }
 }
@@ -327,14 +327,14 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_what_its_format_says() {
+    fn namespace_geometry_follows_the_lba_format() {
         let info = NamespaceInfo::parse(&namespace()).unwrap();
         assert_eq!((info.blocks, info.block_shift, info.size_bytes()), (1000, 9, 512_000));
         assert_eq!((info.physical_bytes, info.deallocate_blocks, info.atomic_blocks), (512, 1, 0));
     }
 
     #[test]
-    fn atomic_writes_are_what_no_rule_breaks() {
+    fn atomic_write_size_respects_every_limit() {
         let mut controller = [0; PAGE_BYTES];
         (controller[512], controller[513], controller[528]) = (0x66, 0x44, 15);
         let controller = ControllerInfo::parse(&controller).unwrap();
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_does_not_ascend_ends_there() {
+    fn a_namespace_list_ends_at_the_first_unordered_id() {
         let mut page = [0; PAGE_BYTES];
         for (at, nsid) in [3_u32, 7, 7, 9].into_iter().enumerate() {
             page[at * 4..at * 4 + 4].copy_from_slice(&nsid.to_le_bytes());
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_is_bounded_whatever_it_says() {
+    fn controller_values_are_clamped() {
         assert_eq!(ControllerInfo::parse(&[0; PAGE_BYTES]), Err(IdentifyError::EntrySizes));
         let mut page = [0xFF; PAGE_BYTES];
         page[512] = 0x66;

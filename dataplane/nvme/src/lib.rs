@@ -32,14 +32,14 @@ pub mod testing;
 
 pub use completion::Completion;
 pub use driver::{
-    Branch, Config, Counters, Driver, Event, IoError, Memory, Namespace, Operation, Outcome, Planted,
-    Refused, Request, Verdict, Why,
+    Config, Counters, Driver, EndReason, Event, IoError, Memory, Namespace, Operation, Outcome, Planted,
+    ReadQueue, Refused, Request, Verdict,
 };
 pub use identify::{ControllerInfo, IdentifyError, NamespaceInfo, SglAlign, forgets_fua};
 pub use layout::Layout;
-pub use passthrough::{HANDED_BLOCKS_MAX, HANDED_BYTES, Handed};
+pub use passthrough::{PASSTHROUGH_BLOCKS_MAX, PASSTHROUGH_BYTES, PassthroughCommand};
 pub use platform::{Platform, Run};
-pub use pointer::Misplaced;
+pub use pointer::Misaligned;
 pub use smart::Health;
 pub use split::{Piece, Pieces, pieces};
 pub use status::{Class, Status};

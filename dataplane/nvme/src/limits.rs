@@ -9,7 +9,7 @@ use crate::driver::Operation;
 use crate::identify::ControllerInfo;
 
 /// The first version whose controllers may tell.
-const TOLD_SINCE: u32 = 0x0001_0400;
+const REPORTED_SINCE: u32 = 0x0001_0400;
 
 /// The most blocks of a command without data: all that 16 bits count. A deallocation could have more; so many every disk
 /// takes, and none is busy with them for long.
@@ -36,7 +36,7 @@ fn size(power: u8) -> Option<u64> {
 
 impl Limits {
     /// Of a controller that does not tell: as for its transfers (MDTS).
-    pub(crate) fn untold(mdts: u8) -> Self {
+    pub(crate) fn from_mdts(mdts: u8) -> Self {
         let bytes = size(mdts).unwrap_or(u64::MAX);
         Self { verify_bytes: bytes, zeroes_bytes: bytes, ..Self::default() }
     }
@@ -45,19 +45,19 @@ impl Limits {
 impl ControllerInfo {
     /// Whether it can be asked for its limits: an older controller would only note an error.
     #[must_use]
-    pub const fn tells_limits(&self) -> bool {
-        self.version >= TOLD_SINCE
+    pub const fn reports_limits(&self) -> bool {
+        self.version >= REPORTED_SINCE
     }
 
     /// Notes what the controller says of its limits. What it leaves open stays as it is for one that does not tell.
-    pub fn note_limits(&mut self, page: &[u8; PAGE_BYTES]) {
+    pub fn apply_limits(&mut self, page: &[u8; PAGE_BYTES]) {
         let range = u32::from_le_bytes(page[4..8].try_into().expect("4 bytes"));
         let all_ranges = u64::from_le_bytes(page[8..16].try_into().expect("8 bytes"));
-        let told = [u64::from(range), all_ranges].into_iter().filter(|blocks| *blocks > 0);
+        let reported = [u64::from(range), all_ranges].into_iter().filter(|blocks| *blocks > 0);
         self.limits = Limits {
             verify_bytes: size(page[0]).unwrap_or(self.limits.verify_bytes),
             zeroes_bytes: size(page[1]).unwrap_or(self.limits.zeroes_bytes),
-            deallocate_blocks: told.min().unwrap_or(u64::MAX),
+            deallocate_blocks: reported.min().unwrap_or(u64::MAX),
         };
     }
 
@@ -91,27 +91,27 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_does_not_tell_takes_as_much_as_it_transfers() {
+    fn unreported_limits_default_to_mdts() {
         assert_eq!(blocks(&controller(2)), [32, 32, 32, 1 << 16]);
         assert_eq!(blocks(&controller(0)), [2048, 1 << 16, 1 << 16, 1 << 16]);
-        assert!(!controller(2).tells_limits());
+        assert!(!controller(2).reports_limits());
     }
 
     #[test]
-    fn limits_are_read_where_they_stand_and_in_their_units() {
+    fn limits_are_parsed_with_their_offsets_and_units() {
         let mut page = [0; PAGE_BYTES];
         let mut info = controller(5);
-        info.note_limits(&page);
+        info.apply_limits(&page);
         assert_eq!(info, controller(5), "it said nothing");
         // VSL 3, WZSL 1, WUSL 9, DMRL 1, DMRSL 1000, DMSL 700.
         page[..10].copy_from_slice(&[3, 1, 9, 1, 0xE8, 3, 0, 0, 0xBC, 2]);
-        info.note_limits(&page);
+        info.apply_limits(&page);
         assert_eq!(blocks(&info), [256, 64, 16, 700]);
         page[8..10].fill(0);
-        info.note_limits(&page);
+        info.apply_limits(&page);
         assert_eq!(blocks(&info), [256, 64, 16, 1000]);
         page.fill(0xFF);
-        info.note_limits(&page);
+        info.apply_limits(&page);
         assert!(blocks(&info).iter().all(|blocks| (1..=1 << 16).contains(blocks)));
         assert_eq!(info.blocks_max(ZEROES, 12), 2, "8 KiB of the time before");
     }

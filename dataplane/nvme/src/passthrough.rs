@@ -2,25 +2,25 @@
 //! nvme_uring_cmd` and `struct nvme_passthru_cmd` of `linux/nvme_ioctl.h`. They are a submission queue entry whose data
 //! pointer gives way to the process's own address and a length.
 
-use crate::command::{Entry, admin, bare, deallocate_range};
+use crate::command::{Entry, admin, deallocate_range, io_command};
 use crate::driver::Operation;
 use crate::identify::NamespaceInfo;
 
 /// A command that is handed over, in bytes.
-pub const HANDED_BYTES: usize = 72;
+pub const PASSTHROUGH_BYTES: usize = 72;
 
 /// The most blocks of one (NLB has 16 bits, 0's based), but for a deallocation.
-pub const HANDED_BLOCKS_MAX: u32 = 1 << 16;
+pub const PASSTHROUGH_BLOCKS_MAX: u32 = 1 << 16;
 
 /// A command for a controller that the kernel drives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Handed([u8; HANDED_BYTES]);
+pub struct PassthroughCommand([u8; PASSTHROUGH_BYTES]);
 
-impl Handed {
+impl PassthroughCommand {
     /// `operation` on `blocks` blocks from `lba` of a namespace. A deallocation's data are a [`Self::range`].
     #[must_use]
     pub fn new(info: &NamespaceInfo, nsid: u32, operation: Operation, lba: u64, blocks: u32) -> Self {
-        Self::of(bare(info, nsid, operation, lba, blocks))
+        Self::of(io_command(info, nsid, operation, lba, blocks))
     }
 
     /// Identify with this CNS, of a namespace or (`nsid` 0) the controller. Its data are a page.
@@ -30,7 +30,7 @@ impl Handed {
     }
 
     fn of(entry: Entry) -> Self {
-        let mut bytes = [0; HANDED_BYTES];
+        let mut bytes = [0; PASSTHROUGH_BYTES];
         bytes[..64].copy_from_slice(&entry.0);
         Self(bytes)
     }
@@ -51,7 +51,7 @@ impl Handed {
 
     /// As the kernel reads it. The last 8 bytes are a time-out, 0 for the kernel's own, and room for a result.
     #[must_use]
-    pub fn bytes(self) -> [u8; HANDED_BYTES] {
+    pub fn bytes(self) -> [u8; PASSTHROUGH_BYTES] {
         self.0
     }
 }
@@ -61,14 +61,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_lie_where_the_kernel_has_them() {
+    fn field_offsets_match_the_kernel_abi() {
         let info = NamespaceInfo::unknown();
         let write = Operation::Write { fua: true };
-        let bytes = Handed::new(&info, 7, write, 0x1_0000_0002, 8).with_data(0x1122, 4096).bytes();
+        let bytes =
+            PassthroughCommand::new(&info, 7, write, 0x1_0000_0002, 8).with_data(0x1122, 4096).bytes();
         assert_eq!(bytes[..8], [1, 0, 0, 0, 7, 0, 0, 0]);
         assert_eq!(bytes[24..40], [0x22, 0x11, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 16, 0, 0]);
         assert_eq!(bytes[40..52], [2, 0, 0, 0, 1, 0, 0, 0, 7, 0, 0, 0x40]);
         assert_eq!(bytes[52..], [0; 20]);
-        assert_eq!(Handed::identify(0, 1).bytes()[40], 1);
+        assert_eq!(PassthroughCommand::identify(0, 1).bytes()[40], 1);
     }
 }

@@ -44,5 +44,5 @@ pub trait Platform {
 
     /// Takes away the controller's way to memory, for good. `true` once that is certain; else what it was given
     /// stays its own until the process ends.
-    fn cut_off(&mut self) -> bool;
+    fn disable_dma(&mut self) -> bool;
 }

@@ -12,24 +12,24 @@ const LIST_MAX: usize = PAGE_BYTES / 8;
 /// in its middle does not begin and end with a page. Copy it into memory that does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("memory that is not aligned for the controller")]
-pub struct Misplaced;
+pub struct Misaligned;
 
 /// Puts the data pointer of a transfer over `runs` into `entry`; `list_at` is a page of control memory that is the
 /// command's own.
 ///
 /// # Errors
-/// [`Misplaced`].
-pub(crate) fn point<P: Platform>(
+/// [`Misaligned`].
+pub(crate) fn set_data_pointer<P: Platform>(
     entry: Entry,
     platform: &mut P,
     list_at: usize,
     runs: &[Run],
     sgl: Option<SglAlign>,
-) -> Result<Entry, Misplaced> {
-    let (Some(first), Some(last)) = (runs.first(), runs.len().checked_sub(1)) else { return Err(Misplaced) };
+) -> Result<Entry, Misaligned> {
+    let (Some(first), Some(last)) = (runs.first(), runs.len().checked_sub(1)) else { return Err(Misaligned) };
     let total: usize = runs.iter().map(|run| run.len).sum();
     if total == 0 || total > crate::TRANSFER_MAX_BYTES {
-        return Err(Misplaced);
+        return Err(Misaligned);
     }
     let aligned = first.bus.is_multiple_of(4);
     let few = first.bus as usize % PAGE_BYTES + total <= 2 * PAGE_BYTES;
@@ -42,13 +42,13 @@ pub(crate) fn point<P: Platform>(
         let begins = at == 0 || (run.bus as usize).is_multiple_of(PAGE_BYTES);
         let ends = at == last || (run.bus as usize + run.len).is_multiple_of(PAGE_BYTES);
         if !begins || !ends || run.len == 0 {
-            return Err(Misplaced);
+            return Err(Misaligned);
         }
     }
     if !aligned {
-        return Err(Misplaced);
+        return Err(Misaligned);
     }
-    by_pages(entry, platform, list_at, runs)
+    set_prps(entry, platform, list_at, runs)
 }
 
 /// The bus address of each page of `runs` after the first.
@@ -60,12 +60,12 @@ fn later_pages(runs: &[Run]) -> impl Iterator<Item = u64> {
     pages.skip(1)
 }
 
-fn by_pages<P: Platform>(
+fn set_prps<P: Platform>(
     entry: Entry,
     platform: &mut P,
     list_at: usize,
     runs: &[Run],
-) -> Result<Entry, Misplaced> {
+) -> Result<Entry, Misaligned> {
     let mut later = later_pages(runs);
     let (second, third) = (later.next(), later.next());
     let (Some(second), Some(third)) = (second, third) else {
@@ -75,7 +75,7 @@ fn by_pages<P: Platform>(
     let mut count = 0;
     for bus in [second, third].into_iter().chain(later) {
         if count == LIST_MAX {
-            return Err(Misplaced);
+            return Err(Misaligned);
         }
         list[count * 8..count * 8 + 8].copy_from_slice(&bus.to_le_bytes());
         count += 1;
@@ -88,13 +88,13 @@ fn by_pages<P: Platform>(
 mod tests {
     use super::*;
     use crate::command::nvm;
-    use crate::testing::Bench;
+    use crate::testing::MockPlatform;
 
-    fn point_at(runs: &[Run], sgl: Option<SglAlign>) -> (Result<Entry, Misplaced>, Vec<u64>) {
-        let mut bench = Bench::new(16);
-        let entry = point(Entry::new(nvm::READ), &mut bench, 4096, runs, sgl);
+    fn point_at(runs: &[Run], sgl: Option<SglAlign>) -> (Result<Entry, Misaligned>, Vec<u64>) {
+        let mut platform = MockPlatform::new(16);
+        let entry = set_data_pointer(Entry::new(nvm::READ), &mut platform, 4096, runs, sgl);
         let mut list = [0; PAGE_BYTES];
-        bench.load(4096, &mut list);
+        platform.load(4096, &mut list);
         let list = list.chunks(8).map(|entry| u64::from_le_bytes(entry.try_into().unwrap()));
         (entry, list.take_while(|&bus| bus != 0).collect())
     }
@@ -119,7 +119,7 @@ mod tests {
     fn more_pages_go_to_the_list() {
         let runs = [Run { bus: 0x10_0E00, len: 512 + 4096 }, Run { bus: 0x50_0000, len: 4096 + 100 }];
         let (entry, list) = point_at(&runs, None);
-        let at = Bench::new(16).control_bus(4096);
+        let at = MockPlatform::new(16).control_bus(4096);
         assert_eq!(prps(entry.unwrap()), (0x10_0E00, at));
         assert_eq!(list, [0x10_1000, 0x50_0000, 0x50_1000]);
         let (entry, list) = point_at(&[Run { bus: 0x10_0004, len: 1 << 20 }], None);
@@ -132,17 +132,20 @@ mod tests {
         let (entry, list) = point_at(&[Run { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Byte));
         let entry = entry.unwrap();
         assert_eq!((prps(entry), entry.0[1], list), ((0x10_0003, 65_536), 0x40, vec![]));
-        assert_eq!(point_at(&[Run { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Dword)).0, Err(Misplaced));
+        assert_eq!(
+            point_at(&[Run { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Dword)).0,
+            Err(Misaligned)
+        );
         let (entry, _) = point_at(&[Run { bus: 0x10_0000, len: 4096 }], Some(SglAlign::Byte));
         assert_eq!(entry.unwrap().0[1], 0, "two PRP entries say it as well");
     }
 
     #[test]
-    fn what_cannot_be_said_is_refused() {
-        assert_eq!(point_at(&[], None).0, Err(Misplaced));
-        assert_eq!(point_at(&[Run { bus: 2, len: 512 }], None).0, Err(Misplaced));
+    fn unaddressable_buffers_are_rejected() {
+        assert_eq!(point_at(&[], None).0, Err(Misaligned));
+        assert_eq!(point_at(&[Run { bus: 2, len: 512 }], None).0, Err(Misaligned));
         let gap = [Run { bus: 0x10_0000, len: 512 }, Run { bus: 0x50_0000, len: 512 }];
-        assert_eq!(point_at(&gap, None).0, Err(Misplaced));
-        assert_eq!(point_at(&[Run { bus: 0, len: (1 << 20) + 1 }], None).0, Err(Misplaced));
+        assert_eq!(point_at(&gap, None).0, Err(Misaligned));
+        assert_eq!(point_at(&[Run { bus: 0, len: (1 << 20) + 1 }], None).0, Err(Misaligned));
     }
 }

@@ -17,15 +17,15 @@ pub(crate) mod at {
 /// The controller's status; `None` where it is not there any more.
 pub(crate) fn status<P: Platform>(platform: &mut P) -> Option<Csts> {
     let csts = Csts(platform.register(at::CSTS));
-    let is_there = match csts.0 {
-        0 | u32::MAX => is_there(platform.register(at::VS)),
+    let is_present = match csts.0 {
+        0 | u32::MAX => is_present(platform.register(at::VS)),
         _ => true,
     };
-    is_there.then_some(csts)
+    is_present.then_some(csts)
 }
 
 /// Whether this version (VS) is one. Where nothing answers, all registers read as ones; in a virtual machine perhaps as zeros.
-pub(crate) const fn is_there(version: u32) -> bool {
+pub(crate) const fn is_present(version: u32) -> bool {
     !matches!(version, 0 | u32::MAX)
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn capabilities_are_read_where_they_stand() {
+    fn capability_fields_are_decoded() {
         let cap = Cap(0x0000_0020_2801_07FF | (2 << 32));
         assert_eq!(cap.entries_max(), 2048);
         assert_eq!(cap.timeout_ms(), 20_000);

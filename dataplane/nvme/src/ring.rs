@@ -62,7 +62,7 @@ impl Ring {
     }
 
     /// Begins anew, in rings that were emptied.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn rewind(&mut self) {
         *self = Self::new(self.id, self.depth, self.submissions_at, self.completions_at);
     }
 
@@ -93,13 +93,13 @@ impl Ring {
         if self.tail != self.rung_tail {
             let slot = 2 * u32::from(self.id);
             let register = tail_doorbell(self.id, doorbells.stride_bytes);
-            tell(platform, doorbells, (slot, register), self.rung_tail, self.tail);
+            write_doorbell(platform, doorbells, (slot, register), self.rung_tail, self.tail);
             self.rung_tail = self.tail;
         }
         if self.head != self.rung_head {
             let slot = 2 * u32::from(self.id) + 1;
             let register = head_doorbell(self.id, doorbells.stride_bytes);
-            tell(platform, doorbells, (slot, register), self.rung_head, self.head);
+            write_doorbell(platform, doorbells, (slot, register), self.rung_head, self.head);
             self.rung_head = self.head;
         }
     }
@@ -126,7 +126,7 @@ impl Ring {
 
 /// Tells of one new doorbell value. With doorbells in memory the register is written only where the controller asked
 /// to be woken between the old value and the new one.
-fn tell<P: Platform>(
+fn write_doorbell<P: Platform>(
     platform: &mut P,
     doorbells: Doorbells,
     (slot, register): (u32, u32),
@@ -153,58 +153,58 @@ fn tell<P: Platform>(
 mod tests {
     use super::*;
     use crate::command::nvm;
-    use crate::testing::Bench;
+    use crate::testing::MockPlatform;
 
     const PLAIN: Doorbells = Doorbells { stride_bytes: 4, shadow: false };
 
-    fn complete(bench: &mut Bench, at: usize, cid: u16, phase: bool) {
+    fn complete(platform: &mut MockPlatform, at: usize, cid: u16, phase: bool) {
         let mut entry = [0; 16];
         entry[12..].copy_from_slice(&(u32::from(cid) | u32::from(phase) << 16).to_le_bytes());
-        bench.store(at, &entry);
+        platform.store(at, &entry);
     }
 
     #[test]
-    fn the_phase_turns_at_the_end_of_the_ring() {
-        let mut bench = Bench::new(16);
+    fn the_phase_flips_when_the_ring_wraps() {
+        let mut platform = MockPlatform::new(16);
         let mut ring = Ring::new(1, 3, 0, 4096);
-        ring.reset(&mut bench, 3);
-        assert_eq!(ring.pop(&mut bench, true), None);
+        ring.reset(&mut platform, 3);
+        assert_eq!(ring.pop(&mut platform, true), None);
         for round in 0..4 {
             for slot in 0..3 {
-                complete(&mut bench, 4096 + slot * 16, slot as u16, round % 2 == 0);
-                assert_eq!(ring.pop(&mut bench, true).map(|c| c.cid), Some(slot as u16));
-                assert_eq!(ring.pop(&mut bench, true), None, "an entry of the round before");
+                complete(&mut platform, 4096 + slot * 16, slot as u16, round % 2 == 0);
+                assert_eq!(ring.pop(&mut platform, true).map(|c| c.cid), Some(slot as u16));
+                assert_eq!(ring.pop(&mut platform, true), None, "an entry of the round before");
             }
         }
     }
 
     #[test]
     fn one_doorbell_for_many_submissions() {
-        let mut bench = Bench::new(16);
+        let mut platform = MockPlatform::new(16);
         let mut ring = Ring::new(1, 8, 0, 4096);
         for _ in 0..5 {
-            ring.push(&mut bench, &Entry::new(nvm::FLUSH));
+            ring.push(&mut platform, &Entry::new(nvm::FLUSH));
         }
-        ring.ring(&mut bench, PLAIN);
-        ring.ring(&mut bench, PLAIN);
-        assert_eq!(bench.writes, [(0x1008, 5)]);
+        ring.ring(&mut platform, PLAIN);
+        ring.ring(&mut platform, PLAIN);
+        assert_eq!(platform.writes, [(0x1008, 5)]);
     }
 
     #[test]
-    fn with_doorbells_in_memory_the_register_is_written_when_asked_for() {
-        let mut bench = Bench::new(16);
+    fn shadow_doorbells_write_the_register_only_past_the_event_index() {
+        let mut platform = MockPlatform::new(16);
         let mut ring = Ring::new(1, 8, 0, 4096);
         let doorbells = Doorbells { stride_bytes: 4, shadow: true };
-        ring.push(&mut bench, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut bench, doorbells);
-        assert_eq!(bench.writes, [(0x1008, 1)], "the index of 0 was passed");
-        ring.push(&mut bench, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut bench, doorbells);
-        assert_eq!(bench.writes.len(), 1, "the controller looks by itself");
-        assert_eq!(bench.load_u32(Layout::DOORBELLS + 8), 2);
-        bench.store(Layout::EVENT_INDEXES + 8, &2_u32.to_le_bytes());
-        ring.push(&mut bench, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut bench, doorbells);
-        assert_eq!(bench.writes.len(), 2);
+        ring.push(&mut platform, &Entry::new(nvm::FLUSH));
+        ring.ring(&mut platform, doorbells);
+        assert_eq!(platform.writes, [(0x1008, 1)], "the index of 0 was passed");
+        ring.push(&mut platform, &Entry::new(nvm::FLUSH));
+        ring.ring(&mut platform, doorbells);
+        assert_eq!(platform.writes.len(), 1, "the controller looks by itself");
+        assert_eq!(platform.load_u32(Layout::DOORBELLS + 8), 2);
+        platform.store(Layout::EVENT_INDEXES + 8, &2_u32.to_le_bytes());
+        ring.push(&mut platform, &Entry::new(nvm::FLUSH));
+        ring.ring(&mut platform, doorbells);
+        assert_eq!(platform.writes.len(), 2);
     }
 }

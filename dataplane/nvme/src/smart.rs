@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_lie_where_the_specification_has_them() {
+    fn field_offsets_match_the_specification() {
         let mut page = [0; PAGE_BYTES];
         page[..6].copy_from_slice(&[8, 0x36, 1, 100, 10, 3]);
         page[160] = 5;

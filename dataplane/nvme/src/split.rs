@@ -48,21 +48,21 @@ impl Iterator for Pieces {
 mod tests {
     use super::*;
 
-    fn cut(lba: u64, blocks: u64, piece_max: u32, boundary: u32) -> Vec<(u64, u32)> {
+    fn split(lba: u64, blocks: u64, piece_max: u32, boundary: u32) -> Vec<(u64, u32)> {
         pieces(lba, blocks, piece_max, boundary).map(|piece| (piece.lba, piece.blocks)).collect()
     }
 
     #[test]
-    fn pieces_keep_to_both_limits_and_cover_the_range() {
-        assert_eq!(cut(0, 0, 8, 0), []);
-        assert_eq!(cut(5, 20, 8, 0), [(5, 8), (13, 8), (21, 4)]);
-        assert_eq!(cut(5, 20, 64, 8), [(5, 3), (8, 8), (16, 8), (24, 1)]);
-        assert_eq!(cut(5, 20, 65, 8), [(5, 20)], "a boundary that small is no help");
-        assert_eq!(cut(u64::MAX - 2, 9, 1, 0).len(), 2);
+    fn pieces_respect_both_limits_and_cover_the_range() {
+        assert_eq!(split(0, 0, 8, 0), []);
+        assert_eq!(split(5, 20, 8, 0), [(5, 8), (13, 8), (21, 4)]);
+        assert_eq!(split(5, 20, 64, 8), [(5, 3), (8, 8), (16, 8), (24, 1)]);
+        assert_eq!(split(5, 20, 65, 8), [(5, 20)], "a boundary that small is no help");
+        assert_eq!(split(u64::MAX - 2, 9, 1, 0).len(), 2);
         for boundary in 0..20 {
             for piece_max in 0..20 {
                 let mut at = 3;
-                for (lba, blocks) in cut(3, 50, piece_max, boundary) {
+                for (lba, blocks) in split(3, 50, piece_max, boundary) {
                     assert!(lba == at && blocks >= 1 && blocks <= piece_max.max(1));
                     at += u64::from(blocks);
                 }

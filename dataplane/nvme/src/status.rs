@@ -124,8 +124,8 @@ impl Status {
     /// that passes.
     #[must_use]
     pub const fn may_retry(self) -> bool {
-        let passes = matches!(self.class(), Class::Transient | Class::Aborted | Class::Internal);
-        passes && !self.do_not_retry()
+        let is_transient = matches!(self.class(), Class::Transient | Class::Aborted | Class::Internal);
+        is_transient && !self.do_not_retry()
     }
 
     /// Its name in the specification, where it is one that is often met.

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_nvme::testing::{Faults, Model};
-use ashlar_nvme::{Config, Driver, IoError, Layout, Memory, Operation, Outcome, Request, Why};
+use ashlar_nvme::{Config, Driver, EndReason, IoError, Layout, Memory, Operation, Outcome, Request};
 
 /// What its registers say (CAP.TO).
-const OWN_TIMEOUT: Duration = Duration::from_millis(500);
+const CONTROLLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Closes a controller that neither ends a command nor stops.
-fn close(uncut: bool) -> Outcome {
+fn close(dma_disable_fails: bool) -> Outcome {
     let layout = Layout::new(1, 8);
-    let faults = Faults { lost: 1000, unstoppable: true, uncut, ..Faults::default() };
+    let faults = Faults { lost: 1000, unstoppable: true, dma_disable_fails, ..Faults::default() };
     let (mut model, mut driver) = (Model::new(0, faults, layout), Driver::new(Config::new(layout)));
     let mut now = Instant(1);
     let mut turn = |model: &mut Model, driver: &mut Driver| {
@@ -33,17 +33,17 @@ fn close(uncut: bool) -> Outcome {
     loop {
         let now = turn(&mut model, &mut driver);
         if let Some(outcome) = driver.pop_outcome() {
-            assert!(now > began.plus(OWN_TIMEOUT), "it was not waited for");
-            assert_eq!(driver.ended(), Some(&Why::Closed));
-            assert_eq!(driver.holds_memory(), uncut);
+            assert!(now > began.plus(CONTROLLER_TIMEOUT), "it was not waited for");
+            assert_eq!(driver.ended(), Some(&EndReason::Closed));
+            assert_eq!(driver.holds_memory(), dma_disable_fails);
             return outcome;
         }
     }
 }
 
 #[test]
-fn a_controller_that_does_not_stop_is_cut_off_before_memory_is_free() {
-    let closed = Err(IoError::Ended(Why::Closed));
+fn dma_of_a_hung_controller_is_disabled_before_memory_is_freed() {
+    let closed = Err(IoError::Ended(EndReason::Closed));
     assert_eq!(close(false), Outcome { token: 7, result: closed.clone(), memory: Memory::Free });
     assert_eq!(close(true), Outcome { token: 7, result: closed, memory: Memory::Held });
 }

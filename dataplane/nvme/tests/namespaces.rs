@@ -7,7 +7,7 @@ use ashlar_nvme::testing::{Faults, Model};
 use ashlar_nvme::{Config, Driver, IdentifyError, Layout};
 
 #[test]
-fn metadata_keep_a_namespace_from_use_and_the_driver_says_so() {
+fn a_namespace_with_metadata_is_reported_as_unusable() {
     let layout = Layout::new(1, 8);
     let mut model = Model::new(1, Faults::default(), layout);
     model.add_metadata(16);
@@ -20,6 +20,6 @@ fn metadata_keep_a_namespace_from_use_and_the_driver_says_so() {
         assert_eq!(driver.ended(), None);
     }
     assert_eq!(driver.namespaces().count(), 0);
-    let unfit: Vec<_> = driver.unfit_namespaces().collect();
-    assert_eq!(unfit, [(1, &IdentifyError::Metadata { metadata_bytes: 16, better: Some(1) })]);
+    let unusable: Vec<_> = driver.unusable_namespaces().collect();
+    assert_eq!(unusable, [(1, &IdentifyError::Metadata { metadata_bytes: 16, better: Some(1) })]);
 }

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_nvme::testing::{Faults, Model};
-use ashlar_nvme::{Config, Driver, IoError, Layout, Operation, Outcome, Refused, Request, Verdict, Why};
+use ashlar_nvme::{
+    Config, Driver, EndReason, IoError, Layout, Operation, Outcome, Refused, Request, Verdict,
+};
 
 const ZEROES: Operation = Operation::WriteZeroes { fua: false, deallocate: true };
 
@@ -16,8 +18,8 @@ struct Bench {
 
 impl Bench {
     /// A controller that is ready, and from then on ends no command of an I/O queue, nor aborts one.
-    fn mute() -> Self {
-        Self::ready(1, Faults { lost: 1000, deaf: 1000, ..Faults::default() })
+    fn unresponsive() -> Self {
+        Self::ready(1, Faults { lost: 1000, abort_ignored: 1000, ..Faults::default() })
     }
 
     fn ready(seed: u64, faults: Faults) -> Self {
@@ -59,7 +61,7 @@ impl Bench {
 fn a_controller_that_fails_after_a_deallocation_is_used_again() {
     let with_cache = (0..20).map(|seed| Bench::ready(seed, Faults::default()));
     let mut with_cache = with_cache.filter(|bench| bench.driver.volatile_cache());
-    for (operation, ended) in [(Operation::Deallocate, None), (ZEROES, Some(Why::LostCache))] {
+    for (operation, ended) in [(Operation::Deallocate, None), (ZEROES, Some(EndReason::LostCache))] {
         let mut bench = with_cache.next().expect("half of all have a cache");
         bench.submit(7, operation).unwrap();
         assert_eq!(bench.outcome().result, Ok(()));
@@ -73,9 +75,9 @@ fn a_controller_that_fails_after_a_deallocation_is_used_again() {
 }
 
 #[test]
-fn what_takes_too_long_and_is_not_needed_is_tried_once() {
+fn a_timed_out_optional_command_is_not_retried() {
     for operation in [Operation::Deallocate, ZEROES] {
-        let mut bench = Bench::mute();
+        let mut bench = Bench::unresponsive();
         bench.submit(7, operation).unwrap();
         let outcome = bench.outcome();
         assert_eq!((outcome.token, outcome.result.clone()), (7, Err(IoError::TimedOut(1))));
@@ -91,15 +93,15 @@ fn what_takes_too_long_and_is_not_needed_is_tried_once() {
 }
 
 #[test]
-fn what_must_be_done_is_tried_again() {
-    let mut bench = Bench::mute();
+fn a_timed_out_mandatory_command_is_retried() {
+    let mut bench = Bench::unresponsive();
     bench.submit(7, Operation::Flush).unwrap();
     assert_eq!(bench.outcome().result, Err(IoError::TimedOut(3)));
 }
 
 #[test]
-fn more_than_the_controller_takes_is_not_sent() {
-    let mut bench = Bench::mute();
+fn a_command_above_the_controller_limit_is_rejected() {
+    let mut bench = Bench::unresponsive();
     let info = bench.driver.info().unwrap();
     let limits = [Operation::Deallocate, ZEROES, Operation::Verify].map(|it| (it, info.blocks_max(it, 9)));
     assert_eq!(limits.map(|(_, most)| most), [10, 16, 16]);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use ashlar_nvme::Planted;
-use ashlar_nvme::testing::{MARKS, run, run_quiet};
+use ashlar_nvme::testing::{MARKS, run, run_fault_free};
 
 fn seeds(usual: u64) -> std::ops::Range<u64> {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
@@ -29,15 +29,16 @@ fn nothing_is_lost_or_done_twice_under_faults_and_every_state_is_reached() {
 }
 
 #[test]
-fn without_a_fault_nothing_is_tried_again() {
+fn nothing_is_retried_without_faults() {
     for seed in seeds(40) {
-        let report = run_quiet(seed).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
+        let report =
+            run_fault_free(seed).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
         assert!(report.operations > 100, "seed {seed}: only {} operations", report.operations);
     }
 }
 
 #[test]
-fn a_run_is_the_same_each_time() {
+fn runs_are_deterministic() {
     for seed in 0..20 {
         let count = || run(seed, None).map(|report| (report.operations, report.marks)).ok();
         assert_eq!(count(), count());
@@ -65,7 +66,7 @@ fn a_skipped_phase_check_is_found() {
 }
 
 #[test]
-fn an_identifier_used_again_too_early_is_found() {
+fn early_reuse_of_a_command_identifier_is_found() {
     let check = hunt(Planted::ReuseCid, 50);
     assert!(["memory", "misfit", "register"].contains(&check), "{check}");
 }
@@ -83,24 +84,24 @@ fn a_command_completed_with_its_abort_and_again_is_found() {
 }
 
 #[test]
-fn memory_given_back_before_the_reset_is_confirmed_is_found() {
+fn memory_released_before_the_reset_is_confirmed_is_found() {
     let check = hunt(Planted::ReleaseBeforeReset, 100);
     assert!(["memory", "register"].contains(&check), "{check}");
 }
 
 #[test]
-fn memory_of_a_lent_queue_taken_back_too_early_is_found() {
-    assert_eq!(hunt(Planted::TakeBackEarly, 300), "memory");
+fn read_queue_memory_released_too_early_is_found() {
+    assert_eq!(hunt(Planted::ReleaseReadQueueEarly, 300), "memory");
 }
 
 #[test]
-fn a_cache_lost_behind_the_drivers_back_is_found() {
+fn an_ignored_cache_loss_is_found() {
     assert_eq!(hunt(Planted::TrustLostCache, 300), "register");
 }
 
 /// Seed 2945 had no end: the controller went away just before everything was read back, and nobody opened it anew.
 #[test]
-fn a_controller_that_goes_at_the_very_end_is_opened_anew() {
+fn a_controller_removed_at_the_end_of_a_run_is_reopened() {
     run(2945, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
 }
 

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_env::Instant;
-use ashlar_nvme::testing::Bench;
+use ashlar_nvme::testing::MockPlatform;
 use ashlar_nvme::{
     Completion, Config, ControllerInfo, Driver, Health, Layout, NamespaceInfo, Operation, PAGE_BYTES,
     Platform, Request, Run, TRANSFER_MAX_BYTES,
@@ -53,9 +53,9 @@ struct Ring {
 
 impl Ring {
     /// Puts an entry where the host looks next, with the phase that makes it new.
-    fn post(&mut self, bench: &mut Bench, mut entry: [u8; 16]) {
+    fn post(&mut self, platform: &mut MockPlatform, mut entry: [u8; 16]) {
         entry[14] = entry[14] & !1 | u8::from(self.phase);
-        bench.store(self.completions + self.at * 16, &entry);
+        platform.store(self.completions + self.at * 16, &entry);
         self.at += 1;
         if self.at == self.depth {
             self.at = 0;
@@ -63,17 +63,21 @@ impl Ring {
         }
     }
 
-    fn post_raw(&self, bench: &mut Bench, entry: [u8; 16]) {
-        bench.store(self.completions + self.at * 16, &entry);
+    fn post_raw(&self, platform: &mut MockPlatform, entry: [u8; 16]) {
+        platform.store(self.completions + self.at * 16, &entry);
     }
 
     /// The identifier of the command before the tail that was rung last.
-    fn newest(&self, bench: &mut Bench, doorbell: u32) -> [u8; 2] {
-        let tail =
-            bench.writes.iter().rev().find(|(at, _)| *at == doorbell).map_or(0, |(_, tail)| *tail as usize);
+    fn newest(&self, platform: &mut MockPlatform, doorbell: u32) -> [u8; 2] {
+        let tail = platform
+            .writes
+            .iter()
+            .rev()
+            .find(|(at, _)| *at == doorbell)
+            .map_or(0, |(_, tail)| *tail as usize);
         let slot = (tail + self.depth - 1) % self.depth;
         let mut cid = [0; 2];
-        bench.load(self.submissions + slot * 64 + 2, &mut cid);
+        platform.load(self.submissions + slot * 64 + 2, &mut cid);
         cid
     }
 }
@@ -85,9 +89,9 @@ impl Ring {
 /// Where it is not so.
 pub fn nvme_controller(data: &[u8]) {
     let layout = Layout::new(1, LAYOUT_DEPTH);
-    let mut bench = Bench::new(layout.total_bytes() / PAGE_BYTES);
-    bench.registers[0] = 63 | 1 << 24;
-    bench.registers[1] = 1 << 5;
+    let mut platform = MockPlatform::new(layout.total_bytes() / PAGE_BYTES);
+    platform.registers[0] = 63 | 1 << 24;
+    platform.registers[1] = 1 << 5;
     let mut driver = Driver::new(Config { io_timeout: Duration::from_millis(40), ..Config::new(layout) });
     let mut admin = Ring {
         submissions: ADMIN_SUBMISSIONS,
@@ -114,28 +118,28 @@ pub fn nvme_controller(data: &[u8]) {
         match step % step::COUNT {
             step::ADMIN_DONE => {
                 bytes(&mut entry[..4]);
-                entry[12..14].copy_from_slice(&admin.newest(&mut bench, 0x1000));
-                admin.post(&mut bench, entry);
+                entry[12..14].copy_from_slice(&admin.newest(&mut platform, 0x1000));
+                admin.post(&mut platform, entry);
             }
             step::ADMIN_ENTRY => {
                 bytes(&mut entry);
-                admin.post_raw(&mut bench, entry);
+                admin.post_raw(&mut platform, entry);
             }
             step::IO_ENTRY => {
                 bytes(&mut entry);
-                io.post_raw(&mut bench, entry);
+                io.post_raw(&mut platform, entry);
             }
             step::IDENTIFY => {
                 let (mut at, mut content) = ([0; 2], [0; 64]);
                 bytes(&mut at);
                 bytes(&mut content);
                 let at = usize::from(u16::from_le_bytes(at)) % (PAGE_BYTES - content.len());
-                bench.store(IDENTIFY + at, &content);
+                platform.store(IDENTIFY + at, &content);
             }
             step::STATUS => {
                 let mut status = [0];
                 bytes(&mut status);
-                bench.registers[CSTS] = if status[0] == u8::MAX { u32::MAX } else { u32::from(status[0]) };
+                platform.registers[CSTS] = if status[0] == u8::MAX { u32::MAX } else { u32::from(status[0]) };
                 if status[0] & 1 == 0 {
                     (admin.at, admin.phase, io.at, io.phase) = (0, true, 0, true);
                 }
@@ -148,7 +152,7 @@ pub fn nvme_controller(data: &[u8]) {
             step::SUBMIT => {
                 let mut what = [0; 3];
                 bytes(&mut what);
-                if submit(&mut driver, &mut bench, now, what, next) {
+                if submit(&mut driver, &mut platform, now, what, next) {
                     open.insert(next);
                 }
                 next += 1;
@@ -156,12 +160,12 @@ pub fn nvme_controller(data: &[u8]) {
             _ => {
                 bytes(&mut entry[14..]);
                 entry[10] = 1;
-                entry[12..14].copy_from_slice(&io.newest(&mut bench, 0x1008));
-                io.post(&mut bench, entry);
+                entry[12..14].copy_from_slice(&io.newest(&mut platform, 0x1008));
+                io.post(&mut platform, entry);
             }
         }
         now = now.plus(Duration::from_micros(10));
-        driver.turn(&mut bench, now);
+        driver.turn(&mut platform, now);
         while let Some(outcome) = driver.pop_outcome() {
             assert!(open.remove(&outcome.token), "an outcome for nothing");
         }
@@ -172,7 +176,7 @@ pub fn nvme_controller(data: &[u8]) {
     }
 }
 
-fn submit(driver: &mut Driver, bench: &mut Bench, now: Instant, what: [u8; 3], token: u64) -> bool {
+fn submit(driver: &mut Driver, platform: &mut MockPlatform, now: Instant, what: [u8; 3], token: u64) -> bool {
     let Some(namespace) = driver.namespaces().next().cloned() else { return false };
     let operation = match what[0] % 7 {
         0 => Operation::Read,
@@ -188,7 +192,7 @@ fn submit(driver: &mut Driver, bench: &mut Bench, now: Instant, what: [u8; 3], t
     let runs = [Run { bus: 0x9000_0000 + 4 * u64::from(what[2]), len }];
     let lba = u64::from(what[2]);
     let request = Request { token, nsid: namespace.nsid, operation, lba, blocks, runs: &runs };
-    driver.submit(bench, now, 0, &request).is_ok()
+    driver.submit(platform, now, 0, &request).is_ok()
 }
 
 /// Pages and entries, each byte of which is the controller's: whatever is accepted keeps to its bounds. The first byte
@@ -207,7 +211,7 @@ pub fn nvme_pages(data: &[u8]) {
                 assert!((PAGE_BYTES..=TRANSFER_MAX_BYTES).contains(&info.transfer_max_bytes));
                 assert!((1..=256).contains(&info.aborts_max));
                 assert!(info.model.len() <= 40 && info.model.is_ascii() && info.serial.len() <= 20);
-                info.note_limits(&page);
+                info.apply_limits(&page);
                 for operation in [Operation::Read, Operation::Verify, Operation::Deallocate] {
                     assert!((1..=1 << 16).contains(&info.blocks_max(operation, 12)));
                 }

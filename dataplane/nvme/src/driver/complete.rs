@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_env::Instant;
 
 use super::Driver;
-use super::admin::Use;
+use super::admin::Purpose;
 use super::queue::Stage;
 use super::setup::Phase;
 use super::types::{Event, IoError, Memory, Operation, Outcome, Planted};
@@ -21,7 +21,7 @@ impl Driver {
             match self.admin.pop(platform) {
                 None => break,
                 Some(Ok((purpose, completion))) => self.admin_done(platform, now, purpose, completion),
-                Some(Err(())) => self.misbehaved(platform, now),
+                Some(Err(())) => self.spurious_completion(platform, now),
             }
             any = true;
             if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
@@ -55,7 +55,7 @@ impl Driver {
             match self.queues[queue].ended(&completion) {
                 Some(slot) => self.io_done(queue, slot, now, completion.status),
                 None => {
-                    self.misbehaved(platform, now);
+                    self.spurious_completion(platform, now);
                     break;
                 }
             }
@@ -64,9 +64,9 @@ impl Driver {
     }
 
     /// A completion that fits no command: nothing is changed by it, but the controller is not to be believed.
-    fn misbehaved<P: Platform>(&mut self, platform: &mut P, now: Instant) {
-        self.counters.misfits += 1;
-        self.say(Event::Misbehaved);
+    fn spurious_completion<P: Platform>(&mut self, platform: &mut P, now: Instant) {
+        self.counters.spurious_completions += 1;
+        self.emit(Event::SpuriousCompletion);
         self.reset(platform, now, "a completion that fits no command");
     }
 
@@ -74,16 +74,18 @@ impl Driver {
         &mut self,
         platform: &mut P,
         now: Instant,
-        purpose: Use,
+        purpose: Purpose,
         completion: Completion,
     ) {
         match purpose {
-            Use::Free => {}
-            Use::Setup(step) => self.step_done(platform, now, step, completion),
-            Use::Mend(queue, what) => self.mended(platform, now, queue, what, completion.status),
-            Use::Chore(chore) => self.chore_done(platform, chore, completion.status),
-            Use::Event => self.event_came(now, completion),
-            Use::Abort { queue, cid } => {
+            Purpose::Free => {}
+            Purpose::Setup(step) => self.step_done(platform, now, step, completion),
+            Purpose::Recreate(queue, what) => {
+                self.recreate_step_done(platform, now, queue, what, completion.status)
+            }
+            Purpose::Query(query) => self.query_done(platform, query, completion.status),
+            Purpose::Event => self.async_event_done(now, completion),
+            Purpose::Abort { queue, cid } => {
                 // The command itself says how it ended; until then it is the controller's.
                 if self.planted(Planted::CompleteAbortedTwice)
                     && completion.result & 1 == 0
@@ -101,10 +103,10 @@ impl Driver {
     fn io_done(&mut self, queue: usize, slot: u16, now: Instant, status: Status) {
         let operation = self.queues[queue].slots[usize::from(slot)].operation;
         if status.is_success() {
-            self.resets_in_row = 0;
+            self.consecutive_resets = 0;
             self.finish(queue, slot, Ok(()));
         } else if operation.may_retry(status) {
-            self.send_again(queue, slot, now, Some(status));
+            self.retry(queue, slot, now, Some(status));
         } else {
             self.finish(queue, slot, Err(IoError::Status(status)));
         }
@@ -112,16 +114,16 @@ impl Driver {
 
     /// A command that the controller does not have any more is to be sent again, unless that was done often enough.
     /// `status`: what it said; `None` where it was late.
-    pub(super) fn send_again(&mut self, queue: usize, slot: u16, now: Instant, status: Option<Status>) {
-        let place = &self.queues[queue].slots[usize::from(slot)];
-        let (attempts, operation) = (place.attempts, place.operation);
+    pub(super) fn retry(&mut self, queue: usize, slot: u16, now: Instant, status: Option<Status>) {
+        let command = &self.queues[queue].slots[usize::from(slot)];
+        let (attempts, operation) = (command.attempts, command.operation);
         if operation == Operation::Flush && status.is_none() && self.planted(Planted::ForgetFlush) {
             self.finish(queue, slot, Ok(()));
             return;
         }
         // What can be had in another way is not worth that the controller is busy with it, and others wait, a second time.
-        let is_given_up = operation.is_optional() && matches!(place.stage, Stage::Aborting(_));
-        if is_given_up || attempts >= self.config.attempts_max.max(1) {
+        let is_abandoned = operation.is_optional() && matches!(command.stage, Stage::Aborting(_));
+        if is_abandoned || attempts >= self.config.attempts_max.max(1) {
             let error = status.map_or(IoError::TimedOut(attempts), IoError::Status);
             self.finish(queue, slot, Err(error));
             return;
@@ -131,7 +133,7 @@ impl Driver {
         let from = now.plus(Duration::from_millis(u64::from(delay)));
         io.slots[usize::from(slot)].stage = Stage::Waiting(from);
         io.waiting += 1;
-        self.check_from = self.check_from.min(from);
+        self.check_at = self.check_at.min(from);
     }
 
     /// How long the controller asks to wait, in milliseconds; a hundred seconds at most, and then no longer than a
@@ -147,8 +149,9 @@ impl Driver {
 
     /// Ends a command that the controller does not have any more.
     pub(super) fn finish(&mut self, queue: usize, slot: u16, result: Result<(), IoError>) {
-        let place = &self.queues[queue].slots[usize::from(slot)];
-        let (token, operation, nsid, covers) = (place.token, place.operation, place.nsid, place.covers);
+        let command = &self.queues[queue].slots[usize::from(slot)];
+        let (token, operation, nsid, covers) =
+            (command.token, command.operation, command.nsid, command.covers);
         if result.is_ok()
             && let Some(namespace) = self.namespaces.iter_mut().find(|it| it.nsid == nsid)
         {
@@ -161,7 +164,7 @@ impl Driver {
                 _ => {}
             }
         }
-        self.queues[queue].give(slot);
+        self.queues[queue].free(slot);
         self.counters.ended += 1;
         self.outcomes.push_back(Outcome { token, result, memory: Memory::Free });
     }

@@ -16,14 +16,14 @@
 //!
 //! A controller that loses its volatile cache behind the driver's back must not look as if it had kept it. Where its
 //! registers show that it failed or lost power (fatal status, not ready by itself, the admin queue's address gone) and
-//! acknowledged writes were not flushed, the driver ends with [`Why::LostCache`].
+//! acknowledged writes were not flushed, the driver ends with [`EndReason::LostCache`].
 
 mod admin;
-mod branch;
-mod chores;
 mod complete;
-mod ladder;
+mod escalation;
+mod housekeeping;
 mod queue;
+mod read_queue;
 mod setup;
 mod submit;
 mod types;
@@ -33,12 +33,13 @@ use std::collections::VecDeque;
 
 use ashlar_env::Instant;
 
-use admin::{Admin, Chore};
-pub use branch::Branch;
+use admin::{Admin, Query};
 use queue::IoQueue;
+pub use read_queue::ReadQueue;
 use setup::Phase;
 pub use types::{
-    Config, Counters, Event, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused, Request, Why,
+    Config, Counters, EndReason, Event, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused,
+    Request,
 };
 pub use verdict::Verdict;
 
@@ -64,22 +65,22 @@ pub struct Driver {
     cached: bool,
     namespaces: Vec<Namespace>,
     /// What is still to be looked up.
-    chores: VecDeque<Chore>,
+    queries: VecDeque<Query>,
     /// No event request before this time.
-    event_from: Instant,
+    next_event_at: Instant,
     /// The controller takes no event requests.
     no_events: bool,
     /// Deadlines are looked at from this time on.
-    check_from: Instant,
+    check_at: Instant,
     /// The controller's status is looked at from this time on.
-    watch_from: Instant,
+    watch_at: Instant,
     /// Resets since the last command that was done.
-    resets_in_row: u8,
+    consecutive_resets: u8,
     outcomes: VecDeque<Outcome>,
     events: VecDeque<Event>,
     counters: Counters,
     /// It ended and could not cut the controller off.
-    uncut: bool,
+    dma_possible: bool,
     /// Branches can take memory back.
     released: bool,
 }
@@ -103,16 +104,16 @@ impl Driver {
             info: None,
             cached: true,
             namespaces: Vec::new(),
-            chores: VecDeque::new(),
-            event_from: Instant(0),
+            queries: VecDeque::new(),
+            next_event_at: Instant(0),
             no_events: false,
-            check_from: Instant::FAR_FUTURE,
-            watch_from: Instant(0),
-            resets_in_row: 0,
+            check_at: Instant::FAR_FUTURE,
+            watch_at: Instant(0),
+            consecutive_resets: 0,
             outcomes: VecDeque::new(),
             events: VecDeque::new(),
             counters: Counters::default(),
-            uncut: false,
+            dma_possible: false,
             released: false,
         }
     }
@@ -126,10 +127,10 @@ impl Driver {
                 self.advance(platform, now)
             }
         };
-        if now >= self.watch_from && matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
+        if now >= self.watch_at && matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             self.watch(platform, now);
         }
-        if now >= self.check_from {
+        if now >= self.check_at {
             self.check_deadlines(platform, now);
         }
         if matches!(self.phase, Phase::Ready) {
@@ -165,9 +166,9 @@ impl Driver {
         match self.phase {
             Phase::Ended(_) => Instant::FAR_FUTURE,
             Phase::Setup(_) | Phase::Ready => {
-                let mut next = self.check_from.min(self.watch_from);
+                let mut next = self.check_at.min(self.watch_at);
                 if !self.no_events && !self.admin.awaits_event() {
-                    next = next.min(self.event_from);
+                    next = next.min(self.next_event_at);
                 }
                 next.max(now)
             }
@@ -193,9 +194,9 @@ impl Driver {
 
     /// Why it ended, if it did.
     #[must_use]
-    pub fn ended(&self) -> Option<&Why> {
+    pub fn ended(&self) -> Option<&EndReason> {
         match &self.phase {
-            Phase::Ended(why) => Some(why),
+            Phase::Ended(reason) => Some(reason),
             _ => None,
         }
     }
@@ -203,7 +204,7 @@ impl Driver {
     /// Whether it ended without a way to keep the controller from its memory: control memory must stay, too.
     #[must_use]
     pub fn holds_memory(&self) -> bool {
-        self.uncut
+        self.dma_possible
     }
 
     /// What the controller says of itself, once it was asked.
@@ -218,8 +219,8 @@ impl Driver {
     }
 
     /// The namespaces that are there and cannot be used, ascending, and why.
-    pub fn unfit_namespaces(&self) -> impl Iterator<Item = (u32, &IdentifyError)> {
-        self.namespaces.iter().filter_map(|namespace| Some((namespace.nsid, namespace.unfit.as_ref()?)))
+    pub fn unusable_namespaces(&self) -> impl Iterator<Item = (u32, &IdentifyError)> {
+        self.namespaces.iter().filter_map(|namespace| Some((namespace.nsid, namespace.unusable.as_ref()?)))
     }
 
     /// The namespace of that number.
@@ -253,13 +254,13 @@ impl Driver {
 
     /// The controller has let go of I/O queue `queue`.
     fn release(&mut self, queue: usize) {
-        if let Some(gate) = &self.queues[queue].lent {
-            gate.release();
+        if let Some(handshake) = &self.queues[queue].delegated {
+            handshake.release();
             self.released = true;
         }
     }
 
-    fn say(&mut self, event: Event) {
+    fn emit(&mut self, event: Event) {
         if self.events.len() < EVENTS_MAX {
             self.events.push_back(event);
         }

@@ -2,7 +2,7 @@
 
 use ashlar_env::Instant;
 
-use super::branch::Gate;
+use super::read_queue::Handshake;
 use super::types::Operation;
 use crate::command::Entry;
 use crate::completion::Completion;
@@ -26,7 +26,7 @@ pub(super) enum Stage {
 pub(super) struct Slot {
     pub(super) stage: Stage,
     /// Which use of the slot: the high half of the command identifier.
-    pub(super) turn: u8,
+    pub(super) generation: u8,
     pub(super) token: u64,
     pub(super) nsid: u32,
     pub(super) operation: Operation,
@@ -41,7 +41,7 @@ impl Slot {
     fn empty() -> Self {
         Self {
             stage: Stage::Free,
-            turn: 0,
+            generation: 0,
             token: 0,
             nsid: 0,
             operation: Operation::Flush,
@@ -52,7 +52,7 @@ impl Slot {
     }
 
     /// Whether the controller has it.
-    pub(super) fn with_controller(&self) -> bool {
+    pub(super) fn in_flight(&self) -> bool {
         matches!(self.stage, Stage::Running(_) | Stage::Aborting(_))
     }
 }
@@ -72,7 +72,7 @@ pub(super) struct IoQueue {
     /// The controller does not have it for now.
     pub(super) absent: bool,
     /// A branch has it, and this is no more than its place.
-    pub(super) lent: Option<Gate>,
+    pub(super) delegated: Option<Handshake>,
 }
 
 impl IoQueue {
@@ -86,7 +86,7 @@ impl IoQueue {
             waiting: 0,
             broken: false,
             absent: true,
-            lent: None,
+            delegated: None,
         }
     }
 
@@ -97,12 +97,12 @@ impl IoQueue {
     }
 
     /// A free slot, which stays free until its stage is set.
-    pub(super) fn take(&mut self) -> Option<u16> {
+    pub(super) fn allocate(&mut self) -> Option<u16> {
         self.free.pop()
     }
 
     /// Gives a slot back.
-    pub(super) fn give(&mut self, slot: u16) {
+    pub(super) fn free(&mut self, slot: u16) {
         self.slots[usize::from(slot)].stage = Stage::Free;
         self.free.push(slot);
     }
@@ -120,7 +120,7 @@ impl IoQueue {
     pub(super) fn find(&self, cid: u16) -> Option<u16> {
         let index = cid & 0xFF;
         let slot = self.slots.get(usize::from(index))?;
-        (slot.turn == (cid >> 8) as u8 && slot.with_controller()).then_some(index)
+        (slot.generation == (cid >> 8) as u8 && slot.in_flight()).then_some(index)
     }
 
     /// The slot whose command `completion` ends, if it fits any that the controller has.
@@ -131,12 +131,12 @@ impl IoQueue {
 
     /// The identifier of the command in a slot. Never FFFFh, as there are at most 255 slots.
     pub(super) fn cid(&self, slot: u16) -> u16 {
-        u16::from(self.slots[usize::from(slot)].turn) << 8 | slot
+        u16::from(self.slots[usize::from(slot)].generation) << 8 | slot
     }
 
     /// Slots in a stage that the controller has.
-    pub(super) fn with_controller(&self) -> Vec<u16> {
+    pub(super) fn in_flight(&self) -> Vec<u16> {
         let slots = (0_u16..).zip(&self.slots);
-        slots.filter(|(_, slot)| slot.with_controller()).map(|(index, _)| index).collect()
+        slots.filter(|(_, slot)| slot.in_flight()).map(|(index, _)| index).collect()
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 use ashlar_env::Instant;
 
 use super::Driver;
-use super::admin::{Mend, Use};
+use super::admin::{Purpose, RecreateStep};
 use super::queue::Stage;
-use super::types::{Event, Namespace, Planted, Why};
+use super::types::{EndReason, Event, Namespace, Planted};
 use crate::PAGE_BYTES;
 use crate::command::{Entry, admin, feature};
 use crate::completion::Completion;
@@ -33,7 +33,7 @@ pub(super) enum Phase {
     ShuttingDown {
         until: Instant,
     },
-    Ended(Why),
+    Ended(EndReason),
 }
 
 /// The admin commands of the set-up, in their order.
@@ -66,12 +66,12 @@ impl Driver {
             return self.begin(platform, now);
         }
         let Some(csts) = register::status(platform) else {
-            self.end(platform, Why::Gone);
+            self.end(platform, EndReason::Gone);
             return true;
         };
         // It may fail, too, while it is being reset: what it had cached is as lost then.
         if csts.fatal() && self.cache_is_lost() {
-            self.end(platform, Why::LostCache);
+            self.end(platform, EndReason::LostCache);
             return true;
         }
         match phase {
@@ -80,17 +80,17 @@ impl Driver {
                 self.reset(platform, now, "it failed while it was enabled")
             }
             Phase::Enabling { .. } if csts.ready() => {
-                if !self.still_ours(platform) && self.cache_is_lost() {
-                    self.end(platform, Why::LostCache);
+                if !self.admin_queue_intact(platform) && self.cache_is_lost() {
+                    self.end(platform, EndReason::LostCache);
                 } else {
                     self.start_step(platform, now, Step::Identify);
                 }
             }
             Phase::ShuttingDown { until } if csts.shut_down() || now >= until => {
-                self.end(platform, Why::Closed)
+                self.end(platform, EndReason::Closed)
             }
             Phase::Disabling { until, .. } | Phase::Enabling { until } if now >= until => {
-                self.end(platform, Why::NoAnswer);
+                self.end(platform, EndReason::NoAnswer);
             }
             _ => return false,
         }
@@ -101,13 +101,13 @@ impl Driver {
     fn begin<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let low = platform.register(at::CAP);
         let cap = Cap(u64::from(platform.register(at::CAP + 4)) << 32 | u64::from(low));
-        if !register::is_there(platform.register(at::VS)) {
-            self.end(platform, Why::Gone);
+        if !register::is_present(platform.register(at::VS)) {
+            self.end(platform, EndReason::Gone);
             return true;
         }
         let last_doorbell =
             u64::from(at::DOORBELLS) + (2 * self.queues.len() as u64 + 2) * u64::from(cap.stride_bytes());
-        let lacks = if !cap.has_nvm() {
+        let unsupported = if !cap.has_nvm() {
             Some("no NVM command set")
         } else if cap.page_shift_min() != 12 {
             Some("no pages of 4 KiB")
@@ -119,9 +119,9 @@ impl Driver {
             None
         };
         if platform.control_bytes() < self.config.layout.total_bytes() {
-            self.end(platform, Why::Registers("less control memory than its queues take"));
-        } else if let Some(lacks) = lacks {
-            self.end(platform, Why::Registers(lacks));
+            self.end(platform, EndReason::Registers("less control memory than its queues take"));
+        } else if let Some(unsupported) = unsupported {
+            self.end(platform, EndReason::Registers(unsupported));
         } else {
             self.cap = cap;
             self.doorbells.stride_bytes = cap.stride_bytes();
@@ -144,7 +144,7 @@ impl Driver {
     }
 
     /// Whether the registers that survive a reset, and no loss of power, are as they were set.
-    fn still_ours<P: Platform>(&self, platform: &mut P) -> bool {
+    fn admin_queue_intact<P: Platform>(&self, platform: &mut P) -> bool {
         let expected = platform.control_bus(Layout::ADMIN_SUBMISSIONS);
         platform.register(at::ASQ) == expected as u32
             && platform.register(at::ASQ + 4) == (expected >> 32) as u32
@@ -158,12 +158,12 @@ impl Driver {
 
     /// The controller has stopped: nothing that it was given is its own any more. Enables it.
     fn disabled<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
-        if !first && !self.still_ours(platform) && self.cache_is_lost() {
-            self.end(platform, Why::LostCache);
+        if !first && !self.admin_queue_intact(platform) && self.cache_is_lost() {
+            self.end(platform, EndReason::LostCache);
             return;
         }
         for queue in 0..self.queues.len() {
-            self.take_back(queue, now);
+            self.requeue_in_flight(queue, now);
             self.release(queue);
         }
         self.admin.reset(platform);
@@ -194,19 +194,19 @@ impl Driver {
                 }
                 self.phase = Phase::Setup(this);
                 let deadline = now.plus(self.config.admin_timeout);
-                self.admin.send(platform, Use::Setup(this), entry, deadline);
-                self.check_from = self.check_from.min(deadline);
+                self.admin.send(platform, Purpose::Setup(this), entry, deadline);
+                self.check_at = self.check_at.min(deadline);
                 return;
             }
             step = self.after(this);
         }
-        self.set_up(now);
+        self.finish_setup(now);
     }
 
     /// The step after `step`, in the order of [`Step`]; `None` after the last.
     fn after(&self, step: Step) -> Option<Step> {
         // Those of branches are made when these are ready for them.
-        let own = |index: &usize| self.queues[*index].lent.is_none();
+        let own = |index: &usize| self.queues[*index].delegated.is_none();
         let queue = |index: usize| (index..self.queues.len()).find(own).map(Step::CreateCompletions);
         match step {
             Step::Identify => Some(Step::Limits),
@@ -229,7 +229,7 @@ impl Driver {
         let identify = |cns: u32| Entry::new(admin::IDENTIFY).prps(page(Layout::IDENTIFY), 0).dword(10, cns);
         match step {
             Step::Identify => Some(identify(1)),
-            Step::Limits => info?.tells_limits().then(|| identify(6)),
+            Step::Limits => info?.reports_limits().then(|| identify(6)),
             Step::Queues => {
                 let count = self.queues.len() as u32 - 1;
                 let entry = Entry::new(admin::SET_FEATURES).dword(10, feature::QUEUES);
@@ -283,32 +283,32 @@ impl Driver {
         step: Step,
         completion: Completion,
     ) {
-        let fine = completion.status.is_success();
+        let succeeded = completion.status.is_success();
         let optional = matches!(step, Step::Limits | Step::Cache | Step::Events | Step::Doorbells);
-        if !fine && !optional && !matches!(step, Step::Namespace(_)) {
-            self.end(platform, Why::Setup(completion.status));
+        if !succeeded && !optional && !matches!(step, Step::Namespace(_)) {
+            self.end(platform, EndReason::Setup(completion.status));
             return;
         }
         let next = match step {
             Step::Identify => match self.identified(platform) {
                 Ok(()) => self.after(step),
-                Err(why) => {
-                    self.end(platform, why);
+                Err(reason) => {
+                    self.end(platform, reason);
                     return;
                 }
             },
             Step::Limits => {
                 let page = self.page(platform, Layout::IDENTIFY);
-                if let (true, Some(info)) = (fine, &mut self.info) {
-                    info.note_limits(&page);
+                if let (true, Some(info)) = (succeeded, &mut self.info) {
+                    info.apply_limits(&page);
                 }
                 self.after(step)
             }
             Step::Queues => {
                 let granted = (completion.result & 0xFFFF).min(completion.result >> 16) + 1;
                 let mut beyond = self.queues.iter().skip(granted as usize);
-                if beyond.any(|io| io.lent.is_some() || io.used() > 0) {
-                    self.end(platform, Why::Registers("fewer queues than before"));
+                if beyond.any(|io| io.delegated.is_some() || io.used() > 0) {
+                    self.end(platform, EndReason::Registers("fewer queues than before"));
                     return;
                 }
                 self.queues.truncate(granted as usize);
@@ -316,15 +316,15 @@ impl Driver {
             }
             Step::Cache => {
                 // Where it cannot be known, writes may be lost.
-                self.cached = !fine || completion.result & 1 != 0;
+                self.cached = !succeeded || completion.result & 1 != 0;
                 self.after(step)
             }
             Step::Doorbells => {
-                self.doorbells.shadow = fine;
+                self.doorbells.shadow = succeeded;
                 self.after(step)
             }
             Step::List(above) => self.listed(platform, above),
-            Step::Namespace(index) => self.namespace_known(platform, index, fine),
+            Step::Namespace(index) => self.namespace_identified(platform, index, succeeded),
             Step::CreateCompletions(index) => {
                 let depth = self.queues[index].slots.len() as u16 + 1;
                 self.queues[index].ring.reset(platform, depth);
@@ -338,7 +338,7 @@ impl Driver {
         };
         match next {
             Some(next) => self.start_step(platform, now, next),
-            None => self.set_up(now),
+            None => self.finish_setup(now),
         }
     }
 
@@ -348,11 +348,12 @@ impl Driver {
         page
     }
 
-    fn identified<P: Platform>(&mut self, platform: &mut P) -> Result<(), Why> {
-        let info = ControllerInfo::parse(&self.page(platform, Layout::IDENTIFY)).map_err(Why::Identify)?;
+    fn identified<P: Platform>(&mut self, platform: &mut P) -> Result<(), EndReason> {
+        let info =
+            ControllerInfo::parse(&self.page(platform, Layout::IDENTIFY)).map_err(EndReason::Identify)?;
         let same = |old: &ControllerInfo| old.serial == info.serial && old.model == info.model;
         if !self.info.as_ref().is_none_or(same) {
-            return Err(Why::Replaced);
+            return Err(EndReason::Replaced);
         }
         self.cached = info.volatile_cache;
         self.info = Some(info);
@@ -379,26 +380,31 @@ impl Driver {
     }
 
     /// Notes what a namespace is; returns the next step.
-    fn namespace_known<P: Platform>(&mut self, platform: &mut P, index: usize, fine: bool) -> Option<Step> {
-        self.renew_namespace(platform, index, fine, Layout::IDENTIFY);
+    fn namespace_identified<P: Platform>(
+        &mut self,
+        platform: &mut P,
+        index: usize,
+        succeeded: bool,
+    ) -> Option<Step> {
+        self.refresh_namespace(platform, index, succeeded, Layout::IDENTIFY);
         self.after(Step::Namespace(index))
     }
 
     /// Reads what a namespace is now, from the page at `at`.
-    pub(super) fn renew_namespace<P: Platform>(
+    pub(super) fn refresh_namespace<P: Platform>(
         &mut self,
         platform: &mut P,
         index: usize,
-        fine: bool,
+        succeeded: bool,
         at: usize,
     ) {
         let page = self.page(platform, at);
         let parsed = NamespaceInfo::parse(&page);
         let namespace = &mut self.namespaces[index];
         let nsid = namespace.nsid;
-        namespace.unfit = parsed.as_ref().err().filter(|_| fine).cloned();
+        namespace.unusable = parsed.as_ref().err().filter(|_| succeeded).cloned();
         let event = match parsed {
-            Ok(info) if fine => {
+            Ok(info) if succeeded => {
                 let changed = namespace.gone || (namespace.info.blocks != 0 && namespace.info != info);
                 namespace.info = info;
                 namespace.gone = false;
@@ -407,20 +413,20 @@ impl Driver {
             _ => (!std::mem::replace(&mut namespace.gone, true)).then_some(Event::NamespaceGone(nsid)),
         };
         if let Some(event) = event {
-            self.say(event);
+            self.emit(event);
         }
     }
 
-    fn set_up(&mut self, now: Instant) {
+    fn finish_setup(&mut self, now: Instant) {
         self.phase = Phase::Ready;
-        self.watch_from = now.plus(self.config.watch_interval);
-        self.check_from = now;
-        self.chores.clear();
-        self.chores.push_back(super::Chore::Smart);
-        self.say(Event::Ready);
+        self.watch_at = now.plus(self.config.watch_interval);
+        self.check_at = now;
+        self.queries.clear();
+        self.queries.push_back(super::Query::Smart);
+        self.emit(Event::Ready);
     }
 
-    /// Asks the controller to write back its cache and stop; it then ends with [`Why::Closed`].
+    /// Asks the controller to write back its cache and stop; it then ends with [`EndReason::Closed`].
     pub fn shut_down<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         if matches!(self.phase, Phase::Ended(_) | Phase::ShuttingDown { .. }) {
             return;
@@ -431,25 +437,31 @@ impl Driver {
     }
 
     /// Makes a queue anew, beginning with its deletion.
-    pub(super) fn mend<P: Platform>(&mut self, platform: &mut P, now: Instant, queue: usize, what: Mend) {
+    pub(super) fn send_recreate_step<P: Platform>(
+        &mut self,
+        platform: &mut P,
+        now: Instant,
+        queue: usize,
+        what: RecreateStep,
+    ) {
         let id = u32::from(self.queues[queue].ring.id());
         let entry = match what {
-            Mend::DeleteSubmissions => Entry::new(admin::DELETE_SQ).dword(10, id),
-            Mend::DeleteCompletions => Entry::new(admin::DELETE_CQ).dword(10, id),
-            Mend::CreateCompletions => self.create_completions(platform, queue),
-            Mend::CreateSubmissions => self.create_submissions(platform, queue),
+            RecreateStep::DeleteSubmissions => Entry::new(admin::DELETE_SQ).dword(10, id),
+            RecreateStep::DeleteCompletions => Entry::new(admin::DELETE_CQ).dword(10, id),
+            RecreateStep::CreateCompletions => self.create_completions(platform, queue),
+            RecreateStep::CreateSubmissions => self.create_submissions(platform, queue),
         };
         let deadline = now.plus(self.config.admin_timeout);
-        self.admin.send(platform, Use::Mend(queue, what), entry, deadline);
-        self.check_from = self.check_from.min(deadline);
+        self.admin.send(platform, Purpose::Recreate(queue, what), entry, deadline);
+        self.check_at = self.check_at.min(deadline);
     }
 
     /// Takes back the commands of a queue that the controller has no more: each is sent again, or ends.
-    pub(super) fn take_back(&mut self, queue: usize, now: Instant) {
+    pub(super) fn requeue_in_flight(&mut self, queue: usize, now: Instant) {
         self.queues[queue].absent = true;
         self.queues[queue].broken = false;
-        for slot in self.queues[queue].with_controller() {
-            self.send_again(queue, slot, now, None);
+        for slot in self.queues[queue].in_flight() {
+            self.retry(queue, slot, now, None);
         }
         debug_assert!(self.queues[queue].slots.iter().all(|slot| !matches!(slot.stage, Stage::Running(_))));
     }

@@ -6,10 +6,10 @@ use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::setup::Phase;
 use super::types::{Config, Namespace, Operation, Refused, Request};
-use crate::command::{Entry, bare, deallocate_range};
+use crate::command::{Entry, deallocate_range, io_command};
 use crate::identify::ControllerInfo;
 use crate::platform::Platform;
-use crate::pointer::point;
+use crate::pointer::set_data_pointer;
 
 impl Driver {
     /// Takes a request for I/O queue `queue`. The controller is told in the next turn, or by [`Self::ring`]. Until its
@@ -26,7 +26,7 @@ impl Driver {
     ) -> Result<(), Refused> {
         match &self.phase {
             Phase::Ready => {}
-            Phase::Ended(why) => return Err(Refused::Ended(why.clone())),
+            Phase::Ended(reason) => return Err(Refused::Ended(reason.clone())),
             _ => return Err(Refused::NotReady),
         }
         let (Some(info), Some(io)) = (&self.info, self.queues.get_mut(queue)) else {
@@ -38,12 +38,12 @@ impl Driver {
         if !io.has_room() {
             return Err(Refused::Full);
         }
-        if io.absent || io.broken || io.lent.is_some() {
+        if io.absent || io.broken || io.delegated.is_some() {
             return Err(Refused::NotReady);
         }
         let deadline = begin(io, platform, now, &self.config, (info, namespace), request)?;
         self.counters.sent += 1;
-        self.check_from = self.check_from.min(deadline);
+        self.check_at = self.check_at.min(deadline);
         Ok(())
     }
 
@@ -51,7 +51,8 @@ impl Driver {
     #[must_use]
     pub fn has_room(&self, queue: usize) -> bool {
         let io = self.queues.get(queue);
-        self.is_ready() && io.is_some_and(|io| io.has_room() && !io.absent && !io.broken && io.lent.is_none())
+        self.is_ready()
+            && io.is_some_and(|io| io.has_room() && !io.absent && !io.broken && io.delegated.is_none())
     }
 
     /// Sends the commands that wait for it and whose time has come; `true` if there were any.
@@ -73,7 +74,7 @@ impl Driver {
             }
         }
         if any {
-            self.check_from = self.check_from.min(deadline);
+            self.check_at = self.check_at.min(deadline);
         }
         any
     }
@@ -88,22 +89,22 @@ pub(super) fn begin<P: Platform>(
     (info, namespace): (&ControllerInfo, &Namespace),
     request: &Request<'_>,
 ) -> Result<Instant, Refused> {
-    let slot = io.take().ok_or(Refused::Full)?;
+    let slot = io.allocate().ok_or(Refused::Full)?;
     let list_at = config.layout.list(io.index, slot);
     let entry = match entry(info, namespace, request, platform, list_at) {
         Ok(entry) => entry,
         Err(refused) => {
-            io.give(slot);
+            io.free(slot);
             return Err(refused);
         }
     };
-    let place = &mut io.slots[usize::from(slot)];
-    place.token = request.token;
-    place.nsid = request.nsid;
-    place.operation = request.operation;
-    place.entry = entry;
-    place.attempts = 0;
-    place.covers = namespace.cached;
+    let command = &mut io.slots[usize::from(slot)];
+    command.token = request.token;
+    command.nsid = request.nsid;
+    command.operation = request.operation;
+    command.entry = entry;
+    command.attempts = 0;
+    command.covers = namespace.cached;
     let deadline = now.plus(config.io_timeout);
     send(io, platform, slot, deadline);
     Ok(deadline)
@@ -111,11 +112,11 @@ pub(super) fn begin<P: Platform>(
 
 /// Sends the command of a slot under a new identifier.
 fn send<P: Platform>(io: &mut IoQueue, platform: &mut P, slot: u16, deadline: Instant) {
-    let place = &mut io.slots[usize::from(slot)];
-    place.turn = place.turn.wrapping_add(1);
-    place.attempts = place.attempts.saturating_add(1);
-    place.stage = Stage::Running(deadline);
-    let mut entry = place.entry;
+    let command = &mut io.slots[usize::from(slot)];
+    command.generation = command.generation.wrapping_add(1);
+    command.attempts = command.attempts.saturating_add(1);
+    command.stage = Stage::Running(deadline);
+    let mut entry = command.entry;
     entry.set_cid(io.cid(slot));
     io.ring.push(platform, &entry);
 }
@@ -146,7 +147,7 @@ pub(super) fn check(
     }
     let bytes: usize = request.runs.iter().map(|run| run.len).sum();
     if request.operation.has_data() && bytes != (request.blocks as usize) << namespace.info.block_shift {
-        return Err(Refused::Misplaced);
+        return Err(Refused::Misaligned);
     }
     Ok(())
 }
@@ -159,10 +160,11 @@ fn entry<P: Platform>(
     platform: &mut P,
     list_at: usize,
 ) -> Result<Entry, Refused> {
-    let entry = bare(&namespace.info, request.nsid, request.operation, request.lba, request.blocks);
+    let entry = io_command(&namespace.info, request.nsid, request.operation, request.lba, request.blocks);
     match request.operation {
         Operation::Read | Operation::Write { .. } | Operation::Compare => {
-            point(entry, platform, list_at, request.runs, info.sgl).map_err(|_| Refused::Misplaced)
+            set_data_pointer(entry, platform, list_at, request.runs, info.sgl)
+                .map_err(|_| Refused::Misaligned)
         }
         Operation::Deallocate => {
             platform.store(list_at, &deallocate_range(request.lba, request.blocks));

@@ -67,7 +67,7 @@ pub enum Planted {
     /// A controller that lost its power and came back is used on as if nothing was lost.
     TrustLostCache,
     /// A branch takes its memory back as soon as its queue is being taken away.
-    TakeBackEarly,
+    ReleaseReadQueueEarly,
 }
 
 /// What is asked of a namespace.
@@ -154,15 +154,15 @@ pub enum Refused {
     Unsupported,
     /// the memory cannot be addressed
     #[error("the memory is not aligned, or not as long as the range")]
-    Misplaced,
+    Misaligned,
     /// the driver has ended
     #[error("{0}")]
-    Ended(Why),
+    Ended(EndReason),
 }
 
 /// Why a driver ended. It never comes back; the controller may be opened anew.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum EndReason {
     /// its registers read as all ones
     #[error("the controller is gone")]
     Gone,
@@ -205,7 +205,7 @@ pub enum IoError {
     TimedOut(u8),
     /// the driver ended
     #[error("{0}")]
-    Ended(Why),
+    Ended(EndReason),
 }
 
 /// Whose a command's memory is.
@@ -251,9 +251,9 @@ pub enum Event {
     /// A namespace cannot be used any more.
     NamespaceGone(u32),
     /// A completion that fits no command.
-    Misbehaved,
+    SpuriousCompletion,
     /// The end.
-    Ended(Why),
+    Ended(EndReason),
 }
 
 /// A namespace in use.
@@ -265,7 +265,7 @@ pub struct Namespace {
     pub info: NamespaceInfo,
     pub(super) gone: bool,
     /// Why it cannot be used, where it says what it is.
-    pub(super) unfit: Option<IdentifyError>,
+    pub(super) unusable: Option<IdentifyError>,
     /// How many changes were acknowledged from the volatile cache.
     pub(super) cached: u64,
     /// How many of those a flush has made durable.
@@ -274,7 +274,7 @@ pub struct Namespace {
 
 impl Namespace {
     pub(super) const fn new(nsid: u32, info: NamespaceInfo) -> Self {
-        Self { nsid, info, gone: false, unfit: None, cached: 0, flushed: 0 }
+        Self { nsid, info, gone: false, unusable: None, cached: 0, flushed: 0 }
     }
 
     pub(super) const fn dirty(&self) -> bool {
@@ -298,7 +298,7 @@ pub struct Counters {
     /// Resets of the controller.
     pub resets: u64,
     /// Completions that fit no command.
-    pub misfits: u64,
+    pub spurious_completions: u64,
 }
 
 impl Counters {
@@ -312,7 +312,7 @@ impl Counters {
             aborts: self.aborts + other.aborts,
             queue_resets: self.queue_resets + other.queue_resets,
             resets: self.resets + other.resets,
-            misfits: self.misfits + other.misfits,
+            spurious_completions: self.spurious_completions + other.spurious_completions,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use ashlar_env::disk::DiskError;
 
-use super::types::{IoError, Operation, Why};
+use super::types::{EndReason, IoError, Operation};
 use crate::status::{Class, Status};
 
 /// What a failed command means.
@@ -31,7 +31,7 @@ impl IoError {
     pub fn verdict(&self, operation: Operation) -> Verdict {
         let class = match self {
             // It cannot be written any more, and whoever opens it when it is back finds what had been flushed.
-            Self::Ended(Why::Gone) => return Verdict::Refused(DiskError::Gone),
+            Self::Ended(EndReason::Gone) => return Verdict::Refused(DiskError::Gone),
             Self::Status(status) => Some(status.class()),
             Self::Ended(_) | Self::TimedOut(_) => None,
         };
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn no_answer_to_an_optional_command_takes_the_disk_out_of_use() {
+    fn a_failed_optional_command_never_fails_the_disk() {
         for error in errors() {
             for operation in [Operation::Deallocate, ZEROES] {
                 assert!(matches!(error.verdict(operation), Verdict::Refused(_)), "{error}");
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_the_controller_failed_is_final() {
+    fn a_flush_with_an_internal_error_is_not_retried() {
         let (internal, protected) = (Status::new(0, 0x06), Status::new(0, 0x20));
         assert!(WRITE.may_retry(internal) && !Operation::Flush.may_retry(internal));
         // Aborted, not ready, a path error: it was not begun.
@@ -99,14 +99,14 @@ mod tests {
     fn a_failed_write_or_flush_latches_unless_the_disk_is_gone_or_full() {
         let fault = IoError::Status(Status::new(2, 0x80));
         for operation in [WRITE, Operation::Flush] {
-            for error in [&fault, &IoError::TimedOut(3), &IoError::Ended(Why::LostCache)] {
+            for error in [&fault, &IoError::TimedOut(3), &IoError::Ended(EndReason::LostCache)] {
                 assert_eq!(error.verdict(operation), Verdict::Latched, "{error}");
             }
-            assert_eq!(IoError::Ended(Why::Gone).verdict(operation), Verdict::Refused(DiskError::Gone));
+            assert_eq!(IoError::Ended(EndReason::Gone).verdict(operation), Verdict::Refused(DiskError::Gone));
         }
         assert_eq!(fault.verdict(Operation::Read), Verdict::Failed);
         let full = IoError::Status(Status::new(0, 0x81));
         assert_eq!(full.verdict(WRITE), Verdict::Refused(DiskError::NoSpace));
-        assert_eq!(IoError::Ended(Why::LostCache).verdict(ZEROES), Verdict::Latched);
+        assert_eq!(IoError::Ended(EndReason::LostCache).verdict(ZEROES), Verdict::Latched);
     }
 }

@@ -9,14 +9,14 @@ use std::time::Duration;
 use ashlar_env::Instant;
 use ashlar_env::disk::DiskError;
 
-use super::ledger::{fill, stamp};
 use super::model::{BLOCK, BLOCKS, DATA_BUS, DATA_PAGES};
-use super::{Faults, Ledger, Model, Random};
+use super::oracle::{fill, stamp};
+use super::{Faults, Model, Oracle, Random};
 use crate::layout::Layout;
 use crate::platform::Run;
 use crate::{
-    Branch, Config, Driver, Event, IoError, Memory, Operation, Outcome, PAGE_BYTES, Planted, Refused,
-    Request, Verdict, Why,
+    Config, Driver, EndReason, Event, IoError, Memory, Operation, Outcome, PAGE_BYTES, Planted, ReadQueue,
+    Refused, Request, Verdict,
 };
 
 /// States that many seeds together must reach.
@@ -41,7 +41,7 @@ pub const MARKS: &[&str] = &[
 ];
 
 /// How long an operation may take once nothing goes wrong any more, in virtual time.
-const PATIENCE: Duration = Duration::from_secs(8);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// What a run found.
 #[derive(Debug)]
@@ -79,17 +79,17 @@ struct Harness {
     model: Model,
     driver: Driver,
     /// Who has the second queue, in some runs.
-    branch: Option<Branch>,
-    was_taken_away: bool,
+    read_queue: Option<ReadQueue>,
+    was_closed: bool,
     config: Config,
-    ledger: Ledger,
+    oracle: Oracle,
     now: Instant,
     work: BTreeMap<u64, Work>,
     busy: Vec<u64>,
     next: u64,
     /// What is planned to happen, in parts per thousand of the steps.
-    mishaps: [u64; 3],
-    quiet: bool,
+    controller_fault_rates: [u64; 3],
+    fault_free: bool,
     report: Report,
     depth: usize,
 }
@@ -106,34 +106,35 @@ pub fn run(seed: u64, planted: Option<Planted>) -> Result<Report, Failure> {
 ///
 /// # Errors
 /// The first check that failed.
-pub fn run_quiet(seed: u64) -> Result<Report, Failure> {
+pub fn run_fault_free(seed: u64) -> Result<Report, Failure> {
     Harness::new(seed, None, true).run()
 }
 
-fn draw_faults(random: &mut Random) -> Faults {
+fn random_faults(random: &mut Random) -> Faults {
     // A few controllers answer no admin command at all.
-    let mute = random.chance(20);
+    let unresponsive = random.chance(20);
     let mut rate = |most: u64| if random.chance(350) { random.below(most) + 1 } else { 0 };
     Faults {
         error: rate(30),
         transient: rate(80),
         late: rate(40),
         lost: rate(15),
-        deaf: rate(700),
-        admin_lost: if mute { 1000 } else { rate(40) },
+        abort_ignored: rate(700),
+        admin_lost: if unresponsive { 1000 } else { rate(40) },
         hostile: rate(4),
-        uncut: rate(3) > 2,
+        dma_disable_fails: rate(3) > 2,
         unstoppable: rate(4) > 2,
     }
 }
 
 impl Harness {
-    fn new(seed: u64, planted: Option<Planted>, quiet: bool) -> Self {
+    fn new(seed: u64, planted: Option<Planted>, fault_free: bool) -> Self {
         let mut random = Random::new(seed);
         let layout = Layout::new(1 + random.below(2) as u16, 3 + random.below(9) as u16);
-        let faults = if quiet { Faults::default() } else { draw_faults(&mut random) };
-        let mut mishap = |most: u64| if !quiet && random.chance(350) { random.below(most) + 1 } else { 0 };
-        let mishaps = [mishap(2), mishap(2), mishap(1)];
+        let faults = if fault_free { Faults::default() } else { random_faults(&mut random) };
+        let mut controller_fault =
+            |most: u64| if !fault_free && random.chance(350) { random.below(most) + 1 } else { 0 };
+        let controller_fault_rates = [controller_fault(2), controller_fault(2), controller_fault(1)];
         let config = Config {
             io_timeout: Duration::from_millis(40),
             abort_timeout: Duration::from_millis(15),
@@ -146,16 +147,16 @@ impl Harness {
             seed,
             model: Model::new(seed, faults, layout),
             driver: Driver::new(config),
-            branch: None,
-            was_taken_away: false,
+            read_queue: None,
+            was_closed: false,
             config,
-            ledger: Ledger::default(),
+            oracle: Oracle::default(),
             now: Instant(1),
             work: BTreeMap::new(),
             busy: vec![0; BLOCKS as usize],
             next: 1,
-            mishaps,
-            quiet,
+            controller_fault_rates,
+            fault_free,
             report: Report::default(),
             depth: 1 + random.below(10) as usize,
             random,
@@ -172,29 +173,29 @@ impl Harness {
             if self.driver.ended().is_some() && !self.reopen()? {
                 return Ok(self.report);
             }
-            self.mishap();
+            self.controller_fault();
         }
         self.model.heal();
         if !self.settle()? || !self.audit()? {
             return Ok(self.report);
         }
         self.model.cut_power();
-        self.ledger.may_have_lost();
+        self.oracle.cache_may_be_lost();
         self.model.reopen();
-        (self.driver, self.branch) = (Driver::new(self.config), None);
+        (self.driver, self.read_queue) = (Driver::new(self.config), None);
         self.audit()?;
         Ok(self.report)
     }
 
     /// Something that happens to the whole controller.
-    fn mishap(&mut self) {
-        let [fail, cut, vanish] = self.mishaps;
+    fn controller_fault(&mut self) {
+        let [fail, cut, hot_remove] = self.controller_fault_rates;
         if self.random.chance(fail) {
             self.model.fail();
         } else if self.random.chance(cut) {
             self.model.cut_power();
-        } else if self.random.chance(vanish) {
-            self.model.vanish();
+        } else if self.random.chance(hot_remove) {
+            self.model.hot_remove();
         } else if self.random.chance(5) {
             self.model.raise_event();
         }
@@ -205,7 +206,7 @@ impl Harness {
         self.now = self.now.plus(Duration::from_micros(50 + self.random.below(500)));
         self.model.advance(self.now);
         self.driver.turn(&mut self.model, self.now);
-        self.turn_branch();
+        self.poll_read_queue();
         self.take_outcomes()?;
         self.take_events()?;
         if submits {
@@ -222,11 +223,12 @@ impl Harness {
             return self.fail("memory", what);
         }
         let counters = self.driver.counters();
-        let misfits = counters.misfits + self.branch.as_ref().map_or(0, |branch| branch.counters().misfits);
-        if misfits > 0 && self.model.hostilities == 0 {
+        let spurious_completions = counters.spurious_completions
+            + self.read_queue.as_ref().map_or(0, |read_queue| read_queue.counters().spurious_completions);
+        if spurious_completions > 0 && self.model.spurious_sent == 0 {
             return self.fail("misfit", "a controller that keeps to the rules was said not to");
         }
-        if self.quiet && (counters.resets > 0 || counters.retried > 0 || counters.aborts > 0) {
+        if self.fault_free && (counters.resets > 0 || counters.retried > 0 || counters.aborts > 0) {
             return self.fail("quiet", format!("{counters:?} without a fault"));
         }
         self.mark_counters();
@@ -234,20 +236,20 @@ impl Harness {
     }
 
     /// The other thread's turn: as often as it happens to come.
-    fn turn_branch(&mut self) {
+    fn poll_read_queue(&mut self) {
         // By the seed, so that all other runs are what they were before there were branches.
-        if self.branch.is_none() && self.seed.is_multiple_of(3) {
-            self.branch = self.driver.lend(1);
-            self.was_taken_away = false;
+        if self.read_queue.is_none() && self.seed.is_multiple_of(3) {
+            self.read_queue = self.driver.delegate(1);
+            self.was_closed = false;
         }
-        if let Some(branch) = &mut self.branch
-            && (self.quiet || self.random.chance(500))
+        if let Some(read_queue) = &mut self.read_queue
+            && (self.fault_free || self.random.chance(500))
         {
-            branch.turn(&mut self.model, self.now);
-            let was_taken_away = std::mem::replace(&mut self.was_taken_away, !branch.is_open());
-            if self.was_taken_away {
+            read_queue.turn(&mut self.model, self.now);
+            let was_closed = std::mem::replace(&mut self.was_closed, !read_queue.is_open());
+            if self.was_closed {
                 self.mark("lent queue taken away");
-            } else if was_taken_away {
+            } else if was_closed {
                 self.mark("lent queue made anew");
             }
         }
@@ -264,7 +266,7 @@ impl Harness {
             (counters.queue_resets, "queue reset"),
             (counters.resets, "reset"),
             (counters.retried, "retried"),
-            (counters.misfits, "misfit"),
+            (counters.spurious_completions, "misfit"),
         ];
         for (count, mark) in counted {
             if count > 0 {
@@ -279,19 +281,19 @@ impl Harness {
     /// Opens the controller anew after a driver ended. `false` where that is not possible in this process.
     fn reopen(&mut self) -> Result<bool, Failure> {
         match self.driver.ended() {
-            Some(Why::LostCache) => self.mark("ended: cache lost"),
-            Some(Why::Gone) => self.mark("ended: gone"),
-            Some(Why::NoAnswer) => self.mark("ended: no answer"),
-            Some(Why::TooManyResets(_)) => self.mark("ended: too many resets"),
-            Some(Why::Setup(_) | Why::Closed) | None => {}
+            Some(EndReason::LostCache) => self.mark("ended: cache lost"),
+            Some(EndReason::Gone) => self.mark("ended: gone"),
+            Some(EndReason::NoAnswer) => self.mark("ended: no answer"),
+            Some(EndReason::TooManyResets(_)) => self.mark("ended: too many resets"),
+            Some(EndReason::Setup(_) | EndReason::Closed) | None => {}
             Some(other) => return self.fail("ended", format!("for no reason: {other}")),
         }
-        if self.quiet {
+        if self.fault_free {
             return self.fail("quiet", "the driver ended without a fault");
         }
-        if let Some(mut branch) = self.branch.take() {
-            branch.turn(&mut self.model, self.now);
-            while let Some(outcome) = branch.pop_outcome() {
+        if let Some(mut read_queue) = self.read_queue.take() {
+            read_queue.turn(&mut self.model, self.now);
+            while let Some(outcome) = read_queue.pop_outcome() {
                 self.take_outcome(outcome)?;
             }
         }
@@ -302,14 +304,14 @@ impl Harness {
             return Ok(false);
         }
         self.model.reopen();
-        self.ledger.may_have_lost();
+        self.oracle.cache_may_be_lost();
         self.driver = Driver::new(self.config);
         Ok(true)
     }
 
     /// Waits until nothing is under way and the driver takes commands. `false` as for [`Self::reopen`].
     fn settle(&mut self) -> Result<bool, Failure> {
-        let until = self.now.plus(PATIENCE);
+        let until = self.now.plus(LIVENESS_TIMEOUT);
         loop {
             self.step(false)?;
             if self.driver.ended().is_some() && !self.reopen()? {
@@ -331,7 +333,7 @@ impl Harness {
         if !self.settle()? {
             return Ok(false);
         }
-        let until = self.now.plus(PATIENCE);
+        let until = self.now.plus(LIVENESS_TIMEOUT);
         while lba < BLOCKS {
             let blocks = 8.min(BLOCKS - lba);
             if self.submit(Operation::Read, lba, blocks)? {
@@ -381,14 +383,16 @@ impl Harness {
         let offset =
             if operation.has_data() { 4 * self.random.below(PAGE_BYTES as u64 / 4) as usize } else { 0 };
         let bytes = if operation.has_data() { blocks as usize * BLOCK } else { 0 };
-        let Some(pages) = self.lend((offset + bytes).div_ceil(PAGE_BYTES)) else { return Ok(false) };
+        let Some(pages) = self.allocate_pages((offset + bytes).div_ceil(PAGE_BYTES)) else {
+            return Ok(false);
+        };
         let token = self.next;
         self.next += 1;
         let stamps: Vec<u64> = match operation {
             Operation::Write { .. } => (0..blocks).map(|at| token << 8 | at).collect(),
             _ => vec![0; blocks as usize],
         };
-        let work = Work { operation, lba, blocks, stamps, pages, offset, versions: self.ledger.versions() };
+        let work = Work { operation, lba, blocks, stamps, pages, offset, versions: self.oracle.versions() };
         let mut data = vec![0xA5; bytes];
         if matches!(operation, Operation::Write { .. }) {
             for (block, stamp) in data.chunks_exact_mut(BLOCK).zip(&work.stamps) {
@@ -399,9 +403,9 @@ impl Harness {
         let runs = runs(&work.pages, offset, bytes);
         let request = Request { token, nsid: 1, operation, lba, blocks: blocks as u32, runs: &runs };
         let queue = self.random.below(u64::from(self.config.layout.queues())) as usize;
-        let submitted = match &mut self.branch {
-            Some(branch) if queue == 1 && operation == Operation::Read => {
-                branch.submit(&mut self.model, self.now, &request)
+        let submitted = match &mut self.read_queue {
+            Some(read_queue) if queue == 1 && operation == Operation::Read => {
+                read_queue.submit(&mut self.model, self.now, &request)
             }
             Some(_) => self.driver.submit(&mut self.model, self.now, 0, &request),
             None => self.driver.submit(&mut self.model, self.now, queue, &request),
@@ -413,7 +417,7 @@ impl Harness {
                 Ok(true)
             }
             Err(Refused::NotReady | Refused::Full | Refused::Ended(_)) => {
-                self.take_back(&work.pages);
+                self.free_pages(&work.pages);
                 Ok(false)
             }
             Err(other) => self.fail("refused", format!("{request:?}: {other}")),
@@ -421,20 +425,20 @@ impl Harness {
     }
 
     /// Lends pages to the controller, wherever some are free.
-    fn lend(&mut self, count: usize) -> Option<Vec<usize>> {
+    fn allocate_pages(&mut self, count: usize) -> Option<Vec<usize>> {
         let from = self.random.below(DATA_PAGES as u64) as usize;
         let order = (0..DATA_PAGES).map(|at| (from + at) % DATA_PAGES);
-        let pages: Vec<usize> = order.filter(|&page| !self.model.lent[page]).take(count).collect();
+        let pages: Vec<usize> = order.filter(|&page| !self.model.dma_allowed[page]).take(count).collect();
         if pages.len() < count {
             return None;
         }
-        pages.iter().for_each(|&page| self.model.lent[page] = true);
+        pages.iter().for_each(|&page| self.model.dma_allowed[page] = true);
         Some(pages)
     }
 
-    fn take_back(&mut self, pages: &[usize]) {
+    fn free_pages(&mut self, pages: &[usize]) {
         for &page in pages {
-            self.model.lent[page] = false;
+            self.model.dma_allowed[page] = false;
             self.model.data[page * PAGE_BYTES..(page + 1) * PAGE_BYTES].fill(0x5A);
         }
     }
@@ -456,7 +460,7 @@ impl Harness {
         while let Some(outcome) = self.driver.pop_outcome() {
             self.take_outcome(outcome)?;
         }
-        while let Some(outcome) = self.branch.as_mut().and_then(Branch::pop_outcome) {
+        while let Some(outcome) = self.read_queue.as_mut().and_then(ReadQueue::pop_outcome) {
             self.take_outcome(outcome)?;
         }
         Ok(())
@@ -470,7 +474,7 @@ impl Harness {
         let mut data = vec![0; if work.operation.has_data() { work.stamps.len() * BLOCK } else { 0 }];
         self.place(&work, &mut data, false);
         match memory {
-            Memory::Free => self.take_back(&work.pages),
+            Memory::Free => self.free_pages(&work.pages),
             Memory::Held => self.mark("held"),
         }
         if work.operation != Operation::Flush {
@@ -485,12 +489,12 @@ impl Harness {
         }
         if self.model.refuses_optional && verdict == Verdict::Refused(DiskError::Unsupported) {
             self.mark("refused");
-        } else if self.quiet {
+        } else if self.fault_free {
             return self.fail("quiet", format!("{:?} failed: {error}", work.operation));
         }
         if work.operation.changes() {
             let blocks = (work.lba..).zip(&work.stamps);
-            blocks.for_each(|(lba, &stamp)| self.ledger.may_have(lba, stamp));
+            blocks.for_each(|(lba, &stamp)| self.oracle.write_failed(lba, stamp));
         }
         Ok(())
     }
@@ -499,12 +503,12 @@ impl Harness {
         for (index, (lba, &value)) in (work.lba..).zip(&work.stamps).enumerate() {
             match work.operation {
                 Operation::Write { fua } | Operation::WriteZeroes { fua, .. } => {
-                    self.ledger.wrote(lba, value, fua || !self.model.has_cache);
+                    self.oracle.wrote(lba, value, fua || !self.model.has_cache);
                 }
-                Operation::Deallocate => self.ledger.deallocated(lba),
+                Operation::Deallocate => self.oracle.deallocated(lba),
                 Operation::Read => {
                     let found = stamp(&data[index * BLOCK..(index + 1) * BLOCK]);
-                    if let Err(what) = found.and_then(|found| self.ledger.read(lba, found)) {
+                    if let Err(what) = found.and_then(|found| self.oracle.read(lba, found)) {
                         return self.fail("register", what);
                     }
                 }
@@ -512,7 +516,7 @@ impl Harness {
             }
         }
         if work.operation == Operation::Flush {
-            self.ledger.flushed(&work.versions);
+            self.oracle.flushed(&work.versions);
         }
         Ok(())
     }

@@ -5,14 +5,14 @@
 //! that is told to stop goes on using the memory of its commands until it says that it has stopped; it may fail, lose
 //! its power and with it any part of its volatile cache, vanish, or send completions that fit nothing.
 
-mod bench;
 mod harness;
-mod ledger;
+mod mock;
 mod model;
+mod oracle;
 mod random;
 
-pub use bench::Bench;
-pub use harness::{Failure, MARKS, Report, run, run_quiet};
-pub use ledger::Ledger;
+pub use harness::{Failure, MARKS, Report, run, run_fault_free};
+pub use mock::MockPlatform;
 pub use model::{Faults, Model};
+pub use oracle::Oracle;
 pub use random::Random;

@@ -37,13 +37,13 @@ pub struct Faults {
     /// Commands that never end.
     pub lost: u64,
     /// Aborts that do nothing.
-    pub deaf: u64,
+    pub abort_ignored: u64,
     /// Admin commands that never end.
     pub admin_lost: u64,
     /// Completions sent twice or with nonsense.
     pub hostile: u64,
     /// Whether it cannot be cut off from memory.
-    pub uncut: bool,
+    pub dma_disable_fails: bool,
     /// Whether it refuses to stop when told to.
     pub unstoppable: bool,
 }
@@ -75,13 +75,13 @@ struct Completions {
 
 /// A command that the controller has.
 #[derive(Clone, Debug)]
-struct Flight {
+struct InFlight {
     due: Instant,
     queue: u16,
     entry: [u8; 64],
 }
 
-impl Flight {
+impl InFlight {
     fn cid(&self) -> u16 {
         u16::from_le_bytes([self.entry[2], self.entry[3]])
     }
@@ -96,7 +96,7 @@ pub struct Model {
     control: Vec<u8>,
     pub(super) data: Vec<u8>,
     /// Which data pages the host has lent to commands: all others are not to be touched.
-    pub(super) lent: Vec<bool>,
+    pub(super) dma_allowed: Vec<bool>,
     /// The first time the controller touched what was not its own.
     pub(super) violation: Option<String>,
     cc: u32,
@@ -109,7 +109,7 @@ pub struct Model {
     starts: Option<Instant>,
     submissions: BTreeMap<u16, Submission>,
     completions: BTreeMap<u16, Completions>,
-    flights: Vec<Flight>,
+    in_flight: Vec<InFlight>,
     events: Vec<u16>,
     shadow: bool,
     pub(super) offers_shadow: bool,
@@ -124,10 +124,10 @@ pub struct Model {
     cache: BTreeMap<u64, [u8; BLOCK]>,
     gone: bool,
     /// What its registers read as while it is gone.
-    silence: u32,
-    cut: bool,
+    absent_value: u32,
+    dma_disabled: bool,
     /// Fatal status, power cuts and nonsense that were really done.
-    pub(super) hostilities: u64,
+    pub(super) spurious_sent: u64,
 }
 
 impl Model {
@@ -147,7 +147,7 @@ impl Model {
             now: Instant(0),
             control: vec![0; layout.total_bytes()],
             data: vec![0; DATA_PAGES * PAGE_BYTES],
-            lent: vec![false; DATA_PAGES],
+            dma_allowed: vec![false; DATA_PAGES],
             violation: None,
             cc: 0,
             csts: 0,
@@ -158,29 +158,29 @@ impl Model {
             starts: None,
             submissions: BTreeMap::new(),
             completions: BTreeMap::new(),
-            flights: Vec::new(),
+            in_flight: Vec::new(),
             events: Vec::new(),
             shadow: false,
             metadata_bytes: 0,
             durable: vec![[0; BLOCK]; BLOCKS as usize],
             cache: BTreeMap::new(),
             gone: false,
-            silence: 0,
-            cut: false,
-            hostilities: 0,
+            absent_value: 0,
+            dma_disabled: false,
+            spurious_sent: 0,
         }
     }
 
     /// Lets time pass: what is due happens, in any order.
     pub fn advance(&mut self, now: Instant) {
         self.now = now;
-        if self.gone && !self.faults.uncut {
+        if self.gone && !self.faults.dma_disable_fails {
             return;
         }
-        self.look_at_shadow();
+        self.poll_shadow_doorbells();
         while let Some(index) = self.pick_due() {
-            let flight = self.flights.swap_remove(index);
-            self.execute(flight);
+            let command = self.in_flight.swap_remove(index);
+            self.execute(command);
         }
         if self.stops.is_some_and(|at| at <= now) {
             self.stop();
@@ -190,16 +190,21 @@ impl Model {
             self.csts |= 1;
         }
         if self.csts & 1 != 0 && self.random.chance(self.faults.hostile / 8) {
-            self.send_nonsense();
+            self.send_spurious_completion();
         }
     }
 
     fn pick_due(&mut self) -> Option<usize> {
         let now = self.now;
-        let due = |flight: &Flight| flight.due <= now;
-        let count = self.flights.iter().filter(|flight| due(flight)).count();
+        let due = |command: &InFlight| command.due <= now;
+        let count = self.in_flight.iter().filter(|command| due(command)).count();
         let chosen = self.random.below(count.max(1) as u64) as usize;
-        self.flights.iter().enumerate().filter(|(_, flight)| due(flight)).nth(chosen).map(|(index, _)| index)
+        self.in_flight
+            .iter()
+            .enumerate()
+            .filter(|(_, command)| due(command))
+            .nth(chosen)
+            .map(|(index, _)| index)
     }
 
     /// Everything of a running controller is forgotten; the admin queue's registers stay.
@@ -209,7 +214,7 @@ impl Model {
         self.csts = 0;
         self.submissions.clear();
         self.completions.clear();
-        self.flights.clear();
+        self.in_flight.clear();
         self.events.clear();
         self.shadow = false;
     }
@@ -233,7 +238,7 @@ impl Model {
     pub fn fail(&mut self) {
         if self.csts & 1 != 0 {
             self.csts |= 2;
-            self.flights.clear();
+            self.in_flight.clear();
             // Long enough to be seen, where it is being stopped.
             self.stops = self.stops.map(|at| at.max(Instant(self.now.0 + 3_000 * MICROSECOND)));
             if self.random.chance(500) {
@@ -243,10 +248,10 @@ impl Model {
     }
 
     /// It vanishes, and with its power its cache; or only its registers do, and it goes on with what it has.
-    pub fn vanish(&mut self) {
+    pub fn hot_remove(&mut self) {
         self.gone = true;
-        self.silence = !self.silence;
-        if !self.faults.uncut {
+        self.absent_value = !self.absent_value;
+        if !self.faults.dma_disable_fails {
             self.lose_cache();
         }
     }
@@ -257,7 +262,7 @@ impl Model {
             self.lose_cache();
         }
         self.gone = false;
-        self.cut = false;
+        self.dma_disabled = false;
         self.stop();
         (self.cc, self.aqa, self.asq, self.acq) = (0, 0, 0, 0);
     }
@@ -299,7 +304,7 @@ impl Model {
 
     /// The bytes of host memory at a bus address. What is not lent is a violation.
     fn memory(&mut self, bus: u64, len: usize, writes: bool) -> Option<&mut [u8]> {
-        if self.cut {
+        if self.dma_disabled {
             return None;
         }
         let control_end = CONTROL_BUS + self.control.len() as u64;
@@ -314,7 +319,7 @@ impl Model {
         }
         let at = (bus - DATA_BUS) as usize;
         let pages = at / PAGE_BYTES..=(at + len - 1) / PAGE_BYTES;
-        if self.lent[pages].iter().any(|lent| !lent) {
+        if self.dma_allowed[pages].iter().any(|dma_allowed| !dma_allowed) {
             let verb = if writes { "wrote to" } else { "read" };
             self.violate(format!("it {verb} {len} bytes at {bus:#x} after they were taken back"));
             return None;
@@ -349,9 +354,9 @@ impl Model {
 
     /// Decides when a command ends.
     fn accept(&mut self, queue: u16, entry: [u8; 64]) {
-        let flight = Flight { due: self.now, queue, entry };
-        if self.flights.iter().any(|other| other.queue == queue && other.cid() == flight.cid()) {
-            self.violate(format!("two commands {:#x} in queue {queue}", flight.cid()));
+        let command = InFlight { due: self.now, queue, entry };
+        if self.in_flight.iter().any(|other| other.queue == queue && other.cid() == command.cid()) {
+            self.violate(format!("two commands {:#x} in queue {queue}", command.cid()));
         }
         let lost = if queue == 0 { self.faults.admin_lost } else { self.faults.lost };
         let nanos = if self.random.chance(lost) {
@@ -361,7 +366,7 @@ impl Model {
         } else {
             self.random.below(2_000 * MICROSECOND)
         };
-        self.flights.push(Flight { due: Instant(self.now.0 + nanos), ..flight });
+        self.in_flight.push(InFlight { due: Instant(self.now.0 + nanos), ..command });
     }
 
     /// Puts a completion into the queue's ring.
@@ -387,10 +392,10 @@ impl Model {
     }
 
     /// A completion that fits no command.
-    fn send_nonsense(&mut self) {
+    fn send_spurious_completion(&mut self) {
         let queue = self.random.below(2) as u16;
         if self.submissions.contains_key(&queue) {
-            self.hostilities += 1;
+            self.spurious_sent += 1;
             let cid = 0xFF00 | self.random.below(256) as u16 | 0xF0;
             let status = self.random.below(0x8000) as u16;
             self.post(queue, cid, status, 0);
@@ -398,7 +403,7 @@ impl Model {
     }
 
     /// Takes tails from memory where doorbells lie there, and says when it wants to be woken.
-    fn look_at_shadow(&mut self) {
+    fn poll_shadow_doorbells(&mut self) {
         if !self.shadow {
             return;
         }
@@ -416,7 +421,7 @@ impl Model {
 impl Platform for Model {
     fn register(&mut self, at: u32) -> u32 {
         if self.gone {
-            return self.silence;
+            return self.absent_value;
         }
         // 512 entries, no contiguous rings asked for, 500 ms, NVM command set.
         let cap: u64 = 511 | 1 << 24 | 1 << 37;
@@ -486,8 +491,8 @@ impl Platform for Model {
 
     fn barrier(&mut self) {}
 
-    fn cut_off(&mut self) -> bool {
-        self.cut = !self.faults.uncut;
-        self.cut
+    fn disable_dma(&mut self) -> bool {
+        self.dma_disabled = !self.faults.dma_disable_fails;
+        self.dma_disabled
     }
 }

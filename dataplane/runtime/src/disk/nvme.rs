@@ -21,8 +21,8 @@ use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_nvme::{
-    Counters, Event, IoError, Memory, NamespaceInfo, Operation, Outcome, Refused, Request, Run, Verdict, Why,
-    pieces,
+    Counters, EndReason, Event, IoError, Memory, NamespaceInfo, Operation, Outcome, Refused, Request, Run,
+    Verdict, pieces,
 };
 
 use super::bounce::Bounce;
@@ -320,7 +320,7 @@ impl NvmeDevice {
             worked |= core.has_unrung();
             core.ring();
             while let Some(event) = inner.core.pop_event() {
-                if event == Event::Ended(Why::Gone) {
+                if event == Event::Ended(EndReason::Gone) {
                     self.controller.gone.store(true, Ordering::Relaxed);
                     inner.core.platform.let_go();
                     self.controller.drop_branches();
@@ -364,11 +364,11 @@ impl NvmeDevice {
             Event::Ready | Event::Asynchronous { .. } => tracing::debug!(%pci, ?event, "NVMe controller"),
             Event::Health(health) if health.critical_warning == 0 => tracing::debug!(%pci, ?health, "health"),
             Event::Health(health) => tracing::warn!(%pci, ?health, "an NVMe controller warns of its health"),
-            Event::Ended(Why::Closed) => tracing::info!(%pci, "an NVMe controller was shut down"),
+            Event::Ended(EndReason::Closed) => tracing::info!(%pci, "an NVMe controller was shut down"),
             Event::Ended(why) => tracing::error!(%pci, "an NVMe controller is not used any more: {why}"),
             Event::Reset(why) => tracing::warn!(%pci, why, "an NVMe controller is reset"),
             Event::QueueReset(_)
-            | Event::Misbehaved
+            | Event::SpuriousCompletion
             | Event::NamespaceChanged(_)
             | Event::NamespaceGone(_) => {
                 tracing::warn!(%pci, ?event, "NVMe controller");
@@ -513,7 +513,7 @@ impl Inner {
         };
         self.runs.clear();
         if let Some(address) = address {
-            self.core.platform.runs(address, part.len, &mut self.runs).ok_or(Refused::Misplaced)?;
+            self.core.platform.runs(address, part.len, &mut self.runs).ok_or(Refused::Misaligned)?;
         }
         let Part { nsid, operation, lba, blocks, .. } = part;
         let request = Request { token: part.slot as u64, nsid, operation, lba, blocks, runs: &self.runs };
@@ -626,7 +626,7 @@ impl NvmeDisk {
             }
             reached = core.platform.runs(address, len, runs).is_some();
         }
-        let any_byte = runs.len() == 1 && self.open.controller.info.takes_any_byte();
+        let any_byte = runs.len() == 1 && self.open.controller.info.supports_byte_alignment();
         reached && (address.is_multiple_of(4) || any_byte)
     }
 

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant as StdInstant};
 
 use ashlar_env::Instant;
 use ashlar_nvme::{
-    Branch, Config, ControllerInfo, Counters, Driver, Event, Health, Layout, Outcome, Refused, Request, Why,
+    Config, ControllerInfo, Counters, Driver, EndReason, Event, Health, Layout, Outcome, ReadQueue, Refused,
+    Request,
 };
 
 use super::namespaces::{InUse, Namespaces};
@@ -61,7 +62,7 @@ pub fn controllers() -> Vec<ControllerReport> {
 enum Role {
     Driver(Box<Driver>),
     /// A queue to read by.
-    Branch(Box<Branch>),
+    Branch(Box<ReadQueue>),
 }
 
 /// A controller as one reactor uses it.
@@ -131,7 +132,7 @@ impl Core {
     pub(crate) fn check_room(&self) -> Result<(), Refused> {
         let has_room = match &self.role {
             Role::Driver(driver) => driver.ended().is_some() || driver.has_room(0),
-            Role::Branch(branch) if !branch.is_open() => return Err(Refused::Ended(Why::Closed)),
+            Role::Branch(branch) if !branch.is_open() => return Err(Refused::Ended(EndReason::Closed)),
             Role::Branch(branch) => !branch.is_full(),
         };
         if has_room { Ok(()) } else { Err(Refused::Full) }
@@ -379,7 +380,7 @@ fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<
 fn branches(driver: &mut Driver, platform: &VfioPlatform, layout: Layout) -> Result<Vec<Core>, OpenFailure> {
     let mut branches = Vec::new();
     for queue in 1..layout.queues() {
-        if let Some(branch) = driver.lend(usize::from(queue)) {
+        if let Some(branch) = driver.delegate(usize::from(queue)) {
             let platform = platform.branch(queue).map_err(OpenFailure::io("share it between reactors"))?;
             branches.push(Core::new(Role::Branch(Box::new(branch)), platform));
         }

@@ -15,7 +15,7 @@ impl Namespaces {
     pub(super) fn of(driver: &Driver) -> Self {
         Self {
             fit: driver.namespaces().map(|it| (it.nsid, it.info.clone())).collect(),
-            unfit: driver.unfit_namespaces().map(|(nsid, why)| (nsid, why.clone())).collect(),
+            unfit: driver.unusable_namespaces().map(|(nsid, why)| (nsid, why.clone())).collect(),
         }
     }
 

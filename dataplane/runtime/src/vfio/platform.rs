@@ -360,7 +360,7 @@ impl Platform for VfioPlatform {
 
     /// With an IOMMU the mappings go: whatever the device does then, the IOMMU stops it. Without one its bus
     /// mastering is turned off, which it can only confirm while it is there.
-    fn cut_off(&mut self) -> bool {
+    fn disable_dma(&mut self) -> bool {
         let command = self.set_command(0, BUS_MASTER);
         if self.iommu {
             let mapped = self.mappings.lock().expect("no panic while held").mapped.take();

@@ -1,13 +1,13 @@
 //! What commands do.
 
-use super::{BLOCK, BLOCKS, Completions, Flight, Limits, Model, Submission};
+use super::{BLOCK, BLOCKS, Completions, InFlight, Limits, Model, Submission};
 use crate::PAGE_BYTES;
 use crate::command::{FUA, admin, feature, log, nvm};
 use ashlar_env::Instant;
 
 const INVALID: u16 = 0x4002;
 
-impl Flight {
+impl InFlight {
     fn dword(&self, index: usize) -> u32 {
         u32::from_le_bytes(self.entry[index * 4..index * 4 + 4].try_into().expect("4 bytes"))
     }
@@ -40,33 +40,33 @@ impl Model {
         }
     }
 
-    pub(super) fn execute(&mut self, flight: Flight) {
-        if self.csts & 2 != 0 || !self.submissions.contains_key(&flight.queue) {
+    pub(super) fn execute(&mut self, command: InFlight) {
+        if self.csts & 2 != 0 || !self.submissions.contains_key(&command.queue) {
             return;
         }
-        let (queue, cid) = (flight.queue, flight.cid());
+        let (queue, cid) = (command.queue, command.cid());
         let (status, result) = if queue == 0 {
-            match self.admin(&flight) {
+            match self.admin(&command) {
                 Some(answer) => answer,
                 None => return,
             }
         } else {
-            (self.io(&flight), 0)
+            (self.io(&command), 0)
         };
         self.post(queue, cid, status, result);
         if queue != 0 && self.random.chance(self.faults.hostile) {
-            self.hostilities += 1;
+            self.spurious_sent += 1;
             self.post(queue, cid, status, result);
         }
     }
 
-    fn admin(&mut self, flight: &Flight) -> Option<(u16, u32)> {
-        let low = flight.dword(10);
+    fn admin(&mut self, command: &InFlight) -> Option<(u16, u32)> {
+        let low = command.dword(10);
         let (id, size) = (low as u16, (low >> 16) as u16);
-        match flight.entry[0] {
+        match command.entry[0] {
             admin::IDENTIFY => {
-                let page = self.identify(low & 0xFF, flight.dword(1));
-                self.give(flight.quad(24), &page);
+                let page = self.identify(low & 0xFF, command.dword(1));
+                self.dma_write(command.quad(24), &page);
                 Some((0, 0))
             }
             admin::SET_FEATURES if low == feature::QUEUES => Some((0, 0x000F_000F)),
@@ -79,25 +79,25 @@ impl Model {
             admin::GET_LOG if low & 0xFF == log::SMART => {
                 let mut page = [0; 512];
                 page[1..4].copy_from_slice(&[0x36, 1, 100]);
-                self.give(flight.quad(24), &page);
+                self.dma_write(command.quad(24), &page);
                 Some((0, 0))
             }
             admin::GET_LOG => Some((0, 0)),
             admin::CREATE_CQ => {
-                let ring = Completions { bus: flight.quad(24), size: size + 1, tail: 0, phase: true };
+                let ring = Completions { bus: command.quad(24), size: size + 1, tail: 0, phase: true };
                 let fresh = self.completions.insert(id, ring).is_none();
                 Some((if fresh { 0 } else { INVALID }, 0))
             }
             admin::CREATE_SQ => {
-                let completions = (flight.dword(11) >> 16) as u16;
-                let queue = Submission { bus: flight.quad(24), size: size + 1, head: 0, completions };
+                let completions = (command.dword(11) >> 16) as u16;
+                let queue = Submission { bus: command.quad(24), size: size + 1, head: 0, completions };
                 let known = self.completions.contains_key(&completions);
                 let fresh = known && self.submissions.insert(id, queue).is_none();
                 Some((if fresh { 0 } else { INVALID }, 0))
             }
             admin::DELETE_SQ => {
                 let known = self.submissions.contains_key(&id);
-                let ended: Vec<Flight> = self.flights.extract_if(.., |it| it.queue == id).collect();
+                let ended: Vec<InFlight> = self.in_flight.extract_if(.., |it| it.queue == id).collect();
                 for it in ended {
                     // Some are said to be aborted, of others nothing is heard.
                     if self.random.chance(500) {
@@ -110,7 +110,7 @@ impl Model {
             admin::DELETE_CQ => Some((if self.completions.remove(&id).is_some() { 0 } else { INVALID }, 0)),
             admin::ABORT => Some((0, u32::from(!self.abort(id, size)))),
             admin::ASYNC_EVENT => {
-                self.events.push(flight.cid());
+                self.events.push(command.cid());
                 None
             }
             _ => Some((1, 0)),
@@ -119,44 +119,44 @@ impl Model {
 
     /// Ends a command by request, or does not; whether it did.
     fn abort(&mut self, queue: u16, cid: u16) -> bool {
-        if self.random.chance(self.faults.deaf) {
+        if self.random.chance(self.faults.abort_ignored) {
             return false;
         }
-        let found = self.flights.iter().position(|it| it.queue == queue && it.cid() == cid);
+        let found = self.in_flight.iter().position(|it| it.queue == queue && it.cid() == cid);
         let Some(index) = found else { return false };
         // Both are seen of controllers: it is over at once, or a little later.
         if self.random.chance(500) {
-            self.flights.swap_remove(index);
+            self.in_flight.swap_remove(index);
             self.post(queue, cid, 0x07, 0);
         } else {
-            self.flights[index].due = Instant(self.now.0 + self.random.below(10_000_000));
+            self.in_flight[index].due = Instant(self.now.0 + self.random.below(10_000_000));
         }
         true
     }
 
-    fn io(&mut self, flight: &Flight) -> u16 {
-        let lba = u64::from(flight.dword(10)) | u64::from(flight.dword(11)) << 32;
-        let blocks = u64::from(flight.dword(12) & 0xFFFF) + 1;
+    fn io(&mut self, command: &InFlight) -> u16 {
+        let lba = u64::from(command.dword(10)) | u64::from(command.dword(11)) << 32;
+        let blocks = u64::from(command.dword(12) & 0xFFFF) + 1;
         if self.random.chance(self.faults.error) {
             return 0x4281;
         }
         if self.random.chance(self.faults.transient) {
             return 0x22;
         }
-        if self.refuses_optional && matches!(flight.entry[0], nvm::DSM | nvm::WRITE_ZEROES) {
+        if self.refuses_optional && matches!(command.entry[0], nvm::DSM | nvm::WRITE_ZEROES) {
             return INVALID;
         }
-        if matches!(flight.entry[0], nvm::VERIFY | nvm::WRITE_ZEROES) {
+        if matches!(command.entry[0], nvm::VERIFY | nvm::WRITE_ZEROES) {
             self.check_limit("a command without data", blocks, |it| (PAGE_BYTES / BLOCK) << it.bytes_power);
         }
-        let durable = flight.dword(12) & FUA != 0;
-        match flight.entry[0] {
+        let durable = command.dword(12) & FUA != 0;
+        match command.entry[0] {
             nvm::FLUSH => {
                 let cached = std::mem::take(&mut self.cache);
                 cached.into_iter().for_each(|(lba, block)| self.durable[lba as usize] = block);
                 0
             }
-            nvm::DSM => self.deallocate(flight),
+            nvm::DSM => self.deallocate(command),
             _ if lba + blocks > BLOCKS => 0x4080,
             nvm::VERIFY => 0,
             nvm::WRITE_ZEROES => {
@@ -165,18 +165,18 @@ impl Model {
             }
             nvm::READ => {
                 let bytes: Vec<u8> = (lba..lba + blocks).flat_map(|lba| self.read_block(lba)).collect();
-                self.transfer(flight, bytes, true);
+                self.transfer(command, bytes, true);
                 0
             }
             nvm::WRITE => {
-                let bytes = self.transfer(flight, vec![0; blocks as usize * BLOCK], false);
+                let bytes = self.transfer(command, vec![0; blocks as usize * BLOCK], false);
                 for (lba, block) in (lba..).zip(bytes.chunks_exact(BLOCK)) {
                     self.write_block(lba, block.try_into().expect("a block"), durable);
                 }
                 0
             }
             nvm::COMPARE => {
-                let bytes = self.transfer(flight, vec![0; blocks as usize * BLOCK], false);
+                let bytes = self.transfer(command, vec![0; blocks as usize * BLOCK], false);
                 let same =
                     (lba..).zip(bytes.chunks_exact(BLOCK)).all(|(lba, block)| self.read_block(lba) == block);
                 if same { 0 } else { 0x4285 }
@@ -192,8 +192,8 @@ impl Model {
         }
     }
 
-    fn deallocate(&mut self, flight: &Flight) -> u16 {
-        let Some(range) = self.memory(flight.quad(24), 16, false) else { return INVALID };
+    fn deallocate(&mut self, command: &InFlight) -> u16 {
+        let Some(range) = self.memory(command.quad(24), 16, false) else { return INVALID };
         let blocks = u32::from_le_bytes(range[4..8].try_into().expect("4 bytes"));
         let lba = u64::from_le_bytes(range[8..16].try_into().expect("8 bytes"));
         self.check_limit("a deallocation", blocks.into(), |it| it.range_blocks as usize);
@@ -208,16 +208,16 @@ impl Model {
         0
     }
 
-    fn give(&mut self, bus: u64, bytes: &[u8]) {
+    fn dma_write(&mut self, bus: u64, bytes: &[u8]) {
         if let Some(memory) = self.memory(bus, bytes.len(), true) {
             memory.copy_from_slice(bytes);
         }
     }
 
     /// Moves data between a command's memory and `bytes`; returns what `bytes` is then.
-    fn transfer(&mut self, flight: &Flight, mut bytes: Vec<u8>, to_host: bool) -> Vec<u8> {
+    fn transfer(&mut self, command: &InFlight, mut bytes: Vec<u8>, to_host: bool) -> Vec<u8> {
         let mut done = 0;
-        for (bus, len) in self.runs(flight, bytes.len()) {
+        for (bus, len) in self.runs(command, bytes.len()) {
             if let Some(memory) = self.memory(bus, len, to_host) {
                 if to_host {
                     memory.copy_from_slice(&bytes[done..done + len]);
@@ -231,12 +231,12 @@ impl Model {
     }
 
     /// Where the memory of a command is, from its PRP entries or its data block.
-    fn runs(&mut self, flight: &Flight, len: usize) -> Vec<(u64, usize)> {
-        let (first, second) = (flight.quad(24), flight.quad(32));
-        if flight.entry[1] & 0xC0 == 0x40 {
-            let said = flight.dword(8) as usize;
-            if said != len || !self.offers_sgl {
-                self.violate(format!("a data block of {said} bytes for {len}"));
+    fn runs(&mut self, command: &InFlight, len: usize) -> Vec<(u64, usize)> {
+        let (first, second) = (command.quad(24), command.quad(32));
+        if command.entry[1] & 0xC0 == 0x40 {
+            let declared = command.dword(8) as usize;
+            if declared != len || !self.offers_sgl {
+                self.violate(format!("a data block of {declared} bytes for {len}"));
             }
             return vec![(first, len)];
         }

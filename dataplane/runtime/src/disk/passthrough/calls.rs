@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 
 use ashlar_env::buf::{BufMut, BufPool, PoolPlan};
-use ashlar_nvme::{HANDED_BYTES, Handed, Status};
+use ashlar_nvme::{PASSTHROUGH_BYTES, PassthroughCommand, Status};
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::sys::check;
@@ -16,10 +16,15 @@ const NVME_IOCTL_ADMIN_CMD: libc::Ioctl = 0xC048_4E41_u32 as libc::Ioctl;
 const NVME_URING_CMD_IO: u32 = 0xC048_4E80;
 
 /// The entry for a command. `slab`: that of its memory, where it is registered with the ring.
-pub(super) fn entry(generic: &File, command: Handed, slab: Option<u16>, user_data: u64) -> squeue::Entry128 {
+pub(super) fn entry(
+    generic: &File,
+    command: PassthroughCommand,
+    slab: Option<u16>,
+    user_data: u64,
+) -> squeue::Entry128 {
     let mut bytes = [0; 80];
     // law: allows copy_from_slice, because it is a command without its data
-    bytes[..HANDED_BYTES].copy_from_slice(&command.bytes());
+    bytes[..PASSTHROUGH_BYTES].copy_from_slice(&command.bytes());
     let fd = types::Fd(generic.as_raw_fd());
     opcode::UringCmd80::new(fd, NVME_URING_CMD_IO).cmd(bytes).buf_index(slab).build().user_data(user_data)
 }
@@ -39,7 +44,7 @@ fn page() -> (BufMut, u64) {
 }
 
 /// Runs an admin command whose data are a page.
-pub(super) fn admin(generic: &File, command: Handed) -> io::Result<BufMut> {
+pub(super) fn admin(generic: &File, command: PassthroughCommand) -> io::Result<BufMut> {
     let (page, address) = page();
     let mut bytes = command.with_data(address, page.len() as u32).bytes();
     // SAFETY: the request reads and writes a command of this size, whose data pointer is to a page that lives on until the
@@ -51,7 +56,7 @@ pub(super) fn admin(generic: &File, command: Handed) -> io::Result<BufMut> {
 }
 
 /// Reads into a page by a ring of its own, as disks will.
-pub(super) fn try_read(generic: &File, command: Handed, len: u32) -> io::Result<()> {
+pub(super) fn try_read(generic: &File, command: PassthroughCommand, len: u32) -> io::Result<()> {
     let mut ring = IoUring::<squeue::Entry128, cqueue::Entry32>::builder().build(1)?;
     let (page, address) = page();
     let entry = entry(generic, command.with_data(address, len), None, 0);

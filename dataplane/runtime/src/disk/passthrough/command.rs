@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::units::ByteRange;
-use ashlar_nvme::{Class, HANDED_BLOCKS_MAX, Handed, Operation, Status, pieces};
+use ashlar_nvme::{Class, Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, Status, pieces};
 use io_uring::{cqueue, squeue};
 
 use super::{Target, calls};
@@ -82,10 +82,10 @@ impl Command {
     fn blocks_max(&self, address: usize) -> u32 {
         let (limits, shift) = (&self.target.open.limits, self.target.open.info.block_shift);
         match self.operation {
-            Operation::WriteZeroes { .. } => limits.zeroes_blocks.min(HANDED_BLOCKS_MAX),
+            Operation::WriteZeroes { .. } => limits.zeroes_blocks.min(PASSTHROUGH_BLOCKS_MAX),
             operation if operation.has_data() => {
                 let apart = limits.segments.saturating_mul(PAGE_BYTES) - address % PAGE_BYTES;
-                ((limits.transfer_bytes.min(apart) >> shift) as u32).clamp(1, HANDED_BLOCKS_MAX)
+                ((limits.transfer_bytes.min(apart) >> shift) as u32).clamp(1, PASSTHROUGH_BLOCKS_MAX)
             }
             _ => u32::MAX,
         }
@@ -188,7 +188,7 @@ impl Work for Command {
         let boundary = if self.operation.has_data() { info.boundary_blocks } else { 0 };
         let blocks = pieces(lba, left, most, boundary).next().map_or(0, |piece| piece.blocks);
         self.under_way = u64::from(blocks) << shift;
-        let command = Handed::new(info, open.nsid, self.operation, lba, blocks);
+        let command = PassthroughCommand::new(info, open.nsid, self.operation, lba, blocks);
         let Some((address, len, slab)) = memory else {
             self.fixed = false;
             return calls::entry(&open.generic, command, None, slot);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use ashlar_env::buf::BufMut;
-use ashlar_nvme::{ControllerInfo, Handed, NamespaceInfo, Operation};
+use ashlar_nvme::{ControllerInfo, NamespaceInfo, Operation, PassthroughCommand};
 
 use super::command::PAGE_BYTES;
 use super::{Limits, OpenGeneric, calls};
@@ -96,7 +96,7 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
     let limits = place.limits(&info, &controller)?;
     // What was written through the page cache would otherwise overwrite later commands.
     block.file.sync_data().map_err(|error| error.to_string())?;
-    let read = Handed::new(&info, nsid, Operation::Read, 0, 1);
+    let read = PassthroughCommand::new(&info, nsid, Operation::Read, 0, 1);
     let read = calls::try_read(&generic, read, block.block_bytes);
     read.map_err(|error| format!("{}: a command through io_uring failed: {error}", path.display()))?;
     Ok(OpenGeneric { block: Arc::clone(block), generic: Arc::new(generic), nsid, info, limits })
@@ -130,8 +130,9 @@ fn confuses_commands(release: &str) -> bool {
 
 /// What the controller says of the namespace and of itself.
 fn identify(generic: &File, nsid: u32) -> Result<(NamespaceInfo, ControllerInfo), String> {
-    let ask =
-        |nsid, cns| calls::admin(generic, Handed::identify(nsid, cns)).map_err(|error| error.to_string());
+    let ask = |nsid, cns| {
+        calls::admin(generic, PassthroughCommand::identify(nsid, cns)).map_err(|error| error.to_string())
+    };
     let page = |page: &BufMut| page[..].try_into().expect("Identify gives a page");
     let info = NamespaceInfo::parse(&page(&ask(nsid, NAMESPACE)?)).map_err(|error| error.to_string())?;
     if info.protected {
@@ -139,10 +140,10 @@ fn identify(generic: &File, nsid: u32) -> Result<(NamespaceInfo, ControllerInfo)
     }
     let controller = ControllerInfo::parse(&page(&ask(0, CONTROLLER)?));
     let mut controller = controller.map_err(|error| error.to_string())?;
-    if controller.tells_limits()
+    if controller.reports_limits()
         && let Ok(limits) = ask(0, LIMITS)
     {
-        controller.note_limits(&page(&limits));
+        controller.apply_limits(&page(&limits));
     }
     Ok((info, controller))
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use ashlar_env::buf::{Buf, BufMut, MAX_BYTES};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
-use ashlar_nvme::{Handed, NamespaceInfo, Operation, pieces};
+use ashlar_nvme::{NamespaceInfo, Operation, PassthroughCommand, pieces};
 
 use super::kernel::{KernelDisk, Shared};
 use super::make_durable;
@@ -146,7 +146,7 @@ impl PassthroughDisk {
     async fn deallocate(&self, range: ByteRange) -> Result<(), DiskError> {
         let (shift, most) = (self.target.open.info.block_shift, self.target.open.limits.deallocate_blocks);
         for piece in pieces(range.start >> shift, range.len >> shift, most, 0) {
-            let table = Buf::from_heap(Handed::range(piece.lba, piece.blocks).into());
+            let table = Buf::from_heap(PassthroughCommand::range(piece.lba, piece.blocks).into());
             let range = ByteRange { start: piece.lba << shift, len: u64::from(piece.blocks) << shift };
             self.run(Operation::Deallocate, range, Held::Carries(table)).await.1?;
         }

@@ -1,7 +1,7 @@
 //! An I/O queue that another thread than the driver's reads by.
 //!
-//! The driver makes the queue's rings, and deletes them; while the controller has them, the [`Branch`] alone uses them. Between the two
-//! is a [`Gate`]:
+//! The driver makes the queue's rings, and deletes them; while the controller has them, the [`ReadQueue`] alone uses them. Between the two
+//! is a [`Handshake`]:
 //!
 //! ```text
 //!      +----------------------------- taken back --------------------------------+
@@ -24,7 +24,7 @@ use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::submit::{begin, check};
 use super::types::{
-    Config, Counters, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused, Request, Why,
+    Config, Counters, EndReason, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused, Request,
 };
 use crate::identify::ControllerInfo;
 use crate::platform::Platform;
@@ -39,7 +39,7 @@ enum State {
     /// The branch may use it.
     Open,
     /// The branch wants it made anew.
-    Troubled,
+    ResetRequested,
     /// The driver is taking it away: the branch leaves it alone, but its memory is the controller's yet.
     Closing,
     /// The controller has let go of it.
@@ -50,12 +50,19 @@ enum State {
     Held,
 }
 
-const STATES: [State; 7] =
-    [State::Idle, State::Open, State::Troubled, State::Closing, State::Released, State::Ended, State::Held];
+const STATES: [State; 7] = [
+    State::Idle,
+    State::Open,
+    State::ResetRequested,
+    State::Closing,
+    State::Released,
+    State::Ended,
+    State::Held,
+];
 
 /// What a driver and a branch tell each other.
 #[derive(Clone, Debug)]
-pub(super) struct Gate(Arc<Shared>);
+pub(super) struct Handshake(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -64,7 +71,7 @@ struct Shared {
     shadow: AtomicBool,
 }
 
-impl Gate {
+impl Handshake {
     fn new(shadow: bool) -> Self {
         Self(Arc::new(Shared { state: AtomicU8::new(State::Open as u8), shadow: shadow.into() }))
     }
@@ -74,7 +81,7 @@ impl Gate {
     }
 
     /// Goes on to what `next` says, if it says anything.
-    fn go(&self, next: impl Fn(State) -> Option<State>) {
+    fn transition(&self, next: impl Fn(State) -> Option<State>) {
         let next = |state: u8| next(STATES[usize::from(state)]).map(|state| state as u8);
         let _ = self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
     }
@@ -82,24 +89,26 @@ impl Gate {
     /// The controller has the queue.
     pub(super) fn open(&self, shadow: bool) {
         self.0.shadow.store(shadow, Ordering::Relaxed);
-        self.go(|state| (state == State::Idle).then_some(State::Open));
+        self.transition(|state| (state == State::Idle).then_some(State::Open));
     }
 
     /// The queue is being taken away.
     pub(super) fn close(&self) {
-        self.go(|state| matches!(state, State::Open | State::Troubled).then_some(State::Closing));
+        self.transition(|state| {
+            matches!(state, State::Open | State::ResetRequested).then_some(State::Closing)
+        });
     }
 
     /// The controller does not use the queue any more, nor the memory of its commands.
     pub(super) fn release(&self) {
-        let is_closing = |state| matches!(state, State::Open | State::Troubled | State::Closing);
-        self.go(|state| is_closing(state).then_some(State::Released));
+        let is_closing = |state| matches!(state, State::Open | State::ResetRequested | State::Closing);
+        self.transition(|state| is_closing(state).then_some(State::Released));
     }
 
-    /// The driver has ended; `cut`: the controller reaches no memory any more.
-    pub(super) fn end(&self, cut: bool) {
-        self.go(|state| {
-            let is_free = cut || matches!(state, State::Idle | State::Released);
+    /// The driver has ended; `dma_disabled`: the controller reaches no memory any more.
+    pub(super) fn end(&self, dma_disabled: bool) {
+        self.transition(|state| {
+            let is_free = dma_disabled || matches!(state, State::Idle | State::Released);
             Some(if is_free { State::Ended } else { State::Held })
         });
     }
@@ -110,31 +119,31 @@ impl Gate {
     }
 
     /// Whether the branch asks for the queue to be made anew.
-    pub(super) fn is_troubled(&self) -> bool {
-        self.state() == State::Troubled
+    pub(super) fn needs_reset(&self) -> bool {
+        self.state() == State::ResetRequested
     }
 }
 
 impl Driver {
     /// Gives queue `queue` away, to be read by on any thread; `None` where it is in use, or the controller does not have it now.
     /// The platform there must show the same registers and control memory.
-    pub fn lend(&mut self, queue: usize) -> Option<Branch> {
+    pub fn delegate(&mut self, queue: usize) -> Option<ReadQueue> {
         let (is_ready, shadow) = (self.is_ready(), self.doorbells.shadow);
         let io = self.queues.get_mut(queue)?;
-        if !is_ready || io.lent.is_some() || io.absent || io.broken || io.used() > 0 {
+        if !is_ready || io.delegated.is_some() || io.absent || io.broken || io.used() > 0 {
             return None;
         }
         let own = io.clone();
-        let gate = io.lent.insert(Gate::new(shadow)).clone();
-        Some(Branch {
-            gate,
+        let handshake = io.delegated.insert(Handshake::new(shadow)).clone();
+        Some(ReadQueue {
+            handshake,
             io: own,
             has_rings: true,
             doorbells: self.doorbells,
             config: self.config,
             info: self.info.clone()?,
             namespaces: self.namespaces.clone(),
-            check_from: Instant::FAR_FUTURE,
+            check_at: Instant::FAR_FUTURE,
             outcomes: VecDeque::new(),
             counters: Counters::default(),
         })
@@ -143,8 +152,8 @@ impl Driver {
 
 /// An I/O queue to read by.
 #[derive(Debug)]
-pub struct Branch {
-    gate: Gate,
+pub struct ReadQueue {
+    handshake: Handshake,
     io: IoQueue,
     /// Whether its rings are of the queue that the controller has, or had last.
     has_rings: bool,
@@ -154,18 +163,18 @@ pub struct Branch {
     /// As they were when it was made.
     namespaces: Vec<Namespace>,
     /// Deadlines are looked at from this time on.
-    check_from: Instant,
+    check_at: Instant,
     outcomes: VecDeque<Outcome>,
     counters: Counters,
 }
 
-impl Branch {
+impl ReadQueue {
     /// Looks at everything once; `true` if there was anything.
     pub fn turn<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
-        match self.look() {
+        match self.sync_state() {
             State::Open => {
                 let any = self.collect(platform);
-                if now >= self.check_from {
+                if now >= self.check_at {
                     self.check_deadlines(now);
                 }
                 self.io.ring.ring(platform, self.doorbells);
@@ -173,17 +182,17 @@ impl Branch {
             }
             State::Released => {
                 self.has_rings = false;
-                let late = IoError::TimedOut(1);
-                let any = self.end_all(&late, Memory::Free);
-                self.gate.go(|state| (state == State::Released).then_some(State::Idle));
+                let timed_out = IoError::TimedOut(1);
+                let any = self.end_all(&timed_out, Memory::Free);
+                self.handshake.transition(|state| (state == State::Released).then_some(State::Idle));
                 any
             }
-            State::Ended => self.end_all(&IoError::Ended(Why::Closed), Memory::Free),
-            State::Held => self.end_all(&IoError::Ended(Why::Closed), Memory::Held),
-            State::Closing if self.config.planted == Some(Planted::TakeBackEarly) => {
+            State::Ended => self.end_all(&IoError::Ended(EndReason::Closed), Memory::Free),
+            State::Held => self.end_all(&IoError::Ended(EndReason::Closed), Memory::Held),
+            State::Closing if self.config.planted == Some(Planted::ReleaseReadQueueEarly) => {
                 self.end_all(&IoError::TimedOut(1), Memory::Free)
             }
-            State::Idle | State::Troubled | State::Closing => false,
+            State::Idle | State::ResetRequested | State::Closing => false,
         }
     }
 
@@ -198,8 +207,8 @@ impl Branch {
         now: Instant,
         request: &Request<'_>,
     ) -> Result<(), Refused> {
-        if self.look() != State::Open {
-            return Err(if self.ended() { Refused::Ended(Why::Closed) } else { Refused::NotReady });
+        if self.sync_state() != State::Open {
+            return Err(if self.ended() { Refused::Ended(EndReason::Closed) } else { Refused::NotReady });
         }
         if request.operation != Operation::Read {
             return Err(Refused::Unsupported);
@@ -209,13 +218,13 @@ impl Branch {
         check(&self.info, namespace, request)?;
         let deadline = begin(&mut self.io, platform, now, &self.config, (&self.info, namespace), request)?;
         self.counters.sent += 1;
-        self.check_from = self.check_from.min(deadline);
+        self.check_at = self.check_at.min(deadline);
         Ok(())
     }
 
     /// Tells the controller of what was submitted since the last turn.
     pub fn ring<P: Platform>(&mut self, platform: &mut P) {
-        if self.look() == State::Open {
+        if self.sync_state() == State::Open {
             self.io.ring.ring(platform, self.doorbells);
         }
     }
@@ -235,19 +244,19 @@ impl Branch {
     /// Whether the controller has the queue: else it is being made anew.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.gate.state() == State::Open
+        self.handshake.state() == State::Open
     }
 
     /// Whether the driver has ended: the branch is of no more use.
     #[must_use]
     pub fn ended(&self) -> bool {
-        matches!(self.gate.state(), State::Ended | State::Held)
+        matches!(self.handshake.state(), State::Ended | State::Held)
     }
 
     /// When to take the next turn if nothing else happens.
     #[must_use]
     pub const fn next_turn(&self) -> Instant {
-        self.check_from
+        self.check_at
     }
 
     /// The next outcome.
@@ -268,11 +277,11 @@ impl Branch {
     }
 
     /// Where the queue stands. One that was made anew has empty rings.
-    fn look(&mut self) -> State {
-        let state = self.gate.state();
+    fn sync_state(&mut self) -> State {
+        let state = self.handshake.state();
         if state == State::Open && !self.has_rings {
-            self.io.ring.forget();
-            self.doorbells.shadow = self.gate.0.shadow.load(Ordering::Relaxed);
+            self.io.ring.rewind();
+            self.doorbells.shadow = self.handshake.0.shadow.load(Ordering::Relaxed);
             self.has_rings = true;
         }
         state
@@ -284,8 +293,8 @@ impl Branch {
             let Some(completion) = self.io.ring.pop(platform, true) else { break };
             any = true;
             let Some(slot) = self.io.ended(&completion) else {
-                self.counters.misfits += 1;
-                self.be_troubled();
+                self.counters.spurious_completions += 1;
+                self.request_reset();
                 break;
             };
             let status = completion.status;
@@ -300,26 +309,26 @@ impl Branch {
             Stage::Running(until) => Some(until),
             _ => None,
         });
-        self.check_from = running.min().unwrap_or(Instant::FAR_FUTURE);
-        if self.check_from <= now {
-            self.check_from = Instant::FAR_FUTURE;
-            self.be_troubled();
+        self.check_at = running.min().unwrap_or(Instant::FAR_FUTURE);
+        if self.check_at <= now {
+            self.check_at = Instant::FAR_FUTURE;
+            self.request_reset();
         }
     }
 
-    fn be_troubled(&self) {
-        self.gate.go(|state| (state == State::Open).then_some(State::Troubled));
+    fn request_reset(&self) {
+        self.handshake.transition(|state| (state == State::Open).then_some(State::ResetRequested));
     }
 
     fn end_all(&mut self, error: &IoError, memory: Memory) -> bool {
-        let running = self.io.with_controller();
+        let running = self.io.in_flight();
         running.iter().for_each(|slot| self.finish(*slot, Err(error.clone()), memory));
         !running.is_empty()
     }
 
     fn finish(&mut self, slot: u16, result: Result<(), IoError>, memory: Memory) {
         let token = self.io.slots[usize::from(slot)].token;
-        self.io.give(slot);
+        self.io.free(slot);
         self.counters.ended += 1;
         self.outcomes.push_back(Outcome { token, result, memory });
     }

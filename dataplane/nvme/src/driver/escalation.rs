@@ -3,11 +3,11 @@
 use ashlar_env::Instant;
 
 use super::Driver;
-use super::admin::{Mend, Use};
-use super::branch::Gate;
+use super::admin::{Purpose, RecreateStep};
 use super::queue::{IoQueue, Stage};
+use super::read_queue::Handshake;
 use super::setup::Phase;
-use super::types::{Event, IoError, Memory, Outcome, Planted, Why};
+use super::types::{EndReason, Event, IoError, Memory, Outcome, Planted};
 use crate::command::{Entry, admin};
 use crate::platform::Platform;
 use crate::register;
@@ -19,13 +19,13 @@ impl Driver {
         let interval = self.config.watch_interval;
         // Nobody waits while nothing is under way; ten times as seldom then.
         let interval = if self.in_use() == 0 { interval * 10 } else { interval };
-        self.watch_from = now.plus(interval);
+        self.watch_at = now.plus(interval);
         let Some(csts) = register::status(platform) else {
-            return self.end(platform, Why::Gone);
+            return self.end(platform, EndReason::Gone);
         };
         if csts.fatal() || !csts.ready() {
             if self.cache_is_lost() {
-                self.end(platform, Why::LostCache);
+                self.end(platform, EndReason::LostCache);
             } else {
                 self.reset(
                     platform,
@@ -39,7 +39,7 @@ impl Driver {
     /// Finds what is late, and does what comes next for it.
     pub(super) fn check_deadlines<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
-            self.check_from = Instant::FAR_FUTURE;
+            self.check_at = Instant::FAR_FUTURE;
             return;
         }
         if self.admin.next_deadline() <= now {
@@ -55,7 +55,7 @@ impl Driver {
                 let stage = self.queues[queue].slots[usize::from(slot)].stage;
                 match stage {
                     Stage::Running(until) if until <= now => {
-                        next = next.min(self.late(platform, now, queue, slot))
+                        next = next.min(self.abort_timed_out(platform, now, queue, slot))
                     }
                     Stage::Aborting(until) if until <= now => self.queues[queue].broken = true,
                     Stage::Running(at) | Stage::Aborting(at) => next = next.min(at),
@@ -67,11 +67,17 @@ impl Driver {
                 }
             }
         }
-        self.check_from = next.min(self.admin.next_deadline());
+        self.check_at = next.min(self.admin.next_deadline());
     }
 
     /// A command is late: its abort is asked for. Returns the next deadline.
-    fn late<P: Platform>(&mut self, platform: &mut P, now: Instant, queue: usize, slot: u16) -> Instant {
+    fn abort_timed_out<P: Platform>(
+        &mut self,
+        platform: &mut P,
+        now: Instant,
+        queue: usize,
+        slot: u16,
+    ) -> Instant {
         self.watch(platform, now);
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             return now;
@@ -89,7 +95,7 @@ impl Driver {
             let entry = Entry::new(admin::ABORT).dword(10, u32::from(cid) << 16 | u32::from(id));
             // An abort that is late itself is a sign that the controller is not well: it has longer than the command.
             let deadline = until.plus(self.config.admin_timeout);
-            if self.admin.send(platform, Use::Abort { queue, cid }, entry, deadline) {
+            if self.admin.send(platform, Purpose::Abort { queue, cid }, entry, deadline) {
                 self.counters.aborts += 1;
             }
         }
@@ -97,36 +103,37 @@ impl Driver {
     }
 
     /// Begins to make a broken queue anew, if no other admin command has to be waited for.
-    pub(super) fn mend_queues<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub(super) fn recreate_queues<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         if self.admin.is_busy() {
             return false;
         }
-        let is_troubled = |io: &IoQueue| io.broken || io.lent.as_ref().is_some_and(Gate::is_troubled);
-        let Some(queue) = self.queues.iter().position(|io| !io.absent && is_troubled(io)) else {
-            return self.make_lent(platform, now);
+        let needs_reset =
+            |io: &IoQueue| io.broken || io.delegated.as_ref().is_some_and(Handshake::needs_reset);
+        let Some(queue) = self.queues.iter().position(|io| !io.absent && needs_reset(io)) else {
+            return self.create_delegated_queue(platform, now);
         };
-        self.queues[queue].lent.iter().for_each(Gate::close);
+        self.queues[queue].delegated.iter().for_each(Handshake::close);
         self.counters.queue_resets += 1;
-        self.say(Event::QueueReset(self.queues[queue].ring.id()));
-        self.mend(platform, now, queue, Mend::DeleteSubmissions);
+        self.emit(Event::QueueReset(self.queues[queue].ring.id()));
+        self.send_recreate_step(platform, now, queue, RecreateStep::DeleteSubmissions);
         true
     }
 
     /// Makes a queue for a branch that has none, once that has taken its memory back.
-    fn make_lent<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
-        let is_wanted = |io: &IoQueue| io.absent && io.lent.as_ref().is_some_and(Gate::is_idle);
+    fn create_delegated_queue<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+        let is_wanted = |io: &IoQueue| io.absent && io.delegated.as_ref().is_some_and(Handshake::is_idle);
         let Some(queue) = self.queues.iter().position(is_wanted) else { return false };
-        self.mend(platform, now, queue, Mend::CreateCompletions);
+        self.send_recreate_step(platform, now, queue, RecreateStep::CreateCompletions);
         true
     }
 
     /// A step of making a queue anew is done.
-    pub(super) fn mended<P: Platform>(
+    pub(super) fn recreate_step_done<P: Platform>(
         &mut self,
         platform: &mut P,
         now: Instant,
         queue: usize,
-        what: Mend,
+        what: RecreateStep,
         status: Status,
     ) {
         if !status.is_success() {
@@ -134,34 +141,39 @@ impl Driver {
             return;
         }
         match what {
-            Mend::DeleteSubmissions => {
+            RecreateStep::DeleteSubmissions => {
                 // What ended before the deletion has its completion there; all else the controller let go of.
                 self.collect_queue(platform, now, queue);
                 if !matches!(self.phase, Phase::Ready) {
                     return;
                 }
-                self.take_back(queue, now);
+                self.requeue_in_flight(queue, now);
                 self.release(queue);
-                self.mend(platform, now, queue, Mend::DeleteCompletions);
+                self.send_recreate_step(platform, now, queue, RecreateStep::DeleteCompletions);
             }
             // It is made when the branch is ready for it.
-            Mend::DeleteCompletions if self.queues[queue].lent.is_some() => {}
-            Mend::DeleteCompletions => self.mend(platform, now, queue, Mend::CreateCompletions),
-            Mend::CreateCompletions => {
+            RecreateStep::DeleteCompletions if self.queues[queue].delegated.is_some() => {}
+            RecreateStep::DeleteCompletions => {
+                self.send_recreate_step(platform, now, queue, RecreateStep::CreateCompletions)
+            }
+            RecreateStep::CreateCompletions => {
                 let depth = self.queues[queue].slots.len() as u16 + 1;
                 self.queues[queue].ring.reset(platform, depth);
-                self.forget_doorbells(platform, queue);
-                self.mend(platform, now, queue, Mend::CreateSubmissions);
+                self.clear_shadow_doorbells(platform, queue);
+                self.send_recreate_step(platform, now, queue, RecreateStep::CreateSubmissions);
             }
-            Mend::CreateSubmissions => {
+            RecreateStep::CreateSubmissions => {
                 self.queues[queue].absent = false;
-                self.queues[queue].lent.iter().for_each(|gate| gate.open(self.doorbells.shadow));
+                self.queues[queue]
+                    .delegated
+                    .iter()
+                    .for_each(|handshake| handshake.open(self.doorbells.shadow));
             }
         }
     }
 
     /// Brings the doorbells in memory of one queue back to 0, as its rings are.
-    fn forget_doorbells<P: Platform>(&self, platform: &mut P, queue: usize) {
+    fn clear_shadow_doorbells<P: Platform>(&self, platform: &mut P, queue: usize) {
         let id = usize::from(self.queues[queue].ring.id());
         let stride = self.doorbells.stride_bytes as usize;
         for slot in [2 * id, 2 * id + 1] {
@@ -174,22 +186,22 @@ impl Driver {
     }
 
     /// Resets the controller, or ends where that was done too often.
-    pub(super) fn reset<P: Platform>(&mut self, platform: &mut P, now: Instant, why: &'static str) {
-        if self.resets_in_row >= self.config.resets_max {
-            self.end(platform, Why::TooManyResets(self.resets_in_row));
+    pub(super) fn reset<P: Platform>(&mut self, platform: &mut P, now: Instant, reason: &'static str) {
+        if self.consecutive_resets >= self.config.resets_max {
+            self.end(platform, EndReason::TooManyResets(self.consecutive_resets));
             return;
         }
-        self.resets_in_row += 1;
+        self.consecutive_resets += 1;
         self.counters.resets += 1;
-        self.say(Event::Reset(why));
-        self.chores.clear();
+        self.emit(Event::Reset(reason));
+        self.queries.clear();
         for io in &mut self.queues {
             io.absent = true;
-            io.lent.iter().for_each(Gate::close);
+            io.delegated.iter().for_each(Handshake::close);
         }
         if self.planted(Planted::ReleaseBeforeReset) {
             for queue in 0..self.queues.len() {
-                for slot in self.queues[queue].with_controller() {
+                for slot in self.queues[queue].in_flight() {
                     self.finish(queue, slot, Err(IoError::TimedOut(1)));
                 }
             }
@@ -198,30 +210,30 @@ impl Driver {
     }
 
     /// The end: what is under way fails, and its memory is free only if the controller cannot reach it.
-    pub(super) fn end<P: Platform>(&mut self, platform: &mut P, why: Why) {
-        let cut = platform.cut_off();
-        self.uncut = !cut;
+    pub(super) fn end<P: Platform>(&mut self, platform: &mut P, reason: EndReason) {
+        let dma_disabled = platform.disable_dma();
+        self.dma_possible = !dma_disabled;
         for io in &mut self.queues {
             for slot in 0..io.slots.len() as u16 {
-                let place = &io.slots[usize::from(slot)];
-                if place.stage == Stage::Free {
+                let command = &io.slots[usize::from(slot)];
+                if command.stage == Stage::Free {
                     continue;
                 }
-                let memory = if cut || !place.with_controller() { Memory::Free } else { Memory::Held };
+                let memory = if dma_disabled || !command.in_flight() { Memory::Free } else { Memory::Held };
                 let outcome =
-                    Outcome { token: place.token, result: Err(IoError::Ended(why.clone())), memory };
+                    Outcome { token: command.token, result: Err(IoError::Ended(reason.clone())), memory };
                 self.outcomes.push_back(outcome);
                 self.counters.ended += 1;
-                io.give(slot);
+                io.free(slot);
             }
             io.waiting = 0;
             io.absent = true;
-            io.lent.iter().for_each(|gate| gate.end(cut));
+            io.delegated.iter().for_each(|handshake| handshake.end(dma_disabled));
         }
         self.released = true;
-        self.chores.clear();
-        self.check_from = Instant::FAR_FUTURE;
-        self.phase = Phase::Ended(why.clone());
-        self.say(Event::Ended(why));
+        self.queries.clear();
+        self.check_at = Instant::FAR_FUTURE;
+        self.phase = Phase::Ended(reason.clone());
+        self.emit(Event::Ended(reason));
     }
 }

@@ -5,7 +5,7 @@ use crate::platform::Platform;
 
 /// A platform without a controller.
 #[derive(Clone, Debug)]
-pub struct Bench {
+pub struct MockPlatform {
     memory: Vec<u8>,
     /// What was written to registers, in order.
     pub writes: Vec<(u32, u32)>,
@@ -16,7 +16,7 @@ pub struct Bench {
 /// The bus address of control memory.
 const BUS: u64 = 0x7000_0000;
 
-impl Bench {
+impl MockPlatform {
     /// With `pages` pages of control memory.
     #[must_use]
     pub fn new(pages: usize) -> Self {
@@ -24,7 +24,7 @@ impl Bench {
     }
 }
 
-impl Platform for Bench {
+impl Platform for MockPlatform {
     fn register(&mut self, at: u32) -> u32 {
         self.registers.get(at as usize / 4).copied().unwrap_or(0)
     }
@@ -62,7 +62,7 @@ impl Platform for Bench {
 
     fn barrier(&mut self) {}
 
-    fn cut_off(&mut self) -> bool {
+    fn disable_dma(&mut self) -> bool {
         true
     }
 }

@@ -12,24 +12,24 @@ pub type Stamp = u64;
 #[derive(Clone, Debug)]
 struct Register {
     /// What a read may find.
-    now: Vec<Stamp>,
+    readable: Vec<Stamp>,
     /// What may be found after the loss of the cache.
-    kept: Vec<Stamp>,
+    after_cache_loss: Vec<Stamp>,
     /// Changes acknowledged, for flushes to know what they cover.
     version: u64,
     /// Deallocated, and not written since: a reset in between may have it read as something else each time.
-    loose: bool,
+    deallocated: bool,
 }
 
 /// All blocks.
 #[derive(Clone, Debug)]
-pub struct Ledger {
+pub struct Oracle {
     blocks: Vec<Register>,
 }
 
-impl Default for Ledger {
+impl Default for Oracle {
     fn default() -> Self {
-        let zeros = Register { now: vec![0], kept: vec![0], version: 0, loose: false };
+        let zeros = Register { readable: vec![0], after_cache_loss: vec![0], version: 0, deallocated: false };
         Self { blocks: vec![zeros; BLOCKS as usize] }
     }
 }
@@ -40,31 +40,31 @@ fn add(set: &mut Vec<Stamp>, stamp: Stamp) {
     }
 }
 
-impl Ledger {
+impl Oracle {
     /// A write of `stamp` was acknowledged.
     pub fn wrote(&mut self, lba: u64, stamp: Stamp, durable: bool) {
         let block = &mut self.blocks[lba as usize];
-        block.now = vec![stamp];
-        block.loose = false;
+        block.readable = vec![stamp];
+        block.deallocated = false;
         block.version += 1;
         if durable {
-            block.kept = vec![stamp];
+            block.after_cache_loss = vec![stamp];
         } else {
-            add(&mut block.kept, stamp);
+            add(&mut block.after_cache_loss, stamp);
         }
     }
 
     /// A deallocation was acknowledged: it may have made zeros.
     pub fn deallocated(&mut self, lba: u64) {
-        self.may_have(lba, 0);
-        self.blocks[lba as usize].loose = true;
+        self.write_failed(lba, 0);
+        self.blocks[lba as usize].deallocated = true;
     }
 
     /// A write of `stamp` failed: it may have happened.
-    pub fn may_have(&mut self, lba: u64, stamp: Stamp) {
+    pub fn write_failed(&mut self, lba: u64, stamp: Stamp) {
         let block = &mut self.blocks[lba as usize];
-        add(&mut block.now, stamp);
-        add(&mut block.kept, stamp);
+        add(&mut block.readable, stamp);
+        add(&mut block.after_cache_loss, stamp);
         block.version += 1;
     }
 
@@ -74,11 +74,11 @@ impl Ledger {
     /// Where it cannot be there.
     pub fn read(&mut self, lba: u64, stamp: Stamp) -> Result<(), String> {
         let block = &mut self.blocks[lba as usize];
-        if !block.now.contains(&stamp) {
-            return Err(format!("block {lba} holds {stamp:#x}, and may only hold {:#x?}", block.now));
+        if !block.readable.contains(&stamp) {
+            return Err(format!("block {lba} holds {stamp:#x}, and may only hold {:#x?}", block.readable));
         }
-        if !block.loose {
-            block.now = vec![stamp];
+        if !block.deallocated {
+            block.readable = vec![stamp];
         }
         Ok(())
     }
@@ -93,16 +93,16 @@ impl Ledger {
     pub fn flushed(&mut self, versions: &[u64]) {
         for (block, version) in self.blocks.iter_mut().zip(versions) {
             if block.version == *version {
-                block.kept.clone_from(&block.now);
+                block.after_cache_loss.clone_from(&block.readable);
             }
         }
     }
 
     /// The driver ended: what was not flushed may be lost.
-    pub fn may_have_lost(&mut self) {
+    pub fn cache_may_be_lost(&mut self) {
         for block in &mut self.blocks {
-            let kept = block.kept.clone();
-            kept.into_iter().for_each(|stamp| add(&mut block.now, stamp));
+            let after_cache_loss = block.after_cache_loss.clone();
+            after_cache_loss.into_iter().for_each(|stamp| add(&mut block.readable, stamp));
         }
     }
 }
@@ -131,39 +131,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_acknowledged_write_is_there_and_a_failed_one_may_be() {
-        let mut ledger = Ledger::default();
-        ledger.wrote(3, 7, false);
-        assert!(ledger.read(3, 0).is_err());
-        ledger.may_have(3, 8);
-        assert!(ledger.clone().read(3, 7).is_ok());
-        assert!(ledger.read(3, 8).is_ok());
-        assert!(ledger.read(3, 7).is_err(), "it has been seen");
+    fn an_acknowledged_write_is_visible_and_a_failed_one_may_be() {
+        let mut oracle = Oracle::default();
+        oracle.wrote(3, 7, false);
+        assert!(oracle.read(3, 0).is_err());
+        oracle.write_failed(3, 8);
+        assert!(oracle.clone().read(3, 7).is_ok());
+        assert!(oracle.read(3, 8).is_ok());
+        assert!(oracle.read(3, 7).is_err(), "it has been seen");
     }
 
     #[test]
-    fn a_deallocated_block_holds_what_it_did_or_zeros_until_it_is_written() {
-        let mut ledger = Ledger::default();
-        ledger.wrote(3, 7, true);
-        ledger.deallocated(3);
-        assert!(ledger.read(3, 0).is_ok() && ledger.read(3, 7).is_ok() && ledger.read(3, 8).is_err());
-        ledger.wrote(3, 8, true);
-        assert!(ledger.read(3, 0).is_err() && ledger.read(3, 7).is_err());
+    fn a_deallocated_block_reads_as_old_data_or_zeros_until_written() {
+        let mut oracle = Oracle::default();
+        oracle.wrote(3, 7, true);
+        oracle.deallocated(3);
+        assert!(oracle.read(3, 0).is_ok() && oracle.read(3, 7).is_ok() && oracle.read(3, 8).is_err());
+        oracle.wrote(3, 8, true);
+        assert!(oracle.read(3, 0).is_err() && oracle.read(3, 7).is_err());
     }
 
     #[test]
-    fn only_what_was_not_flushed_is_lost() {
-        let mut ledger = Ledger::default();
-        ledger.wrote(1, 7, false);
-        ledger.wrote(2, 8, false);
-        let versions = ledger.versions();
-        ledger.wrote(2, 9, false);
-        ledger.flushed(&versions);
-        ledger.may_have_lost();
-        assert!(ledger.clone().read(1, 0).is_err());
-        assert!(ledger.clone().read(2, 8).is_ok() && ledger.clone().read(2, 9).is_ok());
-        ledger.wrote(1, 10, true);
-        ledger.may_have_lost();
-        assert!(ledger.read(1, 7).is_err(), "it went to the medium at once");
+    fn only_unflushed_writes_can_be_lost() {
+        let mut oracle = Oracle::default();
+        oracle.wrote(1, 7, false);
+        oracle.wrote(2, 8, false);
+        let versions = oracle.versions();
+        oracle.wrote(2, 9, false);
+        oracle.flushed(&versions);
+        oracle.cache_may_be_lost();
+        assert!(oracle.clone().read(1, 0).is_err());
+        assert!(oracle.clone().read(2, 8).is_ok() && oracle.clone().read(2, 9).is_ok());
+        oracle.wrote(1, 10, true);
+        oracle.cache_may_be_lost();
+        assert!(oracle.read(1, 7).is_err(), "it went to the medium at once");
     }
 }
