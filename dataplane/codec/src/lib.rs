@@ -1,4 +1,5 @@
-//! Checksums. CRC32C (Castagnoli: RFC 3720, section 12.1) is NVMe/TCP's digest and the engine's block checksum.
+//! Checksums. CRC32C (Castagnoli: RFC 3720, section 12.1) is the NVMe/TCP digest and the engine's block
+//! checksum.
 //!
 //! The values are finalised CRCs: initial value all ones, reflected, final inversion.
 
@@ -6,21 +7,23 @@ use std::sync::OnceLock;
 
 use crc_fast::{CrcAlgorithm, Digest, checksum_combine, crc32_iscsi};
 
-/// Bytes of the blocks that [`use_for_blocks`] is about.
+/// Block size, in bytes, of the implementation installed by [`use_for_blocks`].
 pub const CRC_BLOCK_BYTES: usize = 4096;
 
-/// Gives the CRC32C of what a CRC covers followed by blocks.
+/// A function that extends a finalised CRC32C over a slice of blocks and returns the new CRC.
 pub type BlocksCrc = fn(u32, &[[u8; CRC_BLOCK_BYTES]]) -> u32;
 
 static FOR_BLOCKS: OnceLock<BlocksCrc> = OnceLock::new();
 
-/// From now on [`crc32c`] and [`crc32c_append`] use `implementation` for whole blocks: for whoever may use instructions that this crate may not. It must
-/// come to the same. Only the first call counts.
+/// Installs `implementation` for the whole blocks passed to [`crc32c`] and [`crc32c_append`].
+///
+/// This lets a crate that may use `unsafe` supply CPU instructions that this crate cannot use. The
+/// implementation must produce identical results. Only the first call has an effect.
 pub fn use_for_blocks(implementation: BlocksCrc) {
     FOR_BLOCKS.get_or_init(|| implementation);
 }
 
-/// The CRC32C of `data`.
+/// Returns the CRC32C of `data`.
 #[must_use]
 pub fn crc32c(data: &[u8]) -> u32 {
     if data.len() < CRC_BLOCK_BYTES || FOR_BLOCKS.get().is_none() {
@@ -29,7 +32,7 @@ pub fn crc32c(data: &[u8]) -> u32 {
     crc32c_append(0, data)
 }
 
-/// The CRC32C of what `crc` covers followed by `data`; `crc` is 0 where that is nothing.
+/// Extends `crc` over `data` and returns the new CRC32C. Pass 0 to start a new checksum.
 #[must_use]
 pub fn crc32c_append(mut crc: u32, mut data: &[u8]) -> u32 {
     if data.len() >= CRC_BLOCK_BYTES
@@ -47,7 +50,7 @@ pub fn crc32c_append(mut crc: u32, mut data: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
-/// The CRC32C of two pieces in sequence from the CRC of each, without the data. `second_len` is in bytes.
+/// Returns the CRC32C of two concatenated buffers, given only their CRCs. `second_len` is in bytes.
 #[must_use]
 pub fn crc32c_combine(first: u32, second: u32, second_len: u64) -> u32 {
     checksum_combine(CrcAlgorithm::Crc32Iscsi, u64::from(first), u64::from(second), second_len) as u32
@@ -58,7 +61,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Bit by bit, from the polynomial (reflected 82F63B78h).
+    /// Computes the CRC bit by bit from the polynomial (reflected 82F63B78h).
     fn reference(data: &[u8]) -> u32 {
         let mut crc = u32::MAX;
         for &byte in data {

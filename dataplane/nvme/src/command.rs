@@ -48,12 +48,12 @@ pub(crate) mod log {
 
 /// CDW12: force unit access.
 pub(crate) const FUA: u32 = 1 << 30;
-/// CDW12: the controller makes and strips protection information.
+/// CDW12: the controller generates and strips protection information.
 pub(crate) const PRACT: u32 = 1 << 29;
 /// CDW12 of Write Zeroes: deallocate.
 pub(crate) const DEAC: u32 = 1 << 25;
 
-/// A command that is being made.
+/// A submission queue entry under construction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry(pub(crate) [u8; ENTRY_BYTES]);
 
@@ -73,14 +73,14 @@ impl Entry {
         self.dword(1, nsid)
     }
 
-    /// PRP entries 1 and 2.
+    /// Sets PRP entries 1 and 2.
     pub(crate) fn prps(mut self, first: u64, second: u64) -> Self {
         self.0[24..32].copy_from_slice(&first.to_le_bytes());
         self.0[32..40].copy_from_slice(&second.to_le_bytes());
         self
     }
 
-    /// One SGL data block descriptor in the entry itself, and the bits that say so (PSDT).
+    /// Sets an inline SGL data block descriptor and selects SGLs in PSDT.
     pub(crate) fn data_block(mut self, bus: u64, len: u32) -> Self {
         self.0[1] |= 0x40;
         self.0[24..32].copy_from_slice(&bus.to_le_bytes());
@@ -89,7 +89,7 @@ impl Entry {
         self
     }
 
-    /// The first block, in CDW10 and CDW11.
+    /// Sets the starting LBA in CDW10 and CDW11.
     pub(crate) fn lba(self, lba: u64) -> Self {
         self.dword(10, lba as u32).dword(11, (lba >> 32) as u32)
     }
@@ -99,8 +99,8 @@ impl Entry {
     }
 }
 
-/// The command for `blocks` blocks from `lba` of a namespace, without its data pointer. That of a deallocation is to point
-/// to a [`deallocate_range`].
+/// Builds the command for `blocks` blocks starting at `lba`, without its data pointer. For a deallocation,
+/// the caller must point it to a [`deallocate_range`].
 pub(crate) fn io_command(
     info: &NamespaceInfo,
     nsid: u32,
@@ -108,7 +108,7 @@ pub(crate) fn io_command(
     lba: u64,
     blocks: u32,
 ) -> Entry {
-    // Each block is protected by its number: the controller refuses, or notes, another one.
+    // The reference tag must be the block's LBA: the controller rejects or stores any other value.
     let (pract, reference) = if info.protected { (PRACT, lba as u32) } else { (0, 0) };
     let fua = |fua: bool| if fua { FUA } else { 0 };
     let ranged = |opcode: u8, bits: u32| {
@@ -125,12 +125,12 @@ pub(crate) fn io_command(
             ranged(nvm::WRITE_ZEROES, fua(durable) | free)
         }
         Operation::Flush => Entry::new(nvm::FLUSH).namespace(nsid),
-        // One range, and it is to be deallocated.
+        // One range, with the Deallocate attribute.
         Operation::Deallocate => Entry::new(nvm::DSM).namespace(nsid).dword(11, 1 << 2),
     }
 }
 
-/// The one range of a deallocation (NVM 1.0, 3.2.3.1).
+/// Encodes the single range of a deallocation (NVM 1.0, 3.2.3.1).
 pub(crate) fn deallocate_range(lba: u64, blocks: u32) -> [u8; 16] {
     let mut range = [0; 16];
     range[4..8].copy_from_slice(&blocks.to_le_bytes());

@@ -5,25 +5,25 @@ use crate::status::Status;
 /// A completion queue entry is 16 bytes.
 pub(crate) const ENTRY_BYTES: usize = 16;
 
-/// A completion, as the controller says it. No field is trusted.
+/// A completion queue entry as posted by the controller. No field is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Completion {
-    /// Dword 0: the command's own result.
+    /// Dword 0: the command-specific result.
     pub result: u32,
-    /// How far the submission queue was fetched, as the controller says.
+    /// The submission queue head pointer (SQHD).
     pub sq_head: u16,
-    /// Which submission queue it belongs to, as the controller says.
+    /// The submission queue identifier (SQID).
     pub sq_id: u16,
-    /// The command's identifier.
+    /// The command identifier.
     pub cid: u16,
-    /// How it went.
+    /// The command's status.
     pub status: Status,
     /// The phase tag.
     pub phase: bool,
 }
 
 impl Completion {
-    /// Reads an entry. Every pattern of bits is one.
+    /// Parses an entry. Every bit pattern is accepted.
     #[must_use]
     pub fn parse(bytes: &[u8; ENTRY_BYTES]) -> Self {
         let dword = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);

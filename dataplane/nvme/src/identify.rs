@@ -3,42 +3,42 @@
 use crate::limits::Limits;
 use crate::{PAGE_BYTES, TRANSFER_MAX_BYTES};
 
-/// The most namespaces of a controller that are used; more are left alone.
+/// Maximum number of namespaces used per controller. Any others are ignored.
 pub(crate) const NAMESPACES_MAX: usize = 64;
 
-/// Why a controller or namespace cannot be used.
+/// The reason a controller or namespace is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IdentifyError {
-    /// its entries have other sizes
-    #[error("the controller asks for queue entries of other sizes than 64 and 16 bytes")]
+    /// The controller requires unsupported queue entry sizes.
+    #[error("the controller requires queue entry sizes other than 64 and 16 bytes")]
     EntrySizes,
-    /// the namespace holds no block
+    /// The namespace has no blocks.
     #[error("the namespace is empty")]
     Empty,
-    /// the format in use is none of those listed
-    #[error("the namespace names a format that it does not list")]
+    /// The LBA format in use is not in the namespace's list of formats.
+    #[error("the namespace uses an LBA format that it does not list")]
     NoFormat,
-    /// blocks of another size than 512 to 4096 bytes
-    #[error("its blocks have 2^{0} bytes; `nvme format` can give it blocks of 512 or 4096, and erases it")]
+    /// The block size is outside 512 to 4096 bytes. Holds its base-2 logarithm.
+    #[error("its block size is 2^{0} bytes; `nvme format` can set 512 or 4096 bytes, which erases all data")]
     BlockSize(u8),
-    /// metadata that would need memory of its own
+    /// The format has per-block metadata, which would need separate buffers.
     #[error("each block has {metadata_bytes} bytes of metadata; {}", advice(*better))]
     Metadata {
-        /// bytes of metadata with each block
+        /// Bytes of metadata per block.
         metadata_bytes: u16,
-        /// the number of the best format without, if there is one
+        /// The index of the best LBA format without metadata, if there is one.
         better: Option<u8>,
     },
-    /// more bytes than can be counted
-    #[error("the namespace says that it has {0} blocks, more than can be addressed")]
+    /// The namespace's size in bytes does not fit in 63 bits.
+    #[error("the namespace reports {0} blocks, more than can be addressed")]
     TooLarge(u64),
 }
 
-/// What to do about metadata.
+/// Returns the advice for a namespace with metadata.
 fn advice(better: Option<u8>) -> String {
     match better {
-        Some(format) => format!("`nvme format --lbaf={format}` leaves them out, and erases it"),
-        None => "it has no format without".into(),
+        Some(format) => format!("`nvme format --lbaf={format}` removes the metadata and erases all data"),
+        None => "it has no LBA format without metadata".into(),
     }
 }
 
@@ -54,73 +54,73 @@ fn u64_at(page: &[u8; PAGE_BYTES], at: usize) -> u64 {
     u64::from(u32_at(page, at)) | u64::from(u32_at(page, at + 4)) << 32
 }
 
-/// Text of a controller: what is not printable ASCII becomes `?`, blanks at the end go.
+/// Decodes a string field: replaces anything but printable ASCII with `?` and trims spaces.
 fn text(bytes: &[u8]) -> String {
     let shown = bytes.iter().map(|&byte| if (0x20..0x7F).contains(&byte) { char::from(byte) } else { '?' });
     shown.collect::<String>().trim().to_owned()
 }
 
-/// What a controller can, of Identify Controller.
+/// A controller's identity and capabilities, from Identify Controller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ControllerInfo {
-    /// The PCI vendor.
+    /// The PCI vendor ID.
     pub vendor: u16,
     /// The serial number.
     pub serial: String,
     /// The model.
     pub model: String,
-    /// The firmware's revision.
+    /// The firmware revision.
     pub firmware: String,
-    /// The version of the specification, as in the register: major 31:16, minor 15:8.
+    /// The specification version, encoded as in the VS register: major 31:16, minor 15:8.
     pub version: u32,
-    /// The largest transfer of a command in bytes: at most [`TRANSFER_MAX_BYTES`].
+    /// Maximum transfer size of a command in bytes (MDTS), capped at [`TRANSFER_MAX_BYTES`].
     pub transfer_max_bytes: usize,
-    /// The delays before a retry, in milliseconds, of CRD 1 to 3.
+    /// The retry delays in milliseconds for CRD values 1 to 3.
     pub retry_delays_ms: [u32; 3],
-    /// How many Abort commands may be under way: 1 to 256.
+    /// Maximum number of Abort commands in flight (ACL): 1 to 256.
     pub aborts_max: u16,
-    /// How many namespaces it may have.
+    /// Maximum number of namespaces (NN).
     pub namespaces: u32,
-    /// Whether there is a volatile write cache.
+    /// Whether a volatile write cache is present.
     pub volatile_cache: bool,
-    /// Whether it knows Compare.
+    /// Whether Compare is supported.
     pub compare: bool,
-    /// Whether it knows Dataset Management (deallocate).
+    /// Whether Dataset Management (deallocate) is supported.
     pub deallocate: bool,
-    /// Whether it knows Write Zeroes.
+    /// Whether Write Zeroes is supported.
     pub write_zeroes: bool,
-    /// Whether it knows Verify.
+    /// Whether Verify is supported.
     pub verify: bool,
-    /// Whether it takes doorbells from memory (Doorbell Buffer Config).
+    /// Whether shadow doorbells (Doorbell Buffer Config) are supported.
     pub doorbell_buffer: bool,
-    /// Whether it takes SGLs, and whether they must be aligned to 4 bytes.
+    /// The alignment that SGLs require, or `None` if they are unsupported.
     pub sgl: Option<SglAlign>,
-    /// Blocks written whole or not at all after a power failure, at least one.
+    /// The power-fail atomic write size in blocks (AWUPF); at least 1.
     pub atomic_blocks: u32,
-    /// Which asynchronous events it offers (OAES).
+    /// The optional asynchronous events supported (OAES).
     pub events: u32,
-    /// What it takes of commands that move no data.
+    /// Size limits of commands that transfer no data.
     pub(crate) limits: Limits,
 }
 
-/// How SGL data blocks are to be aligned.
+/// The alignment required of SGL data blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SglAlign {
-    /// At any byte.
+    /// No alignment.
     Byte,
-    /// At 4 bytes.
+    /// 4-byte alignment.
     Dword,
 }
 
-/// Whether a controller of this model takes the bit by which a write is to be durable (FUA), and does nothing about it: it has to be
-/// flushed after the write. QEMU's do (`hw/nvme/ctrl.c` of 7.2 and 9.2).
+/// Returns true if controllers of this model accept the FUA bit but ignore it, so that a durable write needs
+/// a flush after it. QEMU's do (`hw/nvme/ctrl.c` in 7.2 and 9.2).
 #[must_use]
 pub fn forgets_fua(model: &str) -> bool {
     model.contains("QEMU NVMe Ctrl")
 }
 
 impl ControllerInfo {
-    /// Whether data may lie at any byte; else at multiples of 4.
+    /// Returns true if buffers may start at any byte, and false if they need 4-byte alignment.
     #[must_use]
     pub fn supports_byte_alignment(&self) -> bool {
         self.sgl == Some(SglAlign::Byte)
@@ -129,7 +129,7 @@ impl ControllerInfo {
     /// Parses Identify Controller (CNS 01h).
     ///
     /// # Errors
-    /// [`IdentifyError::EntrySizes`].
+    /// [`IdentifyError::EntrySizes`] if 64-byte submission or 16-byte completion entries are unsupported.
     pub fn parse(page: &[u8; PAGE_BYTES]) -> Result<Self, IdentifyError> {
         let sizes = |byte: u8, size: u8| byte & 0xF <= size && byte >> 4 >= size;
         if !sizes(page[512], 6) || !sizes(page[513], 4) {
@@ -137,7 +137,7 @@ impl ControllerInfo {
         }
         let commands = u16_at(page, 520);
         let transfer = match page[77] {
-            // In units of the smallest page, which is 4 KiB here; 2^8 of them are the most we send.
+            // MDTS counts minimum-size pages, 4 KiB here. The driver sends at most 2^8 pages.
             mdts @ 1..=8 => PAGE_BYTES << mdts,
             _ => TRANSFER_MAX_BYTES,
         };
@@ -169,45 +169,44 @@ impl ControllerInfo {
     }
 }
 
-/// What a namespace is, of Identify Namespace.
+/// A namespace's geometry and capabilities, from Identify Namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamespaceInfo {
-    /// Its size in blocks; times the block it fits 63 bits.
+    /// The size in blocks. The size in bytes fits in 63 bits.
     pub blocks: u64,
-    /// The binary logarithm of a block in bytes: 9 to 12.
+    /// The base-2 logarithm of the block size in bytes: 9 to 12.
     pub block_shift: u8,
-    /// Whether the controller makes and strips protection information of each block.
+    /// Whether the controller generates and strips per-block protection information.
     pub protected: bool,
-    /// A command that crosses a multiple of this many blocks is slower; 0 for none.
+    /// The optimal I/O boundary in blocks (NOIOB), or 0 for none. Commands that cross it are slower.
     pub boundary_blocks: u32,
-    /// What is best written at once, in bytes: at least a block, a power of two, at most 4096.
+    /// The preferred write granularity in bytes: a power of two from the block size to 4096.
     pub physical_bytes: u32,
-    /// In which granule it deallocates, in blocks.
+    /// The preferred deallocation granularity in blocks.
     pub deallocate_blocks: u32,
     /// Whether deallocated blocks read as zeros.
     pub deallocated_zeroes: bool,
     /// Whether Write Zeroes may deallocate.
     pub zeroes_deallocate: bool,
-    /// Blocks written whole or not at all after a power failure, where they may begin anywhere; 0 where the
-    /// controller's value holds.
+    /// The power-fail atomic write size in blocks (NAWUPF), or 0 if the controller's value applies.
     pub atomic_blocks: u32,
-    /// Whether atomic writes hold at some places only.
+    /// Whether writes are atomic only within atomic boundaries (NABSPF).
     pub atomic_boundary: bool,
-    /// Whether it is write protected for now (NSATTR bit 0).
+    /// Whether the namespace is currently write protected (NSATTR bit 0).
     pub read_only: bool,
-    /// Its globally unique identifier, zeros where it has none.
+    /// The namespace's globally unique identifier, or zeros if it has none.
     pub nguid: [u8; 16],
-    /// Its EUI-64, zeros where it has none.
+    /// The namespace's EUI-64, or zeros if it has none.
     pub eui64: [u8; 8],
 }
 
-/// One LBA format: bytes of metadata, the block's shift, relative performance (0 is best).
+/// Returns an LBA format's metadata size in bytes, block shift and relative performance (0 is best).
 fn format_at(page: &[u8; PAGE_BYTES], index: usize) -> (u16, u8, u8) {
     let at = 128 + 4 * index;
     (u16_at(page, at), page[at + 2], page[at + 3] & 3)
 }
 
-/// The best format without metadata whose blocks fit: 4 KiB before 512 bytes, then by the controller's own rating.
+/// Returns the best usable format without metadata: by relative performance, then 4 KiB before 512 bytes.
 fn better_format(page: &[u8; PAGE_BYTES], count: usize) -> Option<u8> {
     let usable = (0..count).filter(|&index| {
         let (metadata, shift, _) = format_at(page, index);
@@ -221,7 +220,7 @@ fn better_format(page: &[u8; PAGE_BYTES], count: usize) -> Option<u8> {
 }
 
 impl NamespaceInfo {
-    /// A namespace of which nothing is known yet: it has no blocks.
+    /// Returns an empty placeholder for a namespace that has not been identified yet.
     pub(crate) fn unknown() -> Self {
         Self::of(&[0; PAGE_BYTES], 0, 9, false)
     }
@@ -229,7 +228,7 @@ impl NamespaceInfo {
     /// Parses Identify Namespace (CNS 00h).
     ///
     /// # Errors
-    /// [`IdentifyError`], all but [`IdentifyError::EntrySizes`].
+    /// Any [`IdentifyError`] except [`IdentifyError::EntrySizes`], if the namespace is unusable.
     pub fn parse(page: &[u8; PAGE_BYTES]) -> Result<Self, IdentifyError> {
         let blocks = u64_at(page, 0);
         if blocks == 0 {
@@ -245,7 +244,7 @@ impl NamespaceInfo {
         if !(9..=12).contains(&block_shift) {
             return Err(IdentifyError::BlockSize(block_shift));
         }
-        // Protection information of the first or last 8 bytes is all the metadata there is: PRACT hides it.
+        // If the only metadata is 8 bytes of protection information, PRACT hides it from the host.
         let protected = page[29] & 7 != 0 && metadata_bytes == 8;
         if metadata_bytes != 0 && !protected {
             return Err(IdentifyError::Metadata { metadata_bytes, better: better_format(page, count) });
@@ -279,18 +278,18 @@ impl NamespaceInfo {
         }
     }
 
-    /// The size in bytes.
+    /// Returns the size in bytes.
     #[must_use]
     pub const fn size_bytes(&self) -> u64 {
         self.blocks << self.block_shift
     }
 
-    /// How many bytes a write may have that is on `controller` whole or not at all after a power failure, wherever it begins; 0 where
-    /// only one block is. `whole_bytes`: what is never cut into several commands.
+    /// Returns the largest write, in bytes, that is power-fail atomic on `controller` at any offset, or 0 if
+    /// only single blocks are. `whole_bytes` is the largest write that is never split into several commands.
     #[must_use]
     pub fn atomic_bytes(&self, controller: &ControllerInfo, whole_bytes: usize) -> u32 {
         let blocks = if self.atomic_blocks == 0 { controller.atomic_blocks } else { self.atomic_blocks };
-        // What crosses a boundary is cut.
+        // A write that crosses a boundary is split.
         if self.atomic_boundary || self.boundary_blocks != 0 || blocks <= 1 {
             return 0;
         }
@@ -299,7 +298,7 @@ impl NamespaceInfo {
     }
 }
 
-/// The namespaces of an active list (CNS 02h) above `after`: ascending, up to the first that is not.
+/// Returns the IDs above `after` in an active namespace list (CNS 02h), up to the first one out of order.
 pub(crate) fn active_namespaces(page: &[u8; PAGE_BYTES], after: u32) -> Vec<u32> {
     let mut found = Vec::new();
     let mut last = after;
@@ -344,11 +343,11 @@ mod tests {
             NamespaceInfo::parse(&page).unwrap().atomic_bytes(&controller, whole_bytes)
         };
         assert_eq!((atomic(|_| {}, 1 << 20), atomic(|_| {}, 1300)), (16 * 512, 1024));
-        // Its own value comes before the controller's, unless it holds at some places only.
+        // The namespace's value overrides the controller's, unless it has an atomic boundary.
         assert_eq!(atomic(|page| (page[24], page[36]) = (2, 7), 1 << 20), 8 * 512);
         assert_eq!(atomic(|page| (page[24], page[36]) = (2, 0), 1 << 20), 0);
         assert_eq!(atomic(|page| (page[24], page[36], page[44]) = (2, 7, 1), 1 << 20), 0);
-        // Writes are cut there.
+        // Writes are split at the optimal I/O boundary.
         assert_eq!(atomic(|page| page[46] = 64, 1 << 20), 0);
     }
 

@@ -1,17 +1,17 @@
-//! What lies where in control memory.
+//! The layout of control memory.
 
 use crate::PAGE_BYTES;
 
-/// Entries of the admin queue: a page of submissions.
+/// Number of entries in the admin queue. Its submission queue fits in one page.
 pub(crate) const ADMIN_DEPTH: u16 = 32;
 
-/// The fewest and the most entries of an I/O queue.
+/// Minimum and maximum number of entries in an I/O queue.
 pub(crate) const DEPTHS: (u16, u16) = (2, 256);
 
 /// Pages: admin submissions, admin completions, identify, log, doorbells, event indexes.
 const FIXED_PAGES: usize = 6;
 
-/// Where the parts of control memory are, in bytes from its start; all are whole pages.
+/// The byte offsets of the structures in control memory. Each occupies whole pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Layout {
     depth: u16,
@@ -19,26 +19,26 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// Memory for `queues` I/O queues of `depth` entries each; both are brought into their bounds (1 to 16 queues, 2
-    /// to 256 entries).
+    /// Creates a layout for `queues` I/O queues of `depth` entries each, clamped to 1 to 16 queues and 2 to
+    /// 256 entries.
     #[must_use]
     pub fn new(queues: u16, depth: u16) -> Self {
         Self { depth: depth.clamp(DEPTHS.0, DEPTHS.1), queues: queues.clamp(1, 16) }
     }
 
-    /// Entries of an I/O queue; one fewer commands are under way at most.
+    /// Returns the number of entries per I/O queue. At most `depth - 1` commands are in flight.
     #[must_use]
     pub const fn depth(self) -> u16 {
         self.depth
     }
 
-    /// How many I/O queues.
+    /// Returns the number of I/O queues.
     #[must_use]
     pub const fn queues(self) -> u16 {
         self.queues
     }
 
-    /// How much control memory that takes.
+    /// Returns the required size of control memory in bytes.
     #[must_use]
     pub fn total_bytes(self) -> usize {
         FIXED_PAGES * PAGE_BYTES + usize::from(self.queues) * self.queue_bytes()
@@ -49,7 +49,7 @@ impl Layout {
     }
 
     fn queue_bytes(self) -> usize {
-        // Completions of the deepest queue fill a page; then a page for each command's list.
+        // The deepest completion queue fills one page. One PRP list page per command follows it.
         self.submissions_bytes() + PAGE_BYTES + usize::from(self.depth) * PAGE_BYTES
     }
 
@@ -60,7 +60,7 @@ impl Layout {
     pub(crate) const DOORBELLS: usize = 4 * PAGE_BYTES;
     pub(crate) const EVENT_INDEXES: usize = 5 * PAGE_BYTES;
 
-    /// Where the submissions of I/O queue `index` (from 0) are.
+    /// Returns the offset of the submission queue of I/O queue `index` (zero-based).
     pub(crate) fn submissions(self, index: u16) -> usize {
         FIXED_PAGES * PAGE_BYTES + usize::from(index) * self.queue_bytes()
     }
@@ -69,7 +69,7 @@ impl Layout {
         self.submissions(index) + self.submissions_bytes()
     }
 
-    /// The page of command `slot`.
+    /// Returns the offset of the PRP list page of command `slot`.
     pub(crate) fn list(self, index: u16, slot: u16) -> usize {
         self.completions(index) + PAGE_BYTES + usize::from(slot) * PAGE_BYTES
     }

@@ -1,17 +1,18 @@
-//! A userspace NVMe driver, without the parts that touch a machine.
+//! The sans-IO core of a userspace NVMe driver.
 //!
-//! [`Driver`] brings a controller up, keeps its queues, and decides what follows when commands are late, fail, or
-//! the controller is gone. It reaches registers and memory through [`Platform`] alone and learns the time from its
-//! caller, so the same code drives a device over VFIO (`ashlar-runtime`) and a model in one thread ([`testing`]).
+//! [`Driver`] initialises a controller, manages its queues, and handles timeouts, errors and hot removal. It
+//! accesses registers and memory only through [`Platform`] and takes the time from its caller, so the same
+//! code drives a device over VFIO (`ashlar-runtime`) and a single-threaded model ([`testing`]).
 //!
-//! **The controller is hostile.** What it says is parsed once, into bounded values; a completion that fits no
-//! command that is under way changes nothing but a counter, and has the controller reset. What it may still write
-//! to is never given back: memory of a command is free after the command's own completion, after its queue was
-//! deleted, after a reset that the controller confirmed, or after the platform cut it off ([`Memory`]).
+//! **The controller is untrusted.** Its output is parsed once, into bounded values. A completion that matches
+//! no command in flight only increments a counter and triggers a controller reset. A buffer is never released
+//! while the controller can still write to it: it is free only after the command's own completion, the
+//! deletion of its queue, a confirmed reset, or after the platform has disabled DMA ([`Memory`]).
 //!
-//! **Architecture invariant:** no `unsafe`, no system call, no clock, and nothing of ours but `ashlar-env`.
+//! **Architecture invariant:** no `unsafe`, no system calls, no clock, and no workspace dependency except
+//! `ashlar-env`.
 //!
-//! Section numbers are those of the NVM Express Base Specification 2.0 and the NVM Command Set Specification 1.0.
+//! Section numbers refer to the NVM Express Base Specification 2.0 and NVM Command Set Specification 1.0.
 
 mod command;
 mod completion;
@@ -44,8 +45,8 @@ pub use smart::Health;
 pub use split::{Piece, Pieces, pieces};
 pub use status::{Class, Status};
 
-/// The page of the controller's addressing, in bytes.
+/// The controller's memory page size in bytes.
 pub const PAGE_BYTES: usize = 4096;
 
-/// The largest transfer of one command, in bytes.
+/// Maximum transfer size of one command in bytes.
 pub const TRANSFER_MAX_BYTES: usize = 1 << 20;

@@ -1,21 +1,21 @@
-//! What a controller takes in one command that moves no data (NVM 1.0, 4.1.5: CNS 06h with CSI 00h). Controllers before
-//! NVMe 1.4 do not tell.
+//! Size limits of commands that transfer no data (NVM 1.0, 4.1.5: CNS 06h with CSI 00h). Controllers older
+//! than NVMe 1.4 do not report them.
 //!
-//! A deallocation of ours has one range, which fits whatever a controller says of their number, and no block is ever made
-//! uncorrectable: neither of these two limits is looked at.
+//! Two limits are ignored: the number of ranges (DMRL), because the driver deallocates one range at a time,
+//! and the Write Uncorrectable size (WUSL), because it never sends that command.
 
 use crate::PAGE_BYTES;
 use crate::driver::Operation;
 use crate::identify::ControllerInfo;
 
-/// The first version whose controllers may tell.
+/// The first specification version whose controllers may report these limits.
 const REPORTED_SINCE: u32 = 0x0001_0400;
 
-/// The most blocks of a command without data: all that 16 bits count. A deallocation could have more; so many every disk
-/// takes, and none is busy with them for long.
+/// Maximum number of blocks in a command without data: the range of the 16-bit NLB field. A deallocation
+/// could be longer, but every disk accepts this size and completes it quickly.
 const BLOCKS_MAX: u64 = 1 << 16;
 
-/// Limits of commands that move no data; [`u64::MAX`] for none.
+/// Limits of commands that transfer no data. [`u64::MAX`] means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     verify_bytes: u64,
@@ -29,13 +29,14 @@ impl Default for Limits {
     }
 }
 
-/// A size as controllers tell it: a power of two of their smallest page, which is 4 KiB in those that are used; 0 for none.
+/// Converts a limit to bytes. It is reported as a power of two of the minimum page size, which is 4 KiB on
+/// all supported controllers; 0 means no limit is reported.
 fn size(power: u8) -> Option<u64> {
     (1..=32).contains(&power).then(|| (PAGE_BYTES as u64) << power)
 }
 
 impl Limits {
-    /// Of a controller that does not tell: as for its transfers (MDTS).
+    /// Returns the limits for a controller that reports none, derived from its transfer limit (MDTS).
     pub(crate) fn from_mdts(mdts: u8) -> Self {
         let bytes = size(mdts).unwrap_or(u64::MAX);
         Self { verify_bytes: bytes, zeroes_bytes: bytes, ..Self::default() }
@@ -43,13 +44,13 @@ impl Limits {
 }
 
 impl ControllerInfo {
-    /// Whether it can be asked for its limits: an older controller would only note an error.
+    /// Returns true if the controller can be queried for its limits. An older one would only log an error.
     #[must_use]
     pub const fn reports_limits(&self) -> bool {
         self.version >= REPORTED_SINCE
     }
 
-    /// Notes what the controller says of its limits. What it leaves open stays as it is for one that does not tell.
+    /// Applies the limits in an Identify CNS 06h page. Limits that the page omits keep their fallback values.
     pub fn apply_limits(&mut self, page: &[u8; PAGE_BYTES]) {
         let range = u32::from_le_bytes(page[4..8].try_into().expect("4 bytes"));
         let all_ranges = u64::from_le_bytes(page[8..16].try_into().expect("8 bytes"));
@@ -61,7 +62,7 @@ impl ControllerInfo {
         };
     }
 
-    /// The most blocks of 2^`block_shift` bytes that one command may have; at least one.
+    /// Returns the maximum number of blocks of 2^`block_shift` bytes in one command; at least 1.
     #[must_use]
     pub fn blocks_max(&self, operation: Operation, block_shift: u8) -> u32 {
         let most = match operation {
@@ -102,7 +103,7 @@ mod tests {
         let mut page = [0; PAGE_BYTES];
         let mut info = controller(5);
         info.apply_limits(&page);
-        assert_eq!(info, controller(5), "it said nothing");
+        assert_eq!(info, controller(5), "an empty page changes nothing");
         // VSL 3, WZSL 1, WUSL 9, DMRL 1, DMRSL 1000, DMSL 700.
         page[..10].copy_from_slice(&[3, 1, 9, 1, 0xE8, 3, 0, 0, 0xBC, 2]);
         info.apply_limits(&page);
@@ -113,6 +114,6 @@ mod tests {
         page.fill(0xFF);
         info.apply_limits(&page);
         assert!(blocks(&info).iter().all(|blocks| (1..=1 << 16).contains(blocks)));
-        assert_eq!(info.blocks_max(ZEROES, 12), 2, "8 KiB of the time before");
+        assert_eq!(info.blocks_max(ZEROES, 12), 2, "the previous limit of 8 KiB remains");
     }
 }

@@ -1,29 +1,30 @@
-//! Commands for a controller that the kernel drives, in the form that Linux takes them from a process: `struct
-//! nvme_uring_cmd` and `struct nvme_passthru_cmd` of `linux/nvme_ioctl.h`. They are a submission queue entry whose data
-//! pointer gives way to the process's own address and a length.
+//! NVMe passthrough commands for controllers owned by the Linux driver: `struct nvme_uring_cmd` and `struct
+//! nvme_passthru_cmd` in `linux/nvme_ioctl.h`. Both are a submission queue entry whose data pointer is
+//! replaced by a user-space address and a length.
 
 use crate::command::{Entry, admin, deallocate_range, io_command};
 use crate::driver::Operation;
 use crate::identify::NamespaceInfo;
 
-/// A command that is handed over, in bytes.
+/// Size of a passthrough command in bytes.
 pub const PASSTHROUGH_BYTES: usize = 72;
 
-/// The most blocks of one (NLB has 16 bits, 0's based), but for a deallocation.
+/// Maximum number of blocks per command (NLB is 16 bits, 0's based), except for deallocations.
 pub const PASSTHROUGH_BLOCKS_MAX: u32 = 1 << 16;
 
-/// A command for a controller that the kernel drives.
+/// A command to submit through the kernel's NVMe passthrough interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PassthroughCommand([u8; PASSTHROUGH_BYTES]);
 
 impl PassthroughCommand {
-    /// `operation` on `blocks` blocks from `lba` of a namespace. A deallocation's data are a [`Self::range`].
+    /// Builds `operation` on `blocks` blocks starting at `lba`. A deallocation's data is a [`Self::range`].
     #[must_use]
     pub fn new(info: &NamespaceInfo, nsid: u32, operation: Operation, lba: u64, blocks: u32) -> Self {
         Self::of(io_command(info, nsid, operation, lba, blocks))
     }
 
-    /// Identify with this CNS, of a namespace or (`nsid` 0) the controller. Its data are a page.
+    /// Builds an Identify command for a namespace, or for the controller if `nsid` is 0. Its data is one
+    /// page.
     #[must_use]
     pub fn identify(nsid: u32, cns: u8) -> Self {
         Self::of(Entry::new(admin::IDENTIFY).namespace(nsid).dword(10, u32::from(cns)))
@@ -35,7 +36,7 @@ impl PassthroughCommand {
         Self(bytes)
     }
 
-    /// With its data: an address of the process, and how many bytes.
+    /// Sets the data buffer: a user-space address and a length in bytes.
     #[must_use]
     pub fn with_data(mut self, address: u64, len: u32) -> Self {
         self.0[24..32].copy_from_slice(&address.to_le_bytes());
@@ -43,13 +44,14 @@ impl PassthroughCommand {
         self
     }
 
-    /// What a deallocation of these blocks points to.
+    /// Encodes the range descriptor that deallocates these blocks.
     #[must_use]
     pub fn range(lba: u64, blocks: u32) -> [u8; 16] {
         deallocate_range(lba, blocks)
     }
 
-    /// As the kernel reads it. The last 8 bytes are a time-out, 0 for the kernel's own, and room for a result.
+    /// Returns the command in the kernel's layout. The last 8 bytes are the timeout (0 selects the kernel's
+    /// default) and space for the result.
     #[must_use]
     pub fn bytes(self) -> [u8; PASSTHROUGH_BYTES] {
         self.0

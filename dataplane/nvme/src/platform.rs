@@ -1,6 +1,6 @@
-//! What a driver is given of the machine: registers, memory that the controller reaches, and a way to cut it off.
+//! The driver's interface to the hardware: registers, DMA memory, and a way to disable DMA.
 
-/// A run of memory that the controller reaches under consecutive bus addresses.
+/// A memory range that is contiguous in the controller's bus address space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The bus address of its first byte.
@@ -9,40 +9,40 @@ pub struct Run {
     pub len: usize,
 }
 
-/// A controller's registers, and the *control memory*: the rings and lists that host and controller share.
+/// Access to a controller's registers and *control memory*: the rings and lists shared with the controller.
 ///
-/// Control memory is one span of bytes, counted from 0, a whole number of pages. Each page has consecutive bus
-/// addresses; [`Self::control_bus`] of neighbouring pages must follow each other, too, since rings are contiguous.
-/// The controller may change any byte of it at any time, so every load is a copy that is looked at once.
+/// Control memory is one span of whole pages, addressed by byte offset. Its bus addresses
+/// ([`Self::control_bus`]) must be contiguous within and across pages, because rings are contiguous. The
+/// controller may change any byte at any time, so every load makes a copy that is parsed once.
 pub trait Platform {
-    /// Reads the 32-bit register at offset `at` (a multiple of 4). All ones where the controller is gone.
+    /// Reads the 32-bit register at offset `at` (a multiple of 4). A removed controller returns all ones.
     fn register(&mut self, at: u32) -> u32;
 
-    /// Writes the 32-bit register at offset `at`; stores before it are visible to the controller first.
+    /// Writes the 32-bit register at offset `at`. Earlier stores become visible to the controller first.
     fn set_register(&mut self, at: u32, value: u32);
 
-    /// How many bytes of registers there are, doorbells included.
+    /// Returns the size of the register space in bytes, including doorbells.
     fn register_bytes(&self) -> u32;
 
-    /// The length of control memory in bytes.
+    /// Returns the size of control memory in bytes.
     fn control_bytes(&self) -> usize;
 
-    /// The bus address of byte `at` of control memory.
+    /// Returns the bus address of offset `at` in control memory.
     fn control_bus(&self, at: usize) -> u64;
 
     /// Copies bytes out of control memory.
     fn load(&mut self, at: usize, out: &mut [u8]);
 
-    /// Reads the 32 bits at `at` (a multiple of 4), little-endian; what is loaded after it is at least as new.
+    /// Reads the little-endian 32-bit value at `at` (a multiple of 4) with acquire ordering.
     fn load_u32(&mut self, at: usize) -> u32;
 
     /// Copies bytes into control memory.
     fn store(&mut self, at: usize, bytes: &[u8]);
 
-    /// Orders all stores before it before all stores and loads after it (shadow doorbells need that).
+    /// Orders all earlier stores before all later stores and loads, as shadow doorbells require.
     fn barrier(&mut self);
 
-    /// Takes away the controller's way to memory, for good. `true` once that is certain; else what it was given
-    /// stays its own until the process ends.
+    /// Permanently disables the controller's access to memory. Returns true if that is guaranteed; otherwise
+    /// the controller owns its buffers until the process exits.
     fn disable_dma(&mut self) -> bool;
 }

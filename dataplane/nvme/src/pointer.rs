@@ -1,24 +1,23 @@
-//! Data pointers: PRP entries and lists (Base 2.0, 4.1.1), and one SGL data block where that saves the list.
+//! Data pointers: PRP entries and lists (Base 2.0, 4.1.1), or one SGL data block where it avoids a list.
 
 use crate::PAGE_BYTES;
 use crate::command::Entry;
 use crate::identify::SglAlign;
 use crate::platform::{Platform, Run};
 
-/// Entries of a page-long list; a transfer of 1 MiB from the middle of a page takes 256 of them.
+/// Number of entries in a one-page PRP list. A 1 MiB transfer that starts mid-page needs 256.
 const LIST_MAX: usize = PAGE_BYTES / 8;
 
-/// A transfer's memory does not lie as the controller can address it: its start is not a multiple of 4 bytes, or a run
-/// in its middle does not begin and end with a page. Copy it into memory that does.
+/// The controller cannot address a buffer: its start is not 4-byte aligned, or an inner run does not start
+/// and end on a page boundary. Use an aligned bounce buffer instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("memory that is not aligned for the controller")]
+#[error("the buffer is not aligned as the controller requires")]
 pub struct Misaligned;
 
-/// Puts the data pointer of a transfer over `runs` into `entry`; `list_at` is a page of control memory that is the
-/// command's own.
+/// Sets the data pointer of `entry` to `runs`. `list_at` is the command's own page of control memory.
 ///
 /// # Errors
-/// [`Misaligned`].
+/// [`Misaligned`] if neither PRPs nor a single SGL data block can describe `runs`.
 pub(crate) fn set_data_pointer<P: Platform>(
     entry: Entry,
     platform: &mut P,
@@ -51,7 +50,7 @@ pub(crate) fn set_data_pointer<P: Platform>(
     set_prps(entry, platform, list_at, runs)
 }
 
-/// The bus address of each page of `runs` after the first.
+/// Returns the bus address of each page of `runs` after the first.
 fn later_pages(runs: &[Run]) -> impl Iterator<Item = u64> {
     let pages = runs.iter().flat_map(|run| {
         let first_page = run.bus - run.bus % PAGE_BYTES as u64;
@@ -137,7 +136,7 @@ mod tests {
             Err(Misaligned)
         );
         let (entry, _) = point_at(&[Run { bus: 0x10_0000, len: 4096 }], Some(SglAlign::Byte));
-        assert_eq!(entry.unwrap().0[1], 0, "two PRP entries say it as well");
+        assert_eq!(entry.unwrap().0[1], 0, "two PRP entries suffice");
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub(crate) mod at {
     pub(crate) const DOORBELLS: u32 = 0x1000;
 }
 
-/// The controller's status; `None` where it is not there any more.
+/// Reads CSTS. Returns `None` if the controller has been removed.
 pub(crate) fn status<P: Platform>(platform: &mut P) -> Option<Csts> {
     let csts = Csts(platform.register(at::CSTS));
     let is_present = match csts.0 {
@@ -24,38 +24,39 @@ pub(crate) fn status<P: Platform>(platform: &mut P) -> Option<Csts> {
     is_present.then_some(csts)
 }
 
-/// Whether this version (VS) is one. Where nothing answers, all registers read as ones; in a virtual machine perhaps as zeros.
+/// Returns true if `version` (VS) comes from a present controller. The registers of a removed one read as all
+/// ones, or possibly as zeros in a virtual machine.
 pub(crate) const fn is_present(version: u32) -> bool {
     !matches!(version, 0 | u32::MAX)
 }
 
-/// CAP: what the controller can.
+/// CAP: the controller's capabilities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Cap(pub(crate) u64);
 
 impl Cap {
-    /// The most entries of an I/O queue: 2 to 65536 (MQES, 0's based).
+    /// Returns the maximum number of entries in an I/O queue: 2 to 65536 (MQES, 0's based).
     pub(crate) const fn entries_max(self) -> u32 {
         (self.0 & 0xFFFF) as u32 + 1
     }
 
-    /// The worst time to become ready or not ready, in milliseconds (TO, units of 500 ms): 500 to 127 500.
+    /// Returns the worst-case time to enable or disable in milliseconds: 500 to 127500 (TO, 500 ms units).
     pub(crate) const fn timeout_ms(self) -> u64 {
         let units = (self.0 >> 24) & 0xFF;
         if units == 0 { 500 } else { units * 500 }
     }
 
-    /// The distance between doorbells in bytes: 4 to 131 072 (DSTRD).
+    /// Returns the doorbell stride in bytes: 4 to 131072 (DSTRD).
     pub(crate) const fn stride_bytes(self) -> u32 {
         4 << ((self.0 >> 32) & 0xF)
     }
 
-    /// Whether it knows the NVM command set (CSS bit 0).
+    /// Returns true if the NVM command set is supported (CSS bit 0).
     pub(crate) const fn has_nvm(self) -> bool {
         self.0 & (1 << 37) != 0
     }
 
-    /// The binary logarithm of its smallest memory page in bytes (MPSMIN).
+    /// Returns the base-2 logarithm of the minimum memory page size in bytes (MPSMIN).
     pub(crate) const fn page_shift_min(self) -> u32 {
         12 + ((self.0 >> 48) & 0xF) as u32
     }
@@ -68,7 +69,7 @@ pub(crate) const CC_SHUTDOWN: u32 = 1 << 14;
 /// CC.EN.
 pub(crate) const CC_ENABLE_BIT: u32 = 1;
 
-/// CSTS: how the controller is.
+/// CSTS: the controller's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Csts(pub(crate) u32);
 
@@ -77,23 +78,23 @@ impl Csts {
         self.0 & 1 != 0
     }
 
-    /// CFS: it failed, and only a reset helps.
+    /// Returns true after a fatal error, which only a reset clears (CFS).
     pub(crate) const fn fatal(self) -> bool {
         self.0 & 2 != 0
     }
 
-    /// SHST: its shutdown is complete.
+    /// Returns true if shutdown is complete (SHST).
     pub(crate) const fn shut_down(self) -> bool {
         (self.0 >> 2) & 3 == 2
     }
 }
 
-/// The offset of a submission queue's tail doorbell.
+/// Returns the offset of a submission queue's tail doorbell.
 pub(crate) const fn tail_doorbell(queue: u16, stride_bytes: u32) -> u32 {
     at::DOORBELLS + 2 * queue as u32 * stride_bytes
 }
 
-/// The offset of a completion queue's head doorbell.
+/// Returns the offset of a completion queue's head doorbell.
 pub(crate) const fn head_doorbell(queue: u16, stride_bytes: u32) -> u32 {
     at::DOORBELLS + (2 * queue as u32 + 1) * stride_bytes
 }

@@ -6,7 +6,7 @@ use crate::layout::Layout;
 use crate::platform::Platform;
 use crate::register::{head_doorbell, tail_doorbell};
 
-/// The two rings of one queue number.
+/// The submission and completion rings of one queue pair.
 #[derive(Clone, Debug)]
 pub(crate) struct Ring {
     id: u16,
@@ -14,19 +14,19 @@ pub(crate) struct Ring {
     submissions_at: usize,
     completions_at: usize,
     tail: u16,
-    /// The tail that the controller was told of.
+    /// The tail last written to the doorbell.
     rung_tail: u16,
     head: u16,
     rung_head: u16,
-    /// The phase tag of an entry that is new.
+    /// The phase tag that marks a new completion.
     phase: bool,
 }
 
-/// How the controller is told: by registers, or by memory that it looks at, too.
+/// The doorbell configuration: registers only, or shadow doorbells in memory as well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Doorbells {
     pub(crate) stride_bytes: u32,
-    /// Whether it looks at memory (Doorbell Buffer Config).
+    /// Whether shadow doorbells are enabled (Doorbell Buffer Config).
     pub(crate) shadow: bool,
 }
 
@@ -61,12 +61,12 @@ impl Ring {
         self.completions_at
     }
 
-    /// Begins anew, in rings that were emptied.
+    /// Resets the ring positions after the rings were emptied.
     pub(crate) fn rewind(&mut self) {
         *self = Self::new(self.id, self.depth, self.submissions_at, self.completions_at);
     }
 
-    /// Empties both rings, for a queue that the controller does not have at present.
+    /// Empties both rings. The queue pair must not be in use by the controller.
     pub(crate) fn reset<P: Platform>(&mut self, platform: &mut P, depth: u16) {
         *self = Self::new(self.id, depth, self.submissions_at, self.completions_at);
         for at in 0..usize::from(depth) {
@@ -75,20 +75,19 @@ impl Ring {
         }
     }
 
-    /// Puts an entry at the tail; the caller has fewer than `depth` commands under way, so there is room.
+    /// Appends an entry. The caller keeps fewer than `depth` commands in flight, so the ring cannot overflow.
     pub(crate) fn push<P: Platform>(&mut self, platform: &mut P, entry: &Entry) {
         let at = self.submissions_at + usize::from(self.tail) * command::ENTRY_BYTES;
         platform.store(at, &entry.0);
         self.tail = (self.tail + 1) % self.depth;
     }
 
-    /// Whether something was pushed that the controller was not told of.
+    /// Returns true if entries were appended since the doorbell was last rung.
     pub(crate) fn has_unrung(&self) -> bool {
         self.tail != self.rung_tail
     }
 
-    /// Tells the controller of new submissions, and of completions that were taken: one write each at most, however
-    /// many there are.
+    /// Rings the tail and head doorbells if they changed, with at most one write each for the whole batch.
     pub(crate) fn ring<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
         if self.tail != self.rung_tail {
             let slot = 2 * u32::from(self.id);
@@ -104,7 +103,7 @@ impl Ring {
         }
     }
 
-    /// Takes the next completion, if its phase says that it is new.
+    /// Consumes the next completion if its phase tag marks it as new.
     pub(crate) fn pop<P: Platform>(&mut self, platform: &mut P, check_phase: bool) -> Option<Completion> {
         let at = self.completions_at + usize::from(self.head) * completion::ENTRY_BYTES;
         let last = platform.load_u32(at + 12);
@@ -113,7 +112,7 @@ impl Ring {
         }
         let mut bytes = [0; completion::ENTRY_BYTES];
         platform.load(at, &mut bytes);
-        // The tag that was seen counts: the controller may be changing the entry.
+        // Keep the dword whose phase tag was checked: the controller may be changing the entry.
         bytes[12..].copy_from_slice(&last.to_le_bytes());
         self.head += 1;
         if self.head == self.depth {
@@ -124,8 +123,8 @@ impl Ring {
     }
 }
 
-/// Tells of one new doorbell value. With doorbells in memory the register is written only where the controller asked
-/// to be woken between the old value and the new one.
+/// Publishes a new doorbell value. With shadow doorbells, the register is written only if the controller's
+/// event index lies between the old value and the new one.
 fn write_doorbell<P: Platform>(
     platform: &mut P,
     doorbells: Doorbells,
@@ -133,13 +132,13 @@ fn write_doorbell<P: Platform>(
     old: u16,
     new: u16,
 ) {
-    // The admin queue is always told by registers.
+    // The admin queue always uses the registers.
     if !doorbells.shadow || slot < 2 {
         platform.set_register(register, u32::from(new));
         return;
     }
     let at = (slot * doorbells.stride_bytes) as usize;
-    // The controller may look at any time: what the doorbell tells of is there first.
+    // The controller may poll at any time, so the entries must be visible before the shadow doorbell.
     platform.barrier();
     platform.store(Layout::DOORBELLS + at, &u32::from(new).to_le_bytes());
     platform.barrier();
@@ -173,7 +172,7 @@ mod tests {
             for slot in 0..3 {
                 complete(&mut platform, 4096 + slot * 16, slot as u16, round % 2 == 0);
                 assert_eq!(ring.pop(&mut platform, true).map(|c| c.cid), Some(slot as u16));
-                assert_eq!(ring.pop(&mut platform, true), None, "an entry of the round before");
+                assert_eq!(ring.pop(&mut platform, true), None, "an entry from the previous pass is not new");
             }
         }
     }
@@ -197,10 +196,10 @@ mod tests {
         let doorbells = Doorbells { stride_bytes: 4, shadow: true };
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));
         ring.ring(&mut platform, doorbells);
-        assert_eq!(platform.writes, [(0x1008, 1)], "the index of 0 was passed");
+        assert_eq!(platform.writes, [(0x1008, 1)], "event index 0 was passed");
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));
         ring.ring(&mut platform, doorbells);
-        assert_eq!(platform.writes.len(), 1, "the controller looks by itself");
+        assert_eq!(platform.writes.len(), 1, "the controller polls the shadow doorbell");
         assert_eq!(platform.load_u32(Layout::DOORBELLS + 8), 2);
         platform.store(Layout::EVENT_INDEXES + 8, &2_u32.to_le_bytes());
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));

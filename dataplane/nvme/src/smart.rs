@@ -2,33 +2,33 @@
 
 use crate::PAGE_BYTES;
 
-/// How a controller is.
+/// A controller's health, from the SMART log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Bits: spare low, temperature, reliability degraded, read-only, backup failed.
     pub critical_warning: u8,
-    /// In Kelvin.
+    /// The composite temperature in kelvins.
     pub temperature_k: u16,
-    /// Spare left, in percent.
+    /// The available spare capacity in percent.
     pub spare_percent: u8,
-    /// Below this much spare it warns, in percent.
+    /// The available spare, in percent, below which the controller warns.
     pub spare_threshold_percent: u8,
-    /// Of its life, in percent; may exceed 100.
+    /// The endurance used in percent. May exceed 100.
     pub used_percent: u8,
-    /// In units of 512 000 bytes.
+    /// Data read, in units of 512,000 bytes.
     pub read_units: u128,
-    /// In units of 512 000 bytes.
+    /// Data written, in units of 512,000 bytes.
     pub written_units: u128,
-    /// Times it was switched on.
+    /// Number of power cycles.
     pub power_cycles: u128,
-    /// Times its power went without warning.
+    /// Number of power losses without a shutdown notification.
     pub unsafe_shutdowns: u128,
-    /// Errors of the medium.
+    /// Number of media errors.
     pub media_errors: u128,
 }
 
 impl Health {
-    /// Reads the log page. Every pattern of bytes is one.
+    /// Parses the log page. Every byte pattern is accepted.
     #[must_use]
     pub fn parse(page: &[u8; PAGE_BYTES]) -> Self {
         let wide = |at: usize| u128::from_le_bytes(page[at..at + 16].try_into().expect("16 bytes"));
@@ -46,7 +46,7 @@ impl Health {
         }
     }
 
-    /// Whether it says that it can no longer be written.
+    /// Returns true if the controller reports that the media has become read-only.
     #[must_use]
     pub const fn read_only(&self) -> bool {
         self.critical_warning & (1 << 3) != 0

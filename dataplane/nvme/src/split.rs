@@ -1,4 +1,4 @@
-//! Cutting a range into commands: no longer than the controller takes, none over a boundary that slows it.
+//! Splits a block range into commands that respect the size limit and the optimal I/O boundary.
 
 /// A part of a range, in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub struct Piece {
     pub blocks: u32,
 }
 
-/// The pieces of a range, in order.
+/// An iterator over the pieces of a range, in ascending order.
 #[derive(Clone, Debug)]
 pub struct Pieces {
     at: u64,
@@ -18,12 +18,13 @@ pub struct Pieces {
     boundary: u64,
 }
 
-/// Cuts `blocks` blocks from `lba` into pieces of at most `piece_max` blocks (0 counts as 1) that cross no multiple of
-/// `boundary` blocks (0 for none). A range whose end overflows is cut at the last block there can be.
+/// Splits `blocks` blocks starting at `lba` into pieces of at most `piece_max` blocks (0 counts as 1) that
+/// cross no multiple of `boundary` blocks (0 for none). A range whose end overflows is truncated at
+/// `u64::MAX`.
 #[must_use]
 pub fn pieces(lba: u64, blocks: u64, piece_max: u32, boundary: u32) -> Pieces {
     let piece_max = u64::from(piece_max.max(1));
-    // A boundary below a command's length by far would only make more commands.
+    // Ignore a boundary below 1/8 of the command size: it would only multiply the commands.
     let boundary = if u64::from(boundary) * 8 < piece_max { 0 } else { u64::from(boundary) };
     Pieces { at: lba, end: lba.saturating_add(blocks), piece_max, boundary }
 }
@@ -57,7 +58,7 @@ mod tests {
         assert_eq!(split(0, 0, 8, 0), []);
         assert_eq!(split(5, 20, 8, 0), [(5, 8), (13, 8), (21, 4)]);
         assert_eq!(split(5, 20, 64, 8), [(5, 3), (8, 8), (16, 8), (24, 1)]);
-        assert_eq!(split(5, 20, 65, 8), [(5, 20)], "a boundary that small is no help");
+        assert_eq!(split(5, 20, 65, 8), [(5, 20)], "a boundary this small is ignored");
         assert_eq!(split(u64::MAX - 2, 9, 1, 0).len(), 2);
         for boundary in 0..20 {
             for piece_max in 0..20 {

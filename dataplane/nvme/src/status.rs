@@ -1,4 +1,4 @@
-//! Status of a completion (Base 2.0, 3.3.3.2.1), and what it means to whoever asked.
+//! Completion status codes (Base 2.0, 3.3.3.2.1) and their classification.
 
 use std::fmt;
 
@@ -8,28 +8,28 @@ pub struct Status {
     bits: u16,
 }
 
-/// What a status means for the command.
+/// The category of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// It was done.
+    /// The command succeeded.
     Success,
-    /// The medium did not give or take the data, or gave other data than it should.
+    /// A media or data integrity error.
     Medium,
     /// No space is left.
     NoSpace,
     /// The namespace cannot be written.
     ReadOnly,
-    /// The command or a field of it is not known to the controller.
+    /// The controller does not support the command.
     Unsupported,
-    /// The range or another field is wrong.
+    /// The range or another field is invalid.
     Invalid,
-    /// It did not compare equal.
+    /// A Compare found different data.
     Miscompare,
-    /// It was ended before it was done, by request or because its queue went.
+    /// The command was aborted, on request or because its queue was deleted.
     Aborted,
-    /// The controller could not just now; later it may.
+    /// A temporary failure. A later retry may succeed.
     Transient,
-    /// The controller failed in itself.
+    /// An internal controller error.
     Internal,
 }
 
@@ -51,55 +51,56 @@ mod generic {
 }
 
 impl Status {
-    /// The status of these 15 bits: SC 7:0, SCT 10:8, CRD 12:11, M 13, DNR 14.
+    /// Creates a status from its 15 bits: SC 7:0, SCT 10:8, CRD 12:11, M 13, DNR 14.
     #[must_use]
     pub const fn from_bits(bits: u16) -> Self {
         Self { bits: bits & 0x7FFF }
     }
 
-    /// The status with this type and code.
+    /// Creates a status from a status code type and a status code.
     #[must_use]
     pub const fn new(kind: u8, code: u8) -> Self {
         Self::from_bits(((kind as u16 & 7) << 8) | code as u16)
     }
 
-    /// The 15 bits.
+    /// Returns the raw 15 bits.
     #[must_use]
     pub const fn bits(self) -> u16 {
         self.bits
     }
 
-    /// The status code type: 0 generic, 1 command specific, 2 media and data integrity, 3 path, 7 vendor.
+    /// Returns the status code type: 0 generic, 1 command specific, 2 media and data integrity, 3 path, 7
+    /// vendor.
     #[must_use]
     pub const fn kind(self) -> u8 {
         (self.bits >> 8) as u8 & 7
     }
 
-    /// The status code.
+    /// Returns the status code.
     #[must_use]
     pub const fn code(self) -> u8 {
         self.bits as u8
     }
 
-    /// Which of the controller's retry delays applies: 0 for none, 1 to 3.
+    /// Returns the index of the retry delay that applies (CRD): 1 to 3, or 0 for none.
     #[must_use]
     pub const fn retry_delay(self) -> u8 {
         (self.bits >> 11) as u8 & 3
     }
 
-    /// The controller says that the same command would fail again.
+    /// Returns true if the controller expects a retry to fail too (DNR).
     #[must_use]
     pub const fn do_not_retry(self) -> bool {
         self.bits & (1 << 14) != 0
     }
 
-    /// Whether it is success.
+    /// Returns true if the command succeeded.
     #[must_use]
     pub const fn is_success(self) -> bool {
         self.bits & 0x7FF == 0
     }
 
-    /// What it means.
+    /// Returns the category of this status.
     #[must_use]
     pub const fn class(self) -> Class {
         match (self.kind(), self.code()) {
@@ -120,15 +121,14 @@ impl Status {
         }
     }
 
-    /// Whether the same command may succeed when sent again: the controller does not say no, and the class is one
-    /// that passes.
+    /// Returns true if a retry may succeed: the error class is temporary and DNR is clear.
     #[must_use]
     pub const fn may_retry(self) -> bool {
         let is_transient = matches!(self.class(), Class::Transient | Class::Aborted | Class::Internal);
         is_transient && !self.do_not_retry()
     }
 
-    /// Its name in the specification, where it is one that is often met.
+    /// Returns the specification's name for a common status, and the name of its type otherwise.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match (self.kind(), self.code()) {
@@ -189,7 +189,7 @@ mod tests {
         assert_eq!(Status::new(2, 0x81).class(), Class::Medium);
         assert_eq!(Status::new(2, 0x85).class(), Class::Miscompare);
         assert_eq!(Status::new(0, 0x80).class(), Class::Invalid);
-        assert!(!Status::new(2, 0x81).may_retry(), "a medium error does not pass by asking again");
+        assert!(!Status::new(2, 0x81).may_retry(), "a retry does not fix a media error");
         assert!(Status::new(0, 0x22).may_retry());
         let final_one = Status::from_bits(Status::new(0, 0x22).bits() | (1 << 14));
         assert!(final_one.do_not_retry() && !final_one.may_retry());

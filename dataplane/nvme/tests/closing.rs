@@ -1,5 +1,5 @@
-//! A controller that is to stop and does not: it is waited for as long as it says, and its commands' memory is its own until it is cut
-//! off from it.
+//! Shutdown of a hung controller: the driver waits for the controller's own timeout, and releases buffers
+//! only after DMA is disabled.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use ashlar_env::Instant;
 use ashlar_nvme::testing::{Faults, Model};
 use ashlar_nvme::{Config, Driver, EndReason, IoError, Layout, Memory, Operation, Outcome, Request};
 
-/// What its registers say (CAP.TO).
+/// The timeout that the model reports in CAP.TO.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Closes a controller that neither ends a command nor stops.
+/// Shuts down a controller that neither completes commands nor stops. Returns a pending flush's outcome.
 fn close(dma_disable_fails: bool) -> Outcome {
     let layout = Layout::new(1, 8);
     let faults = Faults { lost: 1000, unstoppable: true, dma_disable_fails, ..Faults::default() };
@@ -33,7 +33,7 @@ fn close(dma_disable_fails: bool) -> Outcome {
     loop {
         let now = turn(&mut model, &mut driver);
         if let Some(outcome) = driver.pop_outcome() {
-            assert!(now > began.plus(CONTROLLER_TIMEOUT), "it was not waited for");
+            assert!(now > began.plus(CONTROLLER_TIMEOUT), "the driver did not wait for CAP.TO");
             assert_eq!(driver.ended(), Some(&EndReason::Closed));
             assert_eq!(driver.holds_memory(), dma_disable_fails);
             return outcome;

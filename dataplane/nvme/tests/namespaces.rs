@@ -1,4 +1,4 @@
-//! A namespace that cannot be used is known with the reason.
+//! The driver reports an unusable namespace together with the reason.
 
 use std::time::Duration;
 

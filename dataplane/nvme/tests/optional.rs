@@ -1,4 +1,4 @@
-//! Commands that can be had in another way, or left: a controller that does not end them is not kept busy by them.
+//! Optional commands (Deallocate, Write Zeroes): a controller that hangs on them is not stalled by retries.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ struct Bench {
 }
 
 impl Bench {
-    /// A controller that is ready, and from then on ends no command of an I/O queue, nor aborts one.
+    /// Returns a ready controller that neither completes nor aborts any I/O command.
     fn unresponsive() -> Self {
         Self::ready(1, Faults { lost: 1000, abort_ignored: 1000, ..Faults::default() })
     }
@@ -42,7 +42,7 @@ impl Bench {
             self.model.advance(self.now);
             self.driver.turn(&mut self.model, self.now);
         }
-        panic!("nothing came of it");
+        panic!("the condition was never met");
     }
 
     fn submit(&mut self, token: u64, operation: Operation) -> Result<(), Refused> {
@@ -56,13 +56,13 @@ impl Bench {
     }
 }
 
-/// Who lets go of blocks flushes nothing for that. A controller with a volatile cache must not count as having lost something then.
+/// Callers do not flush after a deallocation, so it must not count as a write lost with the volatile cache.
 #[test]
 fn a_controller_that_fails_after_a_deallocation_is_used_again() {
     let with_cache = (0..20).map(|seed| Bench::ready(seed, Faults::default()));
     let mut with_cache = with_cache.filter(|bench| bench.driver.volatile_cache());
     for (operation, ended) in [(Operation::Deallocate, None), (ZEROES, Some(EndReason::LostCache))] {
-        let mut bench = with_cache.next().expect("half of all have a cache");
+        let mut bench = with_cache.next().expect("most seeds have a cache");
         bench.submit(7, operation).unwrap();
         assert_eq!(bench.outcome().result, Ok(()));
         bench.model.fail();
@@ -82,7 +82,7 @@ fn a_timed_out_optional_command_is_not_retried() {
         let outcome = bench.outcome();
         assert_eq!((outcome.token, outcome.result.clone()), (7, Err(IoError::TimedOut(1))));
         assert_ne!(outcome.result.unwrap_err().verdict(operation), Verdict::Latched);
-        // The controller let go of it with its queue, and is well.
+        // The queue reset dropped the command, and the controller is healthy.
         let counters = bench.driver.counters();
         assert_eq!((counters.queue_resets, counters.resets, counters.retried), (1, 0, 0));
         bench.model.heal();

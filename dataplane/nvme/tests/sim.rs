@@ -1,7 +1,8 @@
-//! The driver over the controller model: many seeds find nothing wrong, reach every state, and find planted bugs.
+//! Simulation of the driver against the controller model: a range of seeds must pass all checks, reach every
+//! coverage mark, and detect each planted bug.
 //!
-//! `ASHLAR_SEEDS=10000 cargo test --profile sim -p ashlar-nvme --test sim` runs more of them, and `ASHLAR_FIRST_SEED`
-//! says where to begin.
+//! `ASHLAR_SEEDS=10000 cargo test --profile sim -p ashlar-nvme --test sim` runs more seeds, and
+//! `ASHLAR_FIRST_SEED` sets the first.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +46,7 @@ fn runs_are_deterministic() {
     }
 }
 
-/// The checks that found the bug within so many seeds.
+/// Returns the name of the first check that detects the bug within `within` seeds.
 fn hunt(planted: Planted, within: u64) -> &'static str {
     hunt_from(0, planted, within)
 }
@@ -62,18 +63,18 @@ fn hunt_from(first: u64, planted: Planted, within: u64) -> &'static str {
 
 #[test]
 fn a_skipped_phase_check_is_found() {
-    assert_eq!(hunt(Planted::SkipPhase, 10), "misfit");
+    assert_eq!(hunt(Planted::SkipPhase, 10), "spurious");
 }
 
 #[test]
 fn early_reuse_of_a_command_identifier_is_found() {
     let check = hunt(Planted::ReuseCid, 50);
-    assert!(["memory", "misfit", "register"].contains(&check), "{check}");
+    assert!(["memory", "spurious", "register"].contains(&check), "{check}");
 }
 
 #[test]
 fn a_flush_forgotten_in_a_reset_is_found() {
-    // It takes a reset just then, and a loss of the cache before the next flush: seed 2078 has both.
+    // Needs a reset during a flush and a cache loss before the next flush. Seed 2078 has both.
     assert_eq!(hunt_from(2000, Planted::ForgetFlush, 1500), "register");
 }
 
@@ -99,13 +100,14 @@ fn an_ignored_cache_loss_is_found() {
     assert_eq!(hunt(Planted::TrustLostCache, 300), "register");
 }
 
-/// Seed 2945 had no end: the controller went away just before everything was read back, and nobody opened it anew.
+/// Regression: seed 2945 hung because the controller was removed just before the final read-back and the
+/// harness never reopened it.
 #[test]
 fn a_controller_removed_at_the_end_of_a_run_is_reopened() {
     run(2945, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
 }
 
-/// Found by seed 0x3be: it failed and lost its cache after it had been told to stop.
+/// Regression (seed 0x3be): the controller failed and lost its cache while it was being disabled.
 #[test]
 fn a_cache_lost_in_the_middle_of_a_reset_is_noticed() {
     run(0x3be, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));

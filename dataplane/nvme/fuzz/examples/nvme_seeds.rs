@@ -1,4 +1,4 @@
-//! Writes the corpora: `cargo run --example nvme_seeds`, in this folder.
+//! Writes the seed corpora. Run `cargo run --example nvme_seeds` in this directory.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +7,8 @@ use ashlar_nvme_fuzz::{nvme_controller, nvme_pages, step};
 
 fn save(target: &str, name: &str, bytes: &[u8]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
-    fs::create_dir_all(&folder).expect("the folder of the corpus");
-    fs::write(folder.join(name), bytes).expect("an input");
+    fs::create_dir_all(&folder).expect("create the corpus directory");
+    fs::write(folder.join(name), bytes).expect("write the seed input");
     match target {
         "nvme_pages" => nvme_pages(bytes),
         _ => nvme_controller(bytes),
@@ -21,7 +21,7 @@ fn identify(at: u16, bytes: &[(usize, u8)]) -> Vec<u8> {
     [&[step::IDENTIFY][..], &at.to_le_bytes(), &content].concat()
 }
 
-/// The steps that bring a controller up, with one namespace of 256 blocks of 512 bytes.
+/// Returns a script that initialises a controller with one namespace of 256 blocks of 512 bytes.
 fn bring_up() -> Vec<u8> {
     let done = [step::ADMIN_DONE, 0, 0, 0, 0];
     let mut script = vec![step::TIME, 1, step::STATUS, 0, step::STATUS, 1];

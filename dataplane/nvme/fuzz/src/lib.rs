@@ -1,4 +1,4 @@
-//! The fuzz targets of the NVMe driver as functions, so that a test or an example can call them as well.
+//! The NVMe driver's fuzz targets as functions, so that tests and examples can call them too.
 //!
 //! `examples/nvme_seeds.rs` writes the corpora.
 
@@ -12,25 +12,25 @@ use ashlar_nvme::{
     Platform, Request, Run, TRANSFER_MAX_BYTES,
 };
 
-/// One step of a script: what the controller does.
+/// Opcodes of the fuzz script. Each step is one action of the controller, the host or the clock.
 pub mod step {
-    /// Completes the newest admin command with success; the next four bytes are its result.
+    /// Completes the newest admin command successfully. The next 4 bytes are its result.
     pub const ADMIN_DONE: u8 = 0;
-    /// Puts the next 16 bytes into the admin completion ring.
+    /// Writes the next 16 bytes to the admin completion queue.
     pub const ADMIN_ENTRY: u8 = 1;
-    /// Puts the next 16 bytes into the I/O completion ring.
+    /// Writes the next 16 bytes to the I/O completion queue.
     pub const IO_ENTRY: u8 = 2;
-    /// Fills the identify page from here on with the next 64 bytes, at the offset of two bytes before them.
+    /// Writes to the Identify page. The next 2 bytes are the offset and the following 64 are the data.
     pub const IDENTIFY: u8 = 3;
-    /// CSTS is the next byte; FFh is all ones.
+    /// Sets CSTS to the next byte. FFh sets all 32 bits.
     pub const STATUS: u8 = 4;
-    /// Time passes: the next byte, in milliseconds.
+    /// Advances the clock. The next byte is the duration in milliseconds.
     pub const TIME: u8 = 5;
-    /// The host submits something.
+    /// Submits a request from the host.
     pub const SUBMIT: u8 = 6;
-    /// Completes the newest I/O command; the next two bytes are its status.
+    /// Completes the newest I/O command. The next 2 bytes are its status.
     pub const IO_DONE: u8 = 7;
-    /// How many there are.
+    /// Number of opcodes.
     pub const COUNT: u8 = 8;
 }
 
@@ -42,7 +42,7 @@ const IO_SUBMISSIONS: usize = 6 * PAGE_BYTES;
 const IO_COMPLETIONS: usize = 7 * PAGE_BYTES;
 const CSTS: usize = 0x1C / 4;
 
-/// A ring as the controller has it.
+/// The controller's view of a queue pair.
 struct Ring {
     submissions: usize,
     completions: usize,
@@ -52,7 +52,7 @@ struct Ring {
 }
 
 impl Ring {
-    /// Puts an entry where the host looks next, with the phase that makes it new.
+    /// Writes an entry at the completion queue's tail, with the current phase tag.
     fn post(&mut self, platform: &mut MockPlatform, mut entry: [u8; 16]) {
         entry[14] = entry[14] & !1 | u8::from(self.phase);
         platform.store(self.completions + self.at * 16, &entry);
@@ -67,7 +67,7 @@ impl Ring {
         platform.store(self.completions + self.at * 16, &entry);
     }
 
-    /// The identifier of the command before the tail that was rung last.
+    /// Returns the identifier of the last command that the host announced through `doorbell`.
     fn newest(&self, platform: &mut MockPlatform, doorbell: u32) -> [u8; 2] {
         let tail = platform
             .writes
@@ -82,11 +82,10 @@ impl Ring {
     }
 }
 
-/// A driver against a controller that does what the input says. Each token has one outcome, and what the driver keeps
-/// is bounded.
+/// Runs the driver against a controller scripted by `data`.
 ///
 /// # Panics
-/// Where it is not so.
+/// If a request does not get exactly one outcome, or the driver's state exceeds its bounds.
 pub fn nvme_controller(data: &[u8]) {
     let layout = Layout::new(1, LAYOUT_DEPTH);
     let mut platform = MockPlatform::new(layout.total_bytes() / PAGE_BYTES);
@@ -167,10 +166,10 @@ pub fn nvme_controller(data: &[u8]) {
         now = now.plus(Duration::from_micros(10));
         driver.turn(&mut platform, now);
         while let Some(outcome) = driver.pop_outcome() {
-            assert!(open.remove(&outcome.token), "an outcome for nothing");
+            assert!(open.remove(&outcome.token), "outcome for an unknown token");
         }
-        assert_eq!(open.len(), driver.in_use(), "each command that has no outcome is in use");
-        assert!(driver.ended().is_none() || open.is_empty(), "the driver ended and left commands");
+        assert_eq!(open.len(), driver.in_use(), "every command without an outcome is in use");
+        assert!(driver.ended().is_none() || open.is_empty(), "the driver ended with commands outstanding");
         assert!(std::iter::from_fn(|| driver.pop_event()).count() <= 256);
         assert!(driver.namespaces().count() <= 64);
     }
@@ -195,11 +194,11 @@ fn submit(driver: &mut Driver, platform: &mut MockPlatform, now: Instant, what: 
     driver.submit(platform, now, 0, &request).is_ok()
 }
 
-/// Pages and entries, each byte of which is the controller's: whatever is accepted keeps to its bounds. The first byte
-/// chooses; the rest is the page, and zeros behind it.
+/// Parses arbitrary bytes as an Identify page, a SMART log or a completion entry. The first byte selects the
+/// parser; the rest is the page, padded with zeros.
 ///
 /// # Panics
-/// Where it does not.
+/// If a parser accepts a value that is out of bounds.
 pub fn nvme_pages(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
     let mut page = Box::new([0; PAGE_BYTES]);

@@ -1,4 +1,4 @@
-//! The admin queue: what each of its commands is for.
+//! The admin queue, which tracks the purpose and deadline of each command in flight.
 
 use ashlar_env::Instant;
 
@@ -9,10 +9,10 @@ use crate::layout::{ADMIN_DEPTH, Layout};
 use crate::platform::Platform;
 use crate::ring::{Doorbells, Ring};
 
-/// Aborts under way at most.
+/// Maximum number of Abort commands in flight.
 const ABORTS_MAX: u16 = 4;
 
-/// Making a queue anew, command by command.
+/// The admin commands that recreate an I/O queue pair, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecreateStep {
     DeleteSubmissions,
@@ -21,7 +21,7 @@ pub(super) enum RecreateStep {
     CreateSubmissions,
 }
 
-/// What is looked up while I/O goes on.
+/// A log page or Identify query that runs concurrently with I/O.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Query {
     Smart,
@@ -30,7 +30,7 @@ pub(super) enum Query {
     Namespace(usize),
 }
 
-/// What an admin command is for.
+/// The reason an admin command was sent, which selects its completion handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Free,
@@ -42,7 +42,7 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    /// Whether it is one of those that go one after the other, because they share memory.
+    /// Returns true for commands that must run one at a time because they share memory.
     const fn is_serial(self) -> bool {
         matches!(self, Self::Setup(_) | Self::Recreate(..) | Self::Query(_))
     }
@@ -71,7 +71,7 @@ impl Admin {
         }
     }
 
-    /// Forgets all commands; for a controller that was disabled.
+    /// Drops all commands. The controller must be disabled.
     pub(super) fn reset<P: Platform>(&mut self, platform: &mut P) {
         self.ring.reset(platform, ADMIN_DEPTH);
         for slot in &mut self.slots {
@@ -79,7 +79,7 @@ impl Admin {
         }
     }
 
-    /// Sends a command, if there is room.
+    /// Queues a command. Returns false if the queue is full.
     pub(super) fn send<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -95,12 +95,12 @@ impl Admin {
         true
     }
 
-    /// Tells the controller.
+    /// Rings the doorbells.
     pub(super) fn ring<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
         self.ring.ring(platform, doorbells);
     }
 
-    /// The next completion and what its command was for; `Err` where it fits none.
+    /// Returns the next completion and its command's purpose, or `Err` if it matches no command in flight.
     pub(super) fn pop<P: Platform>(&mut self, platform: &mut P) -> Option<Result<(Purpose, Completion), ()>> {
         let completion = self.ring.pop(platform, true)?;
         let known = self.slots.get_mut(usize::from(completion.cid & 0xFF)).filter(|slot| {
@@ -110,23 +110,23 @@ impl Admin {
         Some(known.map(|slot| (std::mem::replace(&mut slot.purpose, Purpose::Free), completion)).ok_or(()))
     }
 
-    /// Whether a command of those that go one after the other is under way.
+    /// Returns true while a serialised command is in flight.
     pub(super) fn is_busy(&self) -> bool {
         self.slots.iter().any(|slot| slot.purpose.is_serial())
     }
 
-    /// Whether an event request is with the controller.
+    /// Returns true while an Asynchronous Event Request is outstanding.
     pub(super) fn awaits_event(&self) -> bool {
         self.slots.iter().any(|slot| slot.purpose == Purpose::Event)
     }
 
-    /// Whether one more abort may be sent to a controller that takes `limit`.
+    /// Returns true if another Abort may be sent to a controller that allows `limit` at once.
     pub(super) fn may_abort(&self, limit: u16) -> bool {
         let running = self.slots.iter().filter(|slot| matches!(slot.purpose, Purpose::Abort { .. })).count();
         running < usize::from(limit.min(ABORTS_MAX))
     }
 
-    /// The soonest time at which a command is late.
+    /// Returns the earliest deadline of any command in flight.
     pub(super) fn next_deadline(&self) -> Instant {
         let waiting =
             self.slots.iter().filter(|slot| !matches!(slot.purpose, Purpose::Free | Purpose::Event));

@@ -1,4 +1,4 @@
-//! Taking completions: matched to commands, or to nothing.
+//! Completion processing: matches completions to commands, then finishes or retries them.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::platform::Platform;
 use crate::status::Status;
 
 impl Driver {
-    /// Takes all completions there are, at most a ring's worth of each queue; `true` if there were any.
+    /// Reaps completions, at most one ring's depth per queue. Returns true if there were any.
     pub(super) fn collect<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let mut any = false;
         for _ in 0..crate::layout::ADMIN_DEPTH {
@@ -37,7 +37,7 @@ impl Driver {
         any
     }
 
-    /// Takes the completions of one I/O queue.
+    /// Reaps the completions of one I/O queue. Returns true if there were any.
     pub(super) fn collect_queue<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -63,11 +63,11 @@ impl Driver {
         any
     }
 
-    /// A completion that fits no command: nothing is changed by it, but the controller is not to be believed.
+    /// Handles a completion that matches no command: no command is affected, but the controller is reset.
     fn spurious_completion<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         self.counters.spurious_completions += 1;
         self.emit(Event::SpuriousCompletion);
-        self.reset(platform, now, "a completion that fits no command");
+        self.reset(platform, now, "a completion matches no command in flight");
     }
 
     fn admin_done<P: Platform>(
@@ -86,7 +86,7 @@ impl Driver {
             Purpose::Query(query) => self.query_done(platform, query, completion.status),
             Purpose::Event => self.async_event_done(now, completion),
             Purpose::Abort { queue, cid } => {
-                // The command itself says how it ended; until then it is the controller's.
+                // The controller owns the aborted command until that command's own completion arrives.
                 if self.planted(Planted::CompleteAbortedTwice)
                     && completion.result & 1 == 0
                     && let Some(slot) = self.queues[queue].find(cid)
@@ -99,7 +99,7 @@ impl Driver {
         }
     }
 
-    /// A command of an I/O queue came back.
+    /// Handles the completion of an I/O command.
     fn io_done(&mut self, queue: usize, slot: u16, now: Instant, status: Status) {
         let operation = self.queues[queue].slots[usize::from(slot)].operation;
         if status.is_success() {
@@ -112,8 +112,8 @@ impl Driver {
         }
     }
 
-    /// A command that the controller does not have any more is to be sent again, unless that was done often enough.
-    /// `status`: what it said; `None` where it was late.
+    /// Schedules a retry of a command that the controller no longer owns, or fails it if no attempts remain.
+    /// `status` is its completion status, or `None` after a timeout.
     pub(super) fn retry(&mut self, queue: usize, slot: u16, now: Instant, status: Option<Status>) {
         let command = &self.queues[queue].slots[usize::from(slot)];
         let (attempts, operation) = (command.attempts, command.operation);
@@ -121,7 +121,7 @@ impl Driver {
             self.finish(queue, slot, Ok(()));
             return;
         }
-        // What can be had in another way is not worth that the controller is busy with it, and others wait, a second time.
+        // An optional command has a fallback, so do not let it stall other I/O a second time.
         let is_abandoned = operation.is_optional() && matches!(command.stage, Stage::Aborting(_));
         if is_abandoned || attempts >= self.config.attempts_max.max(1) {
             let error = status.map_or(IoError::TimedOut(attempts), IoError::Status);
@@ -136,8 +136,7 @@ impl Driver {
         self.check_at = self.check_at.min(from);
     }
 
-    /// How long the controller asks to wait, in milliseconds; a hundred seconds at most, and then no longer than a
-    /// command may take.
+    /// Returns the retry delay that the controller requests, in milliseconds, capped at the I/O timeout.
     fn retry_delay_ms(&self, status: Status) -> u32 {
         let index = usize::from(status.retry_delay());
         let asked = match (index.checked_sub(1), &self.info) {
@@ -147,7 +146,7 @@ impl Driver {
         asked.min(self.config.io_timeout.as_millis() as u32)
     }
 
-    /// Ends a command that the controller does not have any more.
+    /// Delivers the outcome of a command that the controller no longer owns.
     pub(super) fn finish(&mut self, queue: usize, slot: u16, result: Result<(), IoError>) {
         let command = &self.queues[queue].slots[usize::from(slot)];
         let (token, operation, nsid, covers) =
@@ -156,7 +155,7 @@ impl Driver {
             && let Some(namespace) = self.namespaces.iter_mut().find(|it| it.nsid == nsid)
         {
             match operation {
-                // Not a deallocation: nobody relies on what such a block reads as.
+                // Deallocations are not counted: no caller relies on the contents of a deallocated block.
                 Operation::Write { fua: false } | Operation::WriteZeroes { fua: false, .. } => {
                     namespace.cached += 1;
                 }

@@ -1,4 +1,4 @@
-//! What follows when a command is late or the controller is not well: abort, queue reset, controller reset, the end.
+//! Timeouts and reset escalation: abort, queue reset, controller reset, and finally ending the driver.
 
 use ashlar_env::Instant;
 
@@ -14,10 +14,10 @@ use crate::register;
 use crate::status::Status;
 
 impl Driver {
-    /// Looks at the controller's status.
+    /// Checks CSTS, and resets the controller or ends the driver if the controller has failed.
     pub(super) fn watch<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         let interval = self.config.watch_interval;
-        // Nobody waits while nothing is under way; ten times as seldom then.
+        // No request is waiting while the controller is idle, so poll 10x less often.
         let interval = if self.in_use() == 0 { interval * 10 } else { interval };
         self.watch_at = now.plus(interval);
         let Some(csts) = register::status(platform) else {
@@ -30,13 +30,17 @@ impl Driver {
                 self.reset(
                     platform,
                     now,
-                    if csts.fatal() { "a fatal status" } else { "it stopped by itself" },
+                    if csts.fatal() {
+                        "fatal controller status"
+                    } else {
+                        "the controller stopped unexpectedly"
+                    },
                 );
             }
         }
     }
 
-    /// Finds what is late, and does what comes next for it.
+    /// Finds commands past their deadline and escalates each by one step.
     pub(super) fn check_deadlines<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             self.check_at = Instant::FAR_FUTURE;
@@ -45,7 +49,7 @@ impl Driver {
         if self.admin.next_deadline() <= now {
             self.watch(platform, now);
             if matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
-                self.reset(platform, now, "an admin command took too long");
+                self.reset(platform, now, "an admin command timed out");
             }
             return;
         }
@@ -70,7 +74,7 @@ impl Driver {
         self.check_at = next.min(self.admin.next_deadline());
     }
 
-    /// A command is late: its abort is asked for. Returns the next deadline.
+    /// Sends an Abort for a command that timed out. Returns the next deadline.
     fn abort_timed_out<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -93,7 +97,7 @@ impl Driver {
         if self.admin.may_abort(limit) {
             let (id, cid) = (self.queues[queue].ring.id(), self.queues[queue].cid(slot));
             let entry = Entry::new(admin::ABORT).dword(10, u32::from(cid) << 16 | u32::from(id));
-            // An abort that is late itself is a sign that the controller is not well: it has longer than the command.
+            // An Abort that times out resets the controller, so its deadline is later than the command's.
             let deadline = until.plus(self.config.admin_timeout);
             if self.admin.send(platform, Purpose::Abort { queue, cid }, entry, deadline) {
                 self.counters.aborts += 1;
@@ -102,7 +106,8 @@ impl Driver {
         until
     }
 
-    /// Begins to make a broken queue anew, if no other admin command has to be waited for.
+    /// Starts recreating a broken queue, unless a serialised admin command is in flight. Returns true if it
+    /// sent a command.
     pub(super) fn recreate_queues<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         if self.admin.is_busy() {
             return false;
@@ -119,7 +124,7 @@ impl Driver {
         true
     }
 
-    /// Makes a queue for a branch that has none, once that has taken its memory back.
+    /// Creates the queue pair of a read queue that has none, once that queue has released its buffers.
     fn create_delegated_queue<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let is_wanted = |io: &IoQueue| io.absent && io.delegated.as_ref().is_some_and(Handshake::is_idle);
         let Some(queue) = self.queues.iter().position(is_wanted) else { return false };
@@ -127,7 +132,7 @@ impl Driver {
         true
     }
 
-    /// A step of making a queue anew is done.
+    /// Handles the completion of one step of recreating a queue, and sends the next.
     pub(super) fn recreate_step_done<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -137,12 +142,13 @@ impl Driver {
         status: Status,
     ) {
         if !status.is_success() {
-            self.reset(platform, now, "it could not make a queue anew");
+            self.reset(platform, now, "an I/O queue could not be recreated");
             return;
         }
         match what {
             RecreateStep::DeleteSubmissions => {
-                // What ended before the deletion has its completion there; all else the controller let go of.
+                // Commands that finished before the deletion have completions; the controller dropped the
+                // rest.
                 self.collect_queue(platform, now, queue);
                 if !matches!(self.phase, Phase::Ready) {
                     return;
@@ -151,7 +157,7 @@ impl Driver {
                 self.release(queue);
                 self.send_recreate_step(platform, now, queue, RecreateStep::DeleteCompletions);
             }
-            // It is made when the branch is ready for it.
+            // A delegated queue pair is created later, when its read queue is ready.
             RecreateStep::DeleteCompletions if self.queues[queue].delegated.is_some() => {}
             RecreateStep::DeleteCompletions => {
                 self.send_recreate_step(platform, now, queue, RecreateStep::CreateCompletions)
@@ -172,7 +178,7 @@ impl Driver {
         }
     }
 
-    /// Brings the doorbells in memory of one queue back to 0, as its rings are.
+    /// Zeroes the shadow doorbells and event indexes of one queue, to match its emptied rings.
     fn clear_shadow_doorbells<P: Platform>(&self, platform: &mut P, queue: usize) {
         let id = usize::from(self.queues[queue].ring.id());
         let stride = self.doorbells.stride_bytes as usize;
@@ -185,7 +191,7 @@ impl Driver {
         }
     }
 
-    /// Resets the controller, or ends where that was done too often.
+    /// Resets the controller, or ends the driver after too many consecutive resets.
     pub(super) fn reset<P: Platform>(&mut self, platform: &mut P, now: Instant, reason: &'static str) {
         if self.consecutive_resets >= self.config.resets_max {
             self.end(platform, EndReason::TooManyResets(self.consecutive_resets));
@@ -209,7 +215,7 @@ impl Driver {
         self.disable(platform, now, false);
     }
 
-    /// The end: what is under way fails, and its memory is free only if the controller cannot reach it.
+    /// Ends the driver and fails all commands. In-flight buffers are released only if DMA was disabled.
     pub(super) fn end<P: Platform>(&mut self, platform: &mut P, reason: EndReason) {
         let dma_disabled = platform.disable_dma();
         self.dma_possible = !dma_disabled;

@@ -1,4 +1,5 @@
-//! What is looked up while I/O goes on: events, health, changed namespaces, queues to be made anew.
+//! Admin work that runs concurrently with I/O: asynchronous events, health, namespace changes and queue
+//! resets.
 
 use std::time::Duration;
 
@@ -15,11 +16,11 @@ use crate::platform::Platform;
 use crate::smart::Health;
 use crate::status::Status;
 
-/// The least time between two asynchronous events: a controller that has nothing else to say cannot keep us busy.
+/// Minimum interval between asynchronous events, so that an event storm cannot monopolise the thread.
 const EVENT_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 impl Driver {
-    /// Sends the admin command that is due, if one is; `true` if so.
+    /// Sends the next admin command that is due. Returns true if one was sent.
     pub(super) fn housekeep<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         if self.recreate_queues(platform, now) {
             return true;
@@ -41,7 +42,7 @@ impl Driver {
         }
         let Some(query) = self.queries.pop_front() else { return false };
         let page = platform.control_bus(Layout::LOG);
-        // The number of dwords is 0's based; reading a log lets its event come again.
+        // The dword count is 0's based. Reading a log page unmasks its event type.
         let get_log = |page_id: u32, bytes: u32| {
             let dwords = bytes / 4 - 1;
             Entry::new(admin::GET_LOG).namespace(u32::MAX).prps(page, 0).dword(10, page_id | dwords << 16)
@@ -61,7 +62,7 @@ impl Driver {
         sent
     }
 
-    /// Has the SMART log read; an [`Event::Health`] follows.
+    /// Schedules a read of the SMART log. The result arrives as an [`Event::Health`].
     pub fn ask_health(&mut self) {
         self.enqueue_query(Query::Smart);
     }
@@ -80,7 +81,7 @@ impl Driver {
                 self.emit(Event::Health(Box::new(Health::parse(&page))));
             }
             Query::Smart | Query::Errors => {}
-            // Whatever the list says: all are looked at, there are few.
+            // There are few namespaces, so ignore the list's contents and identify them all again.
             Query::Changed => {
                 (0..self.namespaces.len()).for_each(|index| self.enqueue_query(Query::Namespace(index)))
             }
@@ -90,7 +91,7 @@ impl Driver {
         }
     }
 
-    /// An asynchronous event (Base 2.0, 5.2): its log is read, which lets the next one come.
+    /// Handles an asynchronous event (Base 2.0, 5.2) and schedules the log page read that unmasks the next.
     pub(super) fn async_event_done(&mut self, now: Instant, completion: Completion) {
         self.next_event_at = now.plus(EVENT_INTERVAL_MIN);
         if !completion.status.is_success() {

@@ -3,20 +3,21 @@
 //! ```text
 //!            +--> Disabling --> Enabling --> Setup --> Ready --+--> ShuttingDown --> Ended
 //!   new -----+        ^                                        |
-//!                     +---------- reset -----------------------+--> Ended (gone, no answer, cache lost, ...)
+//!                     +---------- reset -----------------------+--> Ended (removed, hung, cache lost, ...)
 //! ```
 //!
-//! The caller turns it: [`Driver::turn`] looks at registers and completions, takes the next step, sends what waits and
-//! rings each doorbell once. Between turns it takes requests ([`Driver::submit`]) and gives outcomes and events.
+//! The caller polls the driver: [`Driver::turn`] checks registers and completions, advances the state
+//! machine, sends pending retries and rings each doorbell once. Between polls the driver accepts requests
+//! ([`Driver::submit`]) and returns outcomes and events.
 //!
-//! What happens to a late command: its abort is asked for; if that does not help its queue is deleted and made anew;
-//! if that does not, the controller is reset; if that does not, the driver ends, cuts the controller off from memory
-//! and fails everything. A command is sent again after a queue or the controller was reset, up to
-//! [`Config::attempts_max`] times: whoever asked has no answer yet, so nothing was ordered after it.
+//! A timeout escalates in steps. The driver aborts the command, then deletes and recreates its queue, then
+//! resets the controller, and finally ends, which disables DMA and fails all commands. After a queue or
+//! controller reset a command is sent again, up to [`Config::attempts_max`] times in total. This is safe
+//! because the caller has no completion yet, so it cannot have ordered anything after the command.
 //!
-//! A controller that loses its volatile cache behind the driver's back must not look as if it had kept it. Where its
-//! registers show that it failed or lost power (fatal status, not ready by itself, the admin queue's address gone) and
-//! acknowledged writes were not flushed, the driver ends with [`EndReason::LostCache`].
+//! The loss of a volatile write cache must never go unreported. If the registers show a failure or power loss
+//! (fatal status, ready bit cleared unexpectedly, or admin queue address lost) while acknowledged writes are
+//! unflushed, the driver ends with [`EndReason::LostCache`].
 
 mod admin;
 mod complete;
@@ -48,10 +49,10 @@ use crate::platform::Platform;
 use crate::register::Cap;
 use crate::ring::{Doorbells, Ring};
 
-/// Events kept for a caller that does not take them.
+/// Maximum number of undelivered events. Further events are dropped.
 const EVENTS_MAX: usize = 256;
 
-/// A controller and all that is known of it.
+/// The state machine that drives one NVMe controller.
 #[derive(Debug)]
 pub struct Driver {
     config: Config,
@@ -61,32 +62,32 @@ pub struct Driver {
     admin: Admin,
     queues: Vec<IoQueue>,
     info: Option<ControllerInfo>,
-    /// Whether the volatile cache is there and on.
+    /// Whether a volatile write cache is present and enabled.
     cached: bool,
     namespaces: Vec<Namespace>,
-    /// What is still to be looked up.
+    /// Housekeeping queries that have not been sent yet.
     queries: VecDeque<Query>,
-    /// No event request before this time.
+    /// Earliest time for the next Asynchronous Event Request.
     next_event_at: Instant,
-    /// The controller takes no event requests.
+    /// The controller rejects Asynchronous Event Requests.
     no_events: bool,
-    /// Deadlines are looked at from this time on.
+    /// When deadlines are next checked.
     check_at: Instant,
-    /// The controller's status is looked at from this time on.
+    /// When CSTS is next checked.
     watch_at: Instant,
-    /// Resets since the last command that was done.
+    /// Controller resets since the last successful I/O command.
     consecutive_resets: u8,
     outcomes: VecDeque<Outcome>,
     events: VecDeque<Event>,
     counters: Counters,
-    /// It ended and could not cut the controller off.
+    /// The driver ended but could not disable the controller's DMA.
     dma_possible: bool,
-    /// Branches can take memory back.
+    /// A read queue can release its buffers.
     released: bool,
 }
 
 impl Driver {
-    /// A driver for a controller that nobody else uses. Turn it to bring the controller up.
+    /// Creates a driver with exclusive use of a controller. Call [`Self::turn`] to initialise the controller.
     #[must_use]
     pub fn new(config: Config) -> Self {
         let layout = config.layout;
@@ -118,7 +119,7 @@ impl Driver {
         }
     }
 
-    /// Looks at everything once; `true` if there was anything.
+    /// Polls registers, completions and deadlines once. Returns true if it made progress.
     pub fn turn<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let mut worked = match self.phase {
             Phase::Ended(_) => return false,
@@ -141,7 +142,7 @@ impl Driver {
         worked
     }
 
-    /// Tells the controller of what was submitted since the last turn.
+    /// Rings the doorbells for the commands submitted since the last poll.
     pub fn ring<P: Platform>(&mut self, platform: &mut P) {
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             return;
@@ -154,13 +155,13 @@ impl Driver {
         }
     }
 
-    /// Whether commands were taken that the controller was not told of.
+    /// Returns true if commands are queued for which the doorbell has not been rung.
     #[must_use]
     pub fn has_unrung(&self) -> bool {
         self.queues.iter().any(|queue| !queue.absent && queue.ring.has_unrung())
     }
 
-    /// When to take the next turn if nothing else happens.
+    /// Returns the latest time at which [`Self::turn`] must be called again.
     #[must_use]
     pub fn next_turn(&self, now: Instant) -> Instant {
         match self.phase {
@@ -176,23 +177,23 @@ impl Driver {
         }
     }
 
-    /// The next outcome.
+    /// Removes and returns the oldest outcome.
     pub fn pop_outcome(&mut self) -> Option<Outcome> {
         self.outcomes.pop_front()
     }
 
-    /// The next event.
+    /// Removes and returns the oldest event.
     pub fn pop_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// Whether commands are taken.
+    /// Returns true if the driver accepts requests.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         matches!(self.phase, Phase::Ready)
     }
 
-    /// Why it ended, if it did.
+    /// Returns the reason the driver ended, or `None` while it runs.
     #[must_use]
     pub fn ended(&self) -> Option<&EndReason> {
         match &self.phase {
@@ -201,58 +202,59 @@ impl Driver {
         }
     }
 
-    /// Whether it ended without a way to keep the controller from its memory: control memory must stay, too.
+    /// Returns true if the driver ended without disabling DMA. Control memory must then not be freed either.
     #[must_use]
     pub fn holds_memory(&self) -> bool {
         self.dma_possible
     }
 
-    /// What the controller says of itself, once it was asked.
+    /// Returns the Identify Controller data, once it has been read.
     #[must_use]
     pub fn info(&self) -> Option<&ControllerInfo> {
         self.info.as_ref()
     }
 
-    /// The namespaces that can be used, ascending.
+    /// Returns the usable namespaces in ascending order of ID.
     pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
         self.namespaces.iter().filter(|namespace| !namespace.gone)
     }
 
-    /// The namespaces that are there and cannot be used, ascending, and why.
+    /// Returns the ID of each active but unusable namespace, in ascending order, with the reason.
     pub fn unusable_namespaces(&self) -> impl Iterator<Item = (u32, &IdentifyError)> {
         self.namespaces.iter().filter_map(|namespace| Some((namespace.nsid, namespace.unusable.as_ref()?)))
     }
 
-    /// The namespace of that number.
+    /// Returns the usable namespace with ID `nsid`.
     #[must_use]
     pub fn namespace(&self, nsid: u32) -> Option<&Namespace> {
         self.namespaces().find(|namespace| namespace.nsid == nsid)
     }
 
-    /// Whether completed writes may rest in a volatile cache.
+    /// Returns true if completed writes may reside in a volatile cache.
     #[must_use]
     pub fn volatile_cache(&self) -> bool {
         self.cached
     }
 
-    /// What it did so far.
+    /// Returns the driver's cumulative counters.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Commands under way or waiting, over all queues.
+    /// Returns the number of commands in flight or awaiting a retry, over all queues.
     #[must_use]
     pub fn in_use(&self) -> usize {
         self.queues.iter().map(IoQueue::used).sum()
     }
 
-    /// Whether branches should take a turn soon, since this was asked last: what they have under way has ended without an interrupt.
+    /// Returns and clears the flag that tells the caller to wake the read queues. It is set when their
+    /// commands have ended without an interrupt.
     pub fn take_released(&mut self) -> bool {
         std::mem::take(&mut self.released)
     }
 
-    /// The controller has let go of I/O queue `queue`.
+    /// Notifies the read queue, if any, that the controller has stopped using I/O queue `queue`.
     fn release(&mut self, queue: usize) {
         if let Some(handshake) = &self.queues[queue].delegated {
             handshake.release();

@@ -1,4 +1,4 @@
-//! An I/O queue: its rings and the commands in it.
+//! An I/O queue pair: its rings and its command slots.
 
 use ashlar_env::Instant;
 
@@ -8,32 +8,32 @@ use crate::command::Entry;
 use crate::completion::Completion;
 use crate::ring::Ring;
 
-/// Where a command stands.
+/// The state of a command slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// No command.
+    /// The slot is unused.
     Free,
-    /// The controller does not have it; it is sent from this time on.
+    /// The command awaits a retry, which is sent at or after this time.
     Waiting(Instant),
-    /// The controller has it until this time.
+    /// The command is in flight, with this deadline.
     Running(Instant),
-    /// It is late: its abort was asked for, and has until this time.
+    /// The command timed out and is being aborted, with this deadline for the abort.
     Aborting(Instant),
 }
 
-/// A place for one command.
+/// The tracking state of one command.
 #[derive(Clone, Debug)]
 pub(super) struct Slot {
     pub(super) stage: Stage,
-    /// Which use of the slot: the high half of the command identifier.
+    /// Counts the uses of this slot. Forms the high byte of the command identifier.
     pub(super) generation: u8,
     pub(super) token: u64,
     pub(super) nsid: u32,
     pub(super) operation: Operation,
     pub(super) entry: Entry,
-    /// How often it was sent.
+    /// Number of times the command was sent.
     pub(super) attempts: u8,
-    /// Of a flush: how many cached changes it covers.
+    /// For a flush: the namespace's count of cached writes at submission.
     pub(super) covers: u64,
 }
 
@@ -51,7 +51,7 @@ impl Slot {
         }
     }
 
-    /// Whether the controller has it.
+    /// Returns true while the controller owns the command.
     pub(super) fn in_flight(&self) -> bool {
         matches!(self.stage, Stage::Running(_) | Stage::Aborting(_))
     }
@@ -60,18 +60,18 @@ impl Slot {
 /// One I/O queue.
 #[derive(Clone, Debug)]
 pub(super) struct IoQueue {
-    /// Its number from 0.
+    /// The queue's zero-based index.
     pub(super) index: u16,
     pub(super) ring: Ring,
     pub(super) slots: Vec<Slot>,
     free: Vec<u16>,
-    /// Commands that wait to be sent (again).
+    /// Number of commands that await a retry.
     pub(super) waiting: u16,
-    /// It does not work, and is to be made anew.
+    /// The queue is stuck and must be recreated.
     pub(super) broken: bool,
-    /// The controller does not have it for now.
+    /// The queue does not currently exist on the controller.
     pub(super) absent: bool,
-    /// A branch has it, and this is no more than its place.
+    /// Set if a read queue owns the queue pair. This value is then only a placeholder.
     pub(super) delegated: Option<Handshake>,
 }
 
@@ -90,18 +90,18 @@ impl IoQueue {
         }
     }
 
-    /// Takes away slots that a shallower ring has no room for. Only before the first command.
+    /// Drops the slots that do not fit a ring of `depth` entries. Call only before the first command.
     pub(super) fn shrink(&mut self, depth: u16) {
         self.slots.truncate(usize::from(depth) - 1);
         self.free.retain(|slot| *slot < depth - 1);
     }
 
-    /// A free slot, which stays free until its stage is set.
+    /// Allocates a slot. Its stage remains `Free` until the caller sets it.
     pub(super) fn allocate(&mut self) -> Option<u16> {
         self.free.pop()
     }
 
-    /// Gives a slot back.
+    /// Returns a slot to the free list.
     pub(super) fn free(&mut self, slot: u16) {
         self.slots[usize::from(slot)].stage = Stage::Free;
         self.free.push(slot);
@@ -111,30 +111,30 @@ impl IoQueue {
         !self.free.is_empty()
     }
 
-    /// The slots in use.
+    /// Returns the number of slots in use.
     pub(super) fn used(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// The slot that a command identifier names, if the controller has such a command.
+    /// Returns the slot of the in-flight command with identifier `cid`.
     pub(super) fn find(&self, cid: u16) -> Option<u16> {
         let index = cid & 0xFF;
         let slot = self.slots.get(usize::from(index))?;
         (slot.generation == (cid >> 8) as u8 && slot.in_flight()).then_some(index)
     }
 
-    /// The slot whose command `completion` ends, if it fits any that the controller has.
+    /// Returns the slot of the in-flight command that `completion` matches.
     pub(super) fn ended(&self, completion: &Completion) -> Option<u16> {
         let fits = completion.sq_id == self.ring.id() && completion.sq_head < self.ring.depth();
         self.find(completion.cid).filter(|_| fits)
     }
 
-    /// The identifier of the command in a slot. Never FFFFh, as there are at most 255 slots.
+    /// Returns the identifier of the command in `slot`. It is never FFFFh, as there are at most 255 slots.
     pub(super) fn cid(&self, slot: u16) -> u16 {
         u16::from(self.slots[usize::from(slot)].generation) << 8 | slot
     }
 
-    /// Slots in a stage that the controller has.
+    /// Returns the slots whose commands the controller owns.
     pub(super) fn in_flight(&self) -> Vec<u16> {
         let slots = (0_u16..).zip(&self.slots);
         slots.filter(|(_, slot)| slot.in_flight()).map(|(index, _)| index).collect()

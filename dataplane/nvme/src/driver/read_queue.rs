@@ -1,18 +1,19 @@
-//! An I/O queue that another thread than the driver's reads by.
+//! Per-reactor I/O queue pairs, through which threads other than the driver's read.
 //!
-//! The driver makes the queue's rings, and deletes them; while the controller has them, the [`ReadQueue`] alone uses them. Between the two
-//! is a [`Handshake`]:
+//! The driver creates and deletes the queue pair on the controller. While it exists, only the [`ReadQueue`]
+//! touches its rings. The two sides coordinate through a [`Handshake`]:
 //!
 //! ```text
-//!      +----------------------------- taken back --------------------------------+
-//!      v                                                                         |
-//!    Idle --made--> Open --reset, deletion--> Closing --confirmed--> Released ---+
-//!                    |                          ^  |
-//!                    +--> Troubled -------------+  +--the end--> Ended, or Held where the controller was not cut off
+//!   +------------------------------- buffers released -------------------------------+
+//!   v                                                                                |
+//! Idle --created--> Open --reset or deletion--> Closing --confirmed--> Released -----+
+//!                    |                           ^   |
+//!                    +--> ResetRequested --------+   +--driver ends--> Ended, or Held if DMA is still possible
 //! ```
 //!
-//! The branch takes its memory back when the controller has let go of it, and the driver makes the queue anew only after that. A branch
-//! tries nothing twice: whoever reads by it can ask the driver's thread for what it could not read.
+//! The read queue releases its buffers once the controller has stopped using them, and only then does the
+//! driver recreate the queue pair. A read queue never retries: its caller can forward a failed read to the
+//! driver's thread.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,23 +31,23 @@ use crate::identify::ControllerInfo;
 use crate::platform::Platform;
 use crate::ring::Doorbells;
 
-/// Where a branch's queue stands.
+/// The state of a delegated queue pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum State {
-    /// The controller does not have it, and the branch has nothing under way.
+    /// The queue pair does not exist on the controller, and no command is in flight.
     Idle,
-    /// The branch may use it.
+    /// The read queue may submit commands.
     Open,
-    /// The branch wants it made anew.
+    /// The read queue has asked the driver to recreate the queue pair.
     ResetRequested,
-    /// The driver is taking it away: the branch leaves it alone, but its memory is the controller's yet.
+    /// The driver is deleting the queue pair. It must not be used, but the controller still owns its buffers.
     Closing,
-    /// The controller has let go of it.
+    /// The controller has stopped using the queue pair and its buffers.
     Released,
     /// The driver has ended.
     Ended,
-    /// The same, and the controller may go on with the branch's memory.
+    /// The driver has ended, and the controller may still access the read queue's buffers.
     Held,
 }
 
@@ -60,14 +61,14 @@ const STATES: [State; 7] = [
     State::Held,
 ];
 
-/// What a driver and a branch tell each other.
+/// The state shared between the driver and one read queue.
 #[derive(Clone, Debug)]
 pub(super) struct Handshake(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     state: AtomicU8,
-    /// Whether the controller looks at doorbells in memory; settled before the queue is open.
+    /// Whether the controller uses shadow doorbells. Set before the queue opens.
     shadow: AtomicBool,
 }
 
@@ -80,32 +81,33 @@ impl Handshake {
         STATES[usize::from(self.0.state.load(Ordering::Acquire))]
     }
 
-    /// Goes on to what `next` says, if it says anything.
+    /// Atomically moves to the state that `next` returns, if any.
     fn transition(&self, next: impl Fn(State) -> Option<State>) {
         let next = |state: u8| next(STATES[usize::from(state)]).map(|state| state as u8);
         let _ = self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
     }
 
-    /// The controller has the queue.
+    /// Signals that the queue pair exists on the controller.
     pub(super) fn open(&self, shadow: bool) {
         self.0.shadow.store(shadow, Ordering::Relaxed);
         self.transition(|state| (state == State::Idle).then_some(State::Open));
     }
 
-    /// The queue is being taken away.
+    /// Signals that the queue pair is being deleted.
     pub(super) fn close(&self) {
         self.transition(|state| {
             matches!(state, State::Open | State::ResetRequested).then_some(State::Closing)
         });
     }
 
-    /// The controller does not use the queue any more, nor the memory of its commands.
+    /// Signals that the controller no longer uses the queue pair or the buffers of its commands.
     pub(super) fn release(&self) {
         let is_closing = |state| matches!(state, State::Open | State::ResetRequested | State::Closing);
         self.transition(|state| is_closing(state).then_some(State::Released));
     }
 
-    /// The driver has ended; `dma_disabled`: the controller reaches no memory any more.
+    /// Signals that the driver has ended. `dma_disabled` is true if the controller can no longer access
+    /// memory.
     pub(super) fn end(&self, dma_disabled: bool) {
         self.transition(|state| {
             let is_free = dma_disabled || matches!(state, State::Idle | State::Released);
@@ -113,20 +115,22 @@ impl Handshake {
         });
     }
 
-    /// Whether the queue can be made.
+    /// Returns true if the driver may create the queue pair.
     pub(super) fn is_idle(&self) -> bool {
         self.state() == State::Idle
     }
 
-    /// Whether the branch asks for the queue to be made anew.
+    /// Returns true if the read queue has asked for the queue pair to be recreated.
     pub(super) fn needs_reset(&self) -> bool {
         self.state() == State::ResetRequested
     }
 }
 
 impl Driver {
-    /// Gives queue `queue` away, to be read by on any thread; `None` where it is in use, or the controller does not have it now.
-    /// The platform there must show the same registers and control memory.
+    /// Delegates I/O queue `queue` to a [`ReadQueue`], which any thread may use. That thread's platform must
+    /// map the same registers and control memory.
+    ///
+    /// Returns `None` if the queue is in use or does not currently exist on the controller.
     pub fn delegate(&mut self, queue: usize) -> Option<ReadQueue> {
         let (is_ready, shadow) = (self.is_ready(), self.doorbells.shadow);
         let io = self.queues.get_mut(queue)?;
@@ -150,26 +154,26 @@ impl Driver {
     }
 }
 
-/// An I/O queue to read by.
+/// A read-only I/O queue pair owned by a thread other than the driver's.
 #[derive(Debug)]
 pub struct ReadQueue {
     handshake: Handshake,
     io: IoQueue,
-    /// Whether its rings are of the queue that the controller has, or had last.
+    /// Whether the ring positions belong to the current, or most recent, queue pair on the controller.
     has_rings: bool,
     doorbells: Doorbells,
     config: Config,
     info: ControllerInfo,
-    /// As they were when it was made.
+    /// The namespaces at the time of delegation.
     namespaces: Vec<Namespace>,
-    /// Deadlines are looked at from this time on.
+    /// When deadlines are next checked.
     check_at: Instant,
     outcomes: VecDeque<Outcome>,
     counters: Counters,
 }
 
 impl ReadQueue {
-    /// Looks at everything once; `true` if there was anything.
+    /// Polls completions, deadlines and the driver's state once. Returns true if it made progress.
     pub fn turn<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         match self.sync_state() {
             State::Open => {
@@ -196,11 +200,11 @@ impl ReadQueue {
         }
     }
 
-    /// Takes a request to read. The controller is told in the next turn, or by [`Self::ring`]. Until its outcome the memory is the
-    /// controller's.
+    /// Queues a read. The doorbell is rung by the next [`Self::turn`] or [`Self::ring`]. The controller owns
+    /// the buffer until the request's outcome is delivered.
     ///
     /// # Errors
-    /// [`Refused`]; nothing was sent, and there will be no outcome.
+    /// [`Refused`] if the request was rejected. Nothing was sent, and no outcome follows.
     pub fn submit<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -222,61 +226,61 @@ impl ReadQueue {
         Ok(())
     }
 
-    /// Tells the controller of what was submitted since the last turn.
+    /// Rings the doorbell for the commands submitted since the last poll.
     pub fn ring<P: Platform>(&mut self, platform: &mut P) {
         if self.sync_state() == State::Open {
             self.io.ring.ring(platform, self.doorbells);
         }
     }
 
-    /// Whether commands were taken that the controller was not told of.
+    /// Returns true if commands are queued for which the doorbell has not been rung.
     #[must_use]
     pub fn has_unrung(&self) -> bool {
         self.is_open() && self.io.ring.has_unrung()
     }
 
-    /// Whether as many commands are under way as the queue holds.
+    /// Returns true if every command slot is in use.
     #[must_use]
     pub fn is_full(&self) -> bool {
         !self.io.has_room()
     }
 
-    /// Whether the controller has the queue: else it is being made anew.
+    /// Returns true if the queue pair is usable, and false while it is being recreated.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.handshake.state() == State::Open
     }
 
-    /// Whether the driver has ended: the branch is of no more use.
+    /// Returns true if the driver has ended, which makes this queue permanently unusable.
     #[must_use]
     pub fn ended(&self) -> bool {
         matches!(self.handshake.state(), State::Ended | State::Held)
     }
 
-    /// When to take the next turn if nothing else happens.
+    /// Returns the latest time at which [`Self::turn`] must be called again.
     #[must_use]
     pub const fn next_turn(&self) -> Instant {
         self.check_at
     }
 
-    /// The next outcome.
+    /// Removes and returns the oldest outcome.
     pub fn pop_outcome(&mut self) -> Option<Outcome> {
         self.outcomes.pop_front()
     }
 
-    /// What it did so far.
+    /// Returns this queue's cumulative counters.
     #[must_use]
     pub const fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Commands under way.
+    /// Returns the number of commands in flight.
     #[must_use]
     pub fn in_use(&self) -> usize {
         self.io.used()
     }
 
-    /// Where the queue stands. One that was made anew has empty rings.
+    /// Loads the shared state, and rewinds the rings if the queue pair was recreated.
     fn sync_state(&mut self) -> State {
         let state = self.handshake.state();
         if state == State::Open && !self.has_rings {

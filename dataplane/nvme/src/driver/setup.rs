@@ -1,4 +1,4 @@
-//! Bringing a controller up: disable, enable, and then admin commands one after the other (Base 2.0, 3.5.1).
+//! Controller initialisation: disable, enable, then a sequence of admin commands (Base 2.0, 3.5.1).
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::layout::{ADMIN_DEPTH, DEPTHS, Layout};
 use crate::platform::Platform;
 use crate::register::{self, CC_ENABLE_BIT, CC_ENABLED, CC_SHUTDOWN, Cap, at};
 
-/// Where the driver stands.
+/// The driver's lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     New,
-    /// Until it is not ready; `first`: nobody of ours had it before.
+    /// Waiting for CSTS.RDY to clear. `first` is true until this driver has enabled the controller once.
     Disabling {
         until: Instant,
         first: bool,
@@ -36,7 +36,7 @@ pub(super) enum Phase {
     Ended(EndReason),
 }
 
-/// The admin commands of the set-up, in their order.
+/// The admin commands of initialisation, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Identify,
@@ -45,21 +45,21 @@ pub(super) enum Step {
     Cache,
     Events,
     Doorbells,
-    /// Active namespaces above this number.
+    /// Lists the active namespaces above this ID.
     List(u32),
     Namespace(usize),
     CreateCompletions(usize),
     CreateSubmissions(usize),
 }
 
-/// Events that are asked for: health, namespaces, firmware activation.
+/// The asynchronous events to enable: health, namespace changes and firmware activation.
 const EVENTS_WANTED: u32 = 0x1F | 1 << 8 | 1 << 9;
 
-/// How often the list of namespaces is asked for at most.
+/// Maximum number of requests for the active namespace list.
 const LISTS_MAX: usize = 4;
 
 impl Driver {
-    /// Takes the next step of a phase that is decided by registers.
+    /// Advances a phase that waits on registers. Returns true if it made progress.
     pub(super) fn advance<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let phase = self.phase.clone();
         if phase == Phase::New {
@@ -69,7 +69,7 @@ impl Driver {
             self.end(platform, EndReason::Gone);
             return true;
         };
-        // It may fail, too, while it is being reset: what it had cached is as lost then.
+        // A controller can also fail during a reset, which loses its cache just the same.
         if csts.fatal() && self.cache_is_lost() {
             self.end(platform, EndReason::LostCache);
             return true;
@@ -77,7 +77,7 @@ impl Driver {
         match phase {
             Phase::Disabling { first, .. } if !csts.ready() => self.disabled(platform, now, first),
             Phase::Enabling { .. } if csts.fatal() => {
-                self.reset(platform, now, "it failed while it was enabled")
+                self.reset(platform, now, "fatal controller status while enabling")
             }
             Phase::Enabling { .. } if csts.ready() => {
                 if !self.admin_queue_intact(platform) && self.cache_is_lost() {
@@ -97,7 +97,7 @@ impl Driver {
         true
     }
 
-    /// The first look at a controller.
+    /// Checks the controller's capabilities and starts the first reset.
     fn begin<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let low = platform.register(at::CAP);
         let cap = Cap(u64::from(platform.register(at::CAP + 4)) << 32 | u64::from(low));
@@ -110,16 +110,16 @@ impl Driver {
         let unsupported = if !cap.has_nvm() {
             Some("no NVM command set")
         } else if cap.page_shift_min() != 12 {
-            Some("no pages of 4 KiB")
+            Some("no support for 4 KiB pages")
         } else if cap.entries_max() < u32::from(DEPTHS.0) {
-            Some("queues of one entry")
+            Some("a maximum queue size of 1 entry")
         } else if last_doorbell > u64::from(platform.register_bytes()) {
             Some("fewer doorbells than queues")
         } else {
             None
         };
         if platform.control_bytes() < self.config.layout.total_bytes() {
-            self.end(platform, EndReason::Registers("less control memory than its queues take"));
+            self.end(platform, EndReason::Registers("less control memory than its queues need"));
         } else if let Some(unsupported) = unsupported {
             self.end(platform, EndReason::Registers(unsupported));
         } else {
@@ -132,7 +132,7 @@ impl Driver {
         true
     }
 
-    /// Asks the controller to stop.
+    /// Clears CC.EN to disable the controller.
     pub(super) fn disable<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
         let cc = platform.register(at::CC);
         platform.set_register(at::CC, cc & !CC_ENABLE_BIT & !(CC_SHUTDOWN | CC_SHUTDOWN << 1));
@@ -143,20 +143,20 @@ impl Driver {
         Duration::from_millis(self.cap.timeout_ms() + 500)
     }
 
-    /// Whether the registers that survive a reset, and no loss of power, are as they were set.
+    /// Returns true if ASQ still holds the driver's address. ASQ survives a reset but not a power loss.
     fn admin_queue_intact<P: Platform>(&self, platform: &mut P) -> bool {
         let expected = platform.control_bus(Layout::ADMIN_SUBMISSIONS);
         platform.register(at::ASQ) == expected as u32
             && platform.register(at::ASQ + 4) == (expected >> 32) as u32
     }
 
-    /// Whether a loss of power would have lost what was acknowledged.
+    /// Returns true if a power loss now would lose acknowledged writes.
     pub(super) fn cache_is_lost(&self) -> bool {
         let trusted = self.planted(Planted::TrustLostCache);
         self.cached && !trusted && self.namespaces.iter().any(Namespace::dirty)
     }
 
-    /// The controller has stopped: nothing that it was given is its own any more. Enables it.
+    /// Takes back all commands from a controller that has stopped, then enables it.
     fn disabled<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
         if !first && !self.admin_queue_intact(platform) && self.cache_is_lost() {
             self.end(platform, EndReason::LostCache);
@@ -183,13 +183,14 @@ impl Driver {
         self.phase = Phase::Enabling { until: now.plus(self.ready_timeout()) };
     }
 
-    /// Sends the command of a step; where there is none for it, that of the next.
+    /// Sends the command for `step`, skipping ahead over steps that do not apply.
     pub(super) fn start_step<P: Platform>(&mut self, platform: &mut P, now: Instant, step: Step) {
         let mut step = Some(step);
         while let Some(this) = step {
             if let Some(entry) = self.step_entry(platform, this) {
                 if this == Step::Limits {
-                    // Where it answers without a word, what it said before is no limit.
+                    // If the controller returns no data, the previous Identify page must not be read as
+                    // limits.
                     platform.store(Layout::IDENTIFY, &[0; PAGE_BYTES]);
                 }
                 self.phase = Phase::Setup(this);
@@ -203,9 +204,9 @@ impl Driver {
         self.finish_setup(now);
     }
 
-    /// The step after `step`, in the order of [`Step`]; `None` after the last.
+    /// Returns the step that follows `step`, or `None` after the last.
     fn after(&self, step: Step) -> Option<Step> {
-        // Those of branches are made when these are ready for them.
+        // Delegated queue pairs are created later, when their read queues are ready.
         let own = |index: &usize| self.queues[*index].delegated.is_none();
         let queue = |index: usize| (index..self.queues.len()).find(own).map(Step::CreateCompletions);
         match step {
@@ -275,7 +276,7 @@ impl Driver {
             .dword(11, u32::from(ring.id()) << 16 | 1)
     }
 
-    /// Takes what a step's command brought, and goes on to the next.
+    /// Processes the result of an initialisation step and starts the next.
     pub(super) fn step_done<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -315,7 +316,7 @@ impl Driver {
                 self.after(step)
             }
             Step::Cache => {
-                // Where it cannot be known, writes may be lost.
+                // If the query failed, assume that the cache is enabled and writes can be lost.
                 self.cached = !succeeded || completion.result & 1 != 0;
                 self.after(step)
             }
@@ -360,7 +361,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Notes the namespaces of a list; returns the next step. After a reset the namespaces are those there were.
+    /// Records the namespaces of an active list and returns the next step. Known namespaces survive a reset.
     fn listed<P: Platform>(&mut self, platform: &mut P, above: u32) -> Option<Step> {
         let page = self.page(platform, Layout::IDENTIFY);
         let found = active_namespaces(&page, above);
@@ -379,7 +380,7 @@ impl Driver {
         }
     }
 
-    /// Notes what a namespace is; returns the next step.
+    /// Records a namespace's Identify data and returns the next step.
     fn namespace_identified<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -390,7 +391,7 @@ impl Driver {
         self.after(Step::Namespace(index))
     }
 
-    /// Reads what a namespace is now, from the page at `at`.
+    /// Updates a namespace from the Identify Namespace page at offset `at` of control memory.
     pub(super) fn refresh_namespace<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -426,7 +427,8 @@ impl Driver {
         self.emit(Event::Ready);
     }
 
-    /// Asks the controller to write back its cache and stop; it then ends with [`EndReason::Closed`].
+    /// Starts a normal shutdown, in which the controller writes back its cache and stops. The driver then
+    /// ends with [`EndReason::Closed`].
     pub fn shut_down<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         if matches!(self.phase, Phase::Ended(_) | Phase::ShuttingDown { .. }) {
             return;
@@ -436,7 +438,7 @@ impl Driver {
         self.phase = Phase::ShuttingDown { until: now.plus(self.ready_timeout()) };
     }
 
-    /// Makes a queue anew, beginning with its deletion.
+    /// Sends the admin command for one step of recreating a queue.
     pub(super) fn send_recreate_step<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -456,7 +458,7 @@ impl Driver {
         self.check_at = self.check_at.min(deadline);
     }
 
-    /// Takes back the commands of a queue that the controller has no more: each is sent again, or ends.
+    /// Retries or fails each in-flight command of a queue that no longer exists on the controller.
     pub(super) fn requeue_in_flight(&mut self, queue: usize, now: Instant) {
         self.queues[queue].absent = true;
         self.queues[queue].broken = false;

@@ -1,4 +1,4 @@
-//! Taking requests: checked, made into commands, sent.
+//! Request submission: validation, command encoding and queueing.
 
 use ashlar_env::Instant;
 
@@ -12,11 +12,11 @@ use crate::platform::Platform;
 use crate::pointer::set_data_pointer;
 
 impl Driver {
-    /// Takes a request for I/O queue `queue`. The controller is told in the next turn, or by [`Self::ring`]. Until its
-    /// outcome the memory is the controller's.
+    /// Queues a request on I/O queue `queue`. The doorbell is rung by the next [`Self::turn`] or
+    /// [`Self::ring`]. The controller owns the buffer until the request's outcome is delivered.
     ///
     /// # Errors
-    /// [`Refused`]; nothing was sent, and there will be no outcome.
+    /// [`Refused`] if the request was rejected. Nothing was sent, and no outcome follows.
     pub fn submit<P: Platform>(
         &mut self,
         platform: &mut P,
@@ -47,7 +47,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Whether queue `queue` takes a command now.
+    /// Returns true if I/O queue `queue` can accept a command now.
     #[must_use]
     pub fn has_room(&self, queue: usize) -> bool {
         let io = self.queues.get(queue);
@@ -55,7 +55,7 @@ impl Driver {
             && io.is_some_and(|io| io.has_room() && !io.absent && !io.broken && io.delegated.is_none())
     }
 
-    /// Sends the commands that wait for it and whose time has come; `true` if there were any.
+    /// Sends the retries that are due. Returns true if there were any.
     pub(super) fn send_waiting<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let deadline = now.plus(self.config.io_timeout);
         let mut any = false;
@@ -80,7 +80,7 @@ impl Driver {
     }
 }
 
-/// Sends the command for a request that [`check`] let pass; when it is late.
+/// Queues the command for a request that passed [`check`]. Returns its deadline.
 pub(super) fn begin<P: Platform>(
     io: &mut IoQueue,
     platform: &mut P,
@@ -110,7 +110,7 @@ pub(super) fn begin<P: Platform>(
     Ok(deadline)
 }
 
-/// Sends the command of a slot under a new identifier.
+/// Queues the command in `slot` under a new command identifier.
 fn send<P: Platform>(io: &mut IoQueue, platform: &mut P, slot: u16, deadline: Instant) {
     let command = &mut io.slots[usize::from(slot)];
     command.generation = command.generation.wrapping_add(1);
@@ -121,7 +121,7 @@ fn send<P: Platform>(io: &mut IoQueue, platform: &mut P, slot: u16, deadline: In
     io.ring.push(platform, &entry);
 }
 
-/// Whether the controller and the namespace can do what is asked.
+/// Validates a request against the capabilities of the controller and the namespace.
 pub(super) fn check(
     info: &ControllerInfo,
     namespace: &Namespace,
@@ -152,7 +152,7 @@ pub(super) fn check(
     Ok(())
 }
 
-/// The command for a request that [`check`] let pass. `list_at` is a page of its own.
+/// Builds the command for a request that passed [`check`]. `list_at` is the command's own PRP list page.
 fn entry<P: Platform>(
     info: &ControllerInfo,
     namespace: &Namespace,

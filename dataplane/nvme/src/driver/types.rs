@@ -1,4 +1,4 @@
-//! What a driver is told and what it tells.
+//! The driver's configuration, requests, outcomes, events and errors.
 
 use std::time::Duration;
 
@@ -8,33 +8,33 @@ use crate::platform::Run;
 use crate::smart::Health;
 use crate::status::Status;
 
-/// How a driver behaves.
+/// Queue layout, timeouts and retry limits of a driver.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// How many I/O queues, how deep.
+    /// Number and depth of the I/O queues.
     pub layout: Layout,
-    /// Whether completions raise an interrupt, 0 for those of the first I/O queue and of the admin queue, and so on; else they are only
-    /// found by looking.
+    /// Whether completions raise interrupts; otherwise they are only found by polling. Vector 0 serves the
+    /// admin queue and the first I/O queue, vector 1 the second I/O queue, and so on.
     pub interrupts: bool,
     /// How long a command may take before it is aborted.
     pub io_timeout: Duration,
-    /// How long an abort may take before the queue is made anew.
+    /// How long an abort may take before the queue is recreated.
     pub abort_timeout: Duration,
     /// How long an admin command may take before the controller is reset.
     pub admin_timeout: Duration,
-    /// How often a command is sent at most, the first time included: 1 to 255.
+    /// Maximum number of times a command is sent, including the first: 1 to 255.
     pub attempts_max: u8,
-    /// How many resets may follow each other without any command that was done in between.
+    /// Maximum number of consecutive controller resets without a successful I/O command.
     pub resets_max: u8,
-    /// How often the controller's status is looked at.
+    /// Interval at which the controller's status is polled.
     pub watch_interval: Duration,
-    /// Bugs planted for tests of tests; `None` outside them.
+    /// A bug planted to test the test harness. Always `None` in production.
     pub planted: Option<Planted>,
 }
 
 impl Config {
-    /// A command aborted after 4 s, its queue made anew after 6, the controller reset soon after: below the 30 s that
-    /// hosts give a command.
+    /// Returns the default configuration: abort a command after 4 s, recreate its queue after 6 s, and reset
+    /// the controller soon afterwards. This stays below the hosts' command timeout of 30 s.
     #[must_use]
     pub fn new(layout: Layout) -> Self {
         Self {
@@ -51,224 +51,224 @@ impl Config {
     }
 }
 
-/// A bug for the simulator to find. Production code never asks for one.
+/// A deliberate bug that the simulator must detect. Never enabled in production.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
-    /// Entries of the completion queue are taken without a look at their phase tag.
+    /// Completion queue entries are consumed without checking their phase tag.
     SkipPhase,
-    /// A command that is late is given up, and its identifier used again, while the controller still has it.
+    /// A timed-out command is abandoned and its identifier reused while the controller still owns it.
     ReuseCid,
-    /// A flush that a reset interrupted is called done.
+    /// A flush interrupted by a reset is reported as successful.
     ForgetFlush,
-    /// A command is completed when its abort is, and again when it is itself.
+    /// A command is completed twice: by its Abort's completion and by its own.
     CompleteAbortedTwice,
-    /// Memory is given back when a reset begins, before the controller has confirmed it.
+    /// Buffers are released when a reset begins, before the controller has confirmed it.
     ReleaseBeforeReset,
-    /// A controller that lost its power and came back is used on as if nothing was lost.
+    /// A controller that lost power remains in use as if its cache had survived.
     TrustLostCache,
-    /// A branch takes its memory back as soon as its queue is being taken away.
+    /// A read queue releases its buffers as soon as the deletion of its queue pair begins.
     ReleaseReadQueueEarly,
 }
 
-/// What is asked of a namespace.
+/// An I/O operation on a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Operation {
-    /// Blocks into memory.
+    /// Reads blocks into the buffer.
     Read,
-    /// Memory into blocks.
+    /// Writes the buffer to blocks.
     Write {
-        /// Durable when it completes.
+        /// Force unit access: the write is durable on completion.
         fua: bool,
     },
-    /// All that completed before is durable when it completes. No range.
+    /// Makes all previously completed writes durable. Takes no range.
     Flush,
-    /// The blocks need not be kept (Dataset Management).
+    /// Deallocates the blocks (Dataset Management).
     Deallocate,
-    /// The blocks read as zeros.
+    /// Makes the blocks read as zeros.
     WriteZeroes {
-        /// Durable when it completes.
+        /// Force unit access: the zeros are durable on completion.
         fua: bool,
-        /// They may be deallocated.
+        /// Allows the controller to deallocate the blocks.
         deallocate: bool,
     },
-    /// Memory with blocks.
+    /// Compares the buffer with the blocks.
     Compare,
-    /// The blocks are read and checked, and not transferred.
+    /// Reads and checks the blocks without transferring them.
     Verify,
 }
 
 impl Operation {
-    /// Whether it moves data.
+    /// Returns true if the operation transfers data.
     #[must_use]
     pub const fn has_data(self) -> bool {
         matches!(self, Self::Read | Self::Write { .. } | Self::Compare)
     }
 
-    /// Whether it changes blocks.
+    /// Returns true if the operation modifies blocks.
     #[must_use]
     pub const fn changes(self) -> bool {
         matches!(self, Self::Write { .. } | Self::WriteZeroes { .. } | Self::Deallocate)
     }
 
-    /// Whether it can be had in another way (zeros can be written), or be left.
+    /// Returns true if the operation can be skipped or has a fallback, such as writing zeros as data.
     #[must_use]
     pub const fn is_optional(self) -> bool {
         matches!(self, Self::WriteZeroes { .. } | Self::Deallocate)
     }
 }
 
-/// One command.
+/// A request for one I/O command.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// What the outcome will be known by; the caller's own.
+    /// A value chosen by the caller and returned in the [`Outcome`].
     pub token: u64,
-    /// The namespace.
+    /// The namespace ID.
     pub nsid: u32,
-    /// What to do.
+    /// The operation to perform.
     pub operation: Operation,
     /// The first block; 0 for a flush.
     pub lba: u64,
-    /// How many blocks; 0 for a flush.
+    /// The number of blocks; 0 for a flush.
     pub blocks: u32,
-    /// The memory, where there are data: as many bytes as the blocks have.
+    /// The buffer, for operations that transfer data. Its total length must equal that of the blocks.
     pub runs: &'a [Run],
 }
 
-/// Why a command was not taken. Nothing was sent.
+/// The reason a request was rejected. Nothing was sent to the controller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// the controller is being brought up or reset
-    #[error("the controller is not ready now")]
+    /// The controller is being initialised or reset.
+    #[error("the controller is not ready")]
     NotReady,
-    /// as many commands are under way as the queue holds
+    /// Every command slot of the queue is in use.
     #[error("the queue is full")]
     Full,
-    /// no such namespace
+    /// The namespace does not exist.
     #[error("the controller has no such namespace")]
     NoNamespace,
-    /// the range lies beyond the namespace, or is longer than a command may be
-    #[error("the namespace does not have this range, or it is too long for a command")]
+    /// The range extends past the end of the namespace or exceeds the per-command limit.
+    #[error("the range is outside the namespace or too long for one command")]
     OutOfRange,
-    /// the controller does not know the operation
-    #[error("the controller does not know this operation")]
+    /// The controller does not support the operation.
+    #[error("the controller does not support this operation")]
     Unsupported,
-    /// the memory cannot be addressed
-    #[error("the memory is not aligned, or not as long as the range")]
+    /// The controller cannot address the buffer.
+    #[error("the buffer is misaligned or its length does not match the range")]
     Misaligned,
-    /// the driver has ended
+    /// The driver has ended.
     #[error("{0}")]
     Ended(EndReason),
 }
 
-/// Why a driver ended. It never comes back; the controller may be opened anew.
+/// The reason a driver ended. This is permanent, but a new driver may reopen the controller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndReason {
-    /// its registers read as all ones
-    #[error("the controller is gone")]
+    /// The controller was removed: its registers read as all ones.
+    #[error("the controller was removed")]
     Gone,
-    /// it did not become ready, or would not stop
-    #[error("the controller did not answer within its own time-out")]
+    /// The controller did not become ready, or did not stop, in time.
+    #[error("the controller did not respond within its own timeout (CAP.TO)")]
     NoAnswer,
-    /// resets did not help
-    #[error("the controller was reset {0} times and did nothing in between")]
+    /// Repeated resets did not recover the controller.
+    #[error("the controller was reset {0} times without a successful I/O command")]
     TooManyResets(u8),
-    /// it lost power, or failed in itself, with writes in its volatile cache
+    /// The controller lost power or failed internally with writes in its volatile cache.
     #[error(
-        "the controller failed or lost power with writes in its volatile cache: what it holds is unknown"
+        "the controller failed or lost power with writes in its volatile cache: its contents are unknown"
     )]
     LostCache,
-    /// another controller answers in its place
-    #[error("another controller is there now")]
+    /// The controller's serial number or model changed across a reset.
+    #[error("the controller was replaced by a different one")]
     Replaced,
-    /// it refused a command without which it cannot be used
-    #[error("the controller refused to be set up: {0}")]
+    /// The controller failed a mandatory initialisation command.
+    #[error("controller initialisation failed: {0}")]
     Setup(Status),
-    /// what it says of itself cannot be used
+    /// The controller's Identify data is unusable.
     #[error("{0}")]
     Identify(IdentifyError),
-    /// its registers do not fit this driver
+    /// The controller's capabilities do not meet this driver's requirements.
     #[error("the controller has {0}")]
     Registers(&'static str),
-    /// it was shut down
+    /// The controller was shut down on request.
     #[error("the controller was shut down")]
     Closed,
 }
 
-/// Why a command failed.
+/// The reason a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
-    /// the controller said so, the last time it was tried
+    /// The controller returned this status on the last attempt.
     #[error("{0}")]
     Status(Status),
-    /// it took too long, as often as it was tried
-    #[error("no answer in time, {0} times")]
+    /// The command timed out. Holds the number of attempts.
+    #[error("the command timed out (attempts: {0})")]
     TimedOut(u8),
-    /// the driver ended
+    /// The driver ended.
     #[error("{0}")]
     Ended(EndReason),
 }
 
-/// Whose a command's memory is.
+/// Ownership of a command's buffer after its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Memory {
-    /// The host's again.
+    /// The host owns the buffer again.
     Free,
-    /// The controller may still use it: never to be given back.
+    /// The controller may still access the buffer, so it must never be freed or reused.
     Held,
 }
 
-/// The end of a command: each token that was taken has exactly one.
+/// The final result of a request. Every accepted request gets exactly one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// The request's.
+    /// The request's token.
     pub token: u64,
-    /// How it went.
+    /// Success, or the reason for the failure.
     pub result: Result<(), IoError>,
-    /// Whose the memory is.
+    /// Whether the buffer may be reused.
     pub memory: Memory,
 }
 
-/// What happened, for logs, metrics and whoever holds a namespace.
+/// A notification for logs, metrics and the users of a namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Set up, the first time or after a reset.
+    /// Initialisation finished, at startup or after a reset.
     Ready,
-    /// A reset of the controller began; why.
+    /// A controller reset began, for this reason.
     Reset(&'static str),
-    /// A queue is made anew, because a command did not end.
+    /// The queue with this ID is being recreated because a command did not complete.
     QueueReset(u16),
     /// An asynchronous event: its type and information.
     Asynchronous {
-        /// 0 error, 1 health, 2 notice, 6 command set, 7 vendor.
+        /// The event type: 0 error, 1 health, 2 notice, 6 command set, 7 vendor.
         kind: u8,
-        /// Which of its type.
+        /// The event within its type.
         information: u8,
     },
     /// The SMART log.
     Health(Box<Health>),
-    /// A namespace has another size or other properties.
+    /// The size or other properties of this namespace changed.
     NamespaceChanged(u32),
-    /// A namespace cannot be used any more.
+    /// This namespace is no longer usable.
     NamespaceGone(u32),
-    /// A completion that fits no command.
+    /// A completion matched no command in flight.
     SpuriousCompletion,
-    /// The end.
+    /// The driver ended.
     Ended(EndReason),
 }
 
 /// A namespace in use.
 #[derive(Clone, Debug)]
 pub struct Namespace {
-    /// Its number.
+    /// The namespace ID.
     pub nsid: u32,
-    /// What it is.
+    /// The Identify Namespace data.
     pub info: NamespaceInfo,
     pub(super) gone: bool,
-    /// Why it cannot be used, where it says what it is.
+    /// The reason the namespace is unusable, if Identify succeeded but its data was rejected.
     pub(super) unusable: Option<IdentifyError>,
-    /// How many changes were acknowledged from the volatile cache.
+    /// Number of writes acknowledged from the volatile cache.
     pub(super) cached: u64,
-    /// How many of those a flush has made durable.
+    /// Number of those writes that a flush has made durable.
     pub(super) flushed: u64,
 }
 
@@ -282,27 +282,27 @@ impl Namespace {
     }
 }
 
-/// What a driver did, since it was made.
+/// Cumulative counters since the driver was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Commands sent, again included.
+    /// Commands sent, including retries.
     pub sent: u64,
-    /// Commands that ended.
+    /// Commands that received an outcome.
     pub ended: u64,
-    /// Commands sent again.
+    /// Retries sent.
     pub retried: u64,
     /// Aborts sent.
     pub aborts: u64,
-    /// Queues made anew.
+    /// Queue resets.
     pub queue_resets: u64,
-    /// Resets of the controller.
+    /// Controller resets.
     pub resets: u64,
-    /// Completions that fit no command.
+    /// Completions that matched no command in flight.
     pub spurious_completions: u64,
 }
 
 impl Counters {
-    /// Both together.
+    /// Returns the sum of both sets of counters.
     #[must_use]
     pub const fn plus(self, other: &Self) -> Self {
         Self {

@@ -1,24 +1,27 @@
-//! What a failed command means for the disk and for whoever asked.
+//! Error classification: the effect of a failed command on the disk and on the caller.
 
 use ashlar_env::disk::DiskError;
 
 use super::types::{EndReason, IoError, Operation};
 use crate::status::{Class, Status};
 
-/// What a failed command means.
+/// The consequence of a failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The disk goes on; this is the answer. [`DiskError::Unsupported`]: it is to be done in another way, or left.
+    /// The disk remains usable and the caller gets this error. On [`DiskError::Unsupported`] the caller uses
+    /// a fallback or skips the operation.
     Refused(DiskError),
-    /// The disk goes on, and could not do this.
+    /// The command failed, but the disk remains usable.
     Failed,
-    /// What the disk holds is unknown: no more may be written to it.
+    /// The disk's contents are unknown, so it must accept no further writes.
     Latched,
 }
 
 impl Operation {
-    /// Whether it may succeed when it is sent again after this status. A flush that the controller itself failed may have lost what it was to
-    /// write back: the next one would succeed without that.
+    /// Returns true if a retry may succeed after `status`.
+    ///
+    /// A flush that failed with an internal error is never retried. It may have lost the data it was writing
+    /// back, and a retry would then succeed without that data.
     #[must_use]
     pub fn may_retry(self, status: Status) -> bool {
         status.may_retry() && (self != Self::Flush || status.class() != Class::Internal)
@@ -26,11 +29,11 @@ impl Operation {
 }
 
 impl IoError {
-    /// What it means that `operation` ended so.
+    /// Returns the consequence of `operation` failing with this error.
     #[must_use]
     pub fn verdict(&self, operation: Operation) -> Verdict {
         let class = match self {
-            // It cannot be written any more, and whoever opens it when it is back finds what had been flushed.
+            // A removed disk cannot be written, and it holds all flushed data when it is reopened.
             Self::Ended(EndReason::Gone) => return Verdict::Refused(DiskError::Gone),
             Self::Status(status) => Some(status.class()),
             Self::Ended(_) | Self::TimedOut(_) => None,
@@ -47,7 +50,7 @@ impl IoError {
         }
         let has_ended = matches!(self, Self::Ended(_));
         match operation {
-            // Nobody relies on what a deallocated block reads as; and whatever Write Zeroes left, zeros are written over it as data.
+            // No caller relies on deallocated contents, and a failed Write Zeroes is redone as a data write.
             operation if operation.is_optional() && !has_ended => Verdict::Refused(DiskError::Unsupported),
             Operation::Write { .. } | Operation::WriteZeroes { .. } | Operation::Flush => Verdict::Latched,
             Operation::Deallocate | Operation::Read | Operation::Compare | Operation::Verify => {
@@ -85,7 +88,7 @@ mod tests {
     fn a_flush_with_an_internal_error_is_not_retried() {
         let (internal, protected) = (Status::new(0, 0x06), Status::new(0, 0x20));
         assert!(WRITE.may_retry(internal) && !Operation::Flush.may_retry(internal));
-        // Aborted, not ready, a path error: it was not begun.
+        // Aborted, not ready or a path error: the flush never started.
         for status in [Status::new(0, 0x07), Status::new(0, 0x82), Status::new(3, 0x70)] {
             assert!(Operation::Flush.may_retry(status), "{status}");
         }

@@ -1,7 +1,8 @@
-//! A host of random work over the driver and the model, and the checks of what it sees.
+//! Runs a random workload through the driver against the controller model, and checks the results.
 //!
-//! 1. Faults are on, work is random. 2. Faults are off: everything ends, and a driver that ended is opened anew.
-//! 3. All blocks are read; then the power is cut, the controller opened anew, and all blocks are read again.
+//! 1. The workload runs with faults enabled.
+//! 2. Faults are disabled. Every request must complete, and a driver that ended is replaced.
+//! 3. All blocks are read, the power is cut, the controller is reopened, and all blocks are read again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,7 +20,7 @@ use crate::{
     Refused, Request, Verdict,
 };
 
-/// States that many seeds together must reach.
+/// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
     "abort",
     "ended: cache lost",
@@ -30,9 +31,9 @@ pub const MARKS: &[&str] = &[
     "failed",
     "health",
     "held",
-    "lent queue made anew",
-    "lent queue taken away",
-    "misfit",
+    "read queue recreated",
+    "read queue closed",
+    "spurious completion",
     "queue reset",
     "refused",
     "reset",
@@ -40,28 +41,28 @@ pub const MARKS: &[&str] = &[
     "shadow doorbells",
 ];
 
-/// How long an operation may take once nothing goes wrong any more, in virtual time.
+/// How long an operation may take after faults are disabled, in virtual time.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What a run found.
+/// A failed check.
 #[derive(Debug)]
 pub struct Failure {
-    /// Which check.
+    /// The name of the check.
     pub check: &'static str,
-    /// What was wrong, and the seed.
+    /// A description of the failure, including the seed.
     pub what: String,
 }
 
-/// What a run did.
+/// Statistics of a run.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Operations that ended.
+    /// Number of operations that received an outcome.
     pub operations: u64,
-    /// States that were reached, of [`MARKS`].
+    /// The [`MARKS`] that were reached.
     pub marks: BTreeSet<&'static str>,
 }
 
-/// An operation under way.
+/// An operation in flight.
 struct Work {
     operation: Operation,
     lba: u64,
@@ -69,7 +70,7 @@ struct Work {
     stamps: Vec<u64>,
     pages: Vec<usize>,
     offset: usize,
-    /// Of a flush: what it covers.
+    /// For a flush: the block versions that it covers.
     versions: Vec<u64>,
 }
 
@@ -78,7 +79,7 @@ struct Harness {
     random: Random,
     model: Model,
     driver: Driver,
-    /// Who has the second queue, in some runs.
+    /// The owner of the second queue, in runs that delegate it.
     read_queue: Option<ReadQueue>,
     was_closed: bool,
     config: Config,
@@ -87,31 +88,31 @@ struct Harness {
     work: BTreeMap<u64, Work>,
     busy: Vec<u64>,
     next: u64,
-    /// What is planned to happen, in parts per thousand of the steps.
+    /// Rates of fatal errors, power cuts and hot removals, per 1000 steps.
     controller_fault_rates: [u64; 3],
     fault_free: bool,
     report: Report,
     depth: usize,
 }
 
-/// One run with the faults of `seed`.
+/// Runs one simulation with faults derived from `seed`.
 ///
 /// # Errors
-/// The first check that failed.
+/// Returns the first check that failed.
 pub fn run(seed: u64, planted: Option<Planted>) -> Result<Report, Failure> {
     Harness::new(seed, planted, false).run()
 }
 
-/// One run without any fault: nothing is late, reset, tried again or failed.
+/// Runs one simulation without faults, in which no timeout, reset, retry or failure may occur.
 ///
 /// # Errors
-/// The first check that failed.
+/// Returns the first check that failed.
 pub fn run_fault_free(seed: u64) -> Result<Report, Failure> {
     Harness::new(seed, None, true).run()
 }
 
 fn random_faults(random: &mut Random) -> Faults {
-    // A few controllers answer no admin command at all.
+    // A few controllers never complete any admin command.
     let unresponsive = random.chance(20);
     let mut rate = |most: u64| if random.chance(350) { random.below(most) + 1 } else { 0 };
     Faults {
@@ -187,7 +188,7 @@ impl Harness {
         Ok(self.report)
     }
 
-    /// Something that happens to the whole controller.
+    /// Randomly injects a controller-wide fault or event.
     fn controller_fault(&mut self) {
         let [fail, cut, hot_remove] = self.controller_fault_rates;
         if self.random.chance(fail) {
@@ -201,7 +202,7 @@ impl Harness {
         }
     }
 
-    /// A while passes, and everybody does what there is to do.
+    /// Advances time, polls the model and the driver, and optionally submits requests.
     fn step(&mut self, submits: bool) -> Result<(), Failure> {
         self.now = self.now.plus(Duration::from_micros(50 + self.random.below(500)));
         self.model.advance(self.now);
@@ -226,18 +227,18 @@ impl Harness {
         let spurious_completions = counters.spurious_completions
             + self.read_queue.as_ref().map_or(0, |read_queue| read_queue.counters().spurious_completions);
         if spurious_completions > 0 && self.model.spurious_sent == 0 {
-            return self.fail("misfit", "a controller that keeps to the rules was said not to");
+            return self.fail("spurious", "a compliant controller was blamed for a spurious completion");
         }
         if self.fault_free && (counters.resets > 0 || counters.retried > 0 || counters.aborts > 0) {
-            return self.fail("quiet", format!("{counters:?} without a fault"));
+            return self.fail("fault-free", format!("{counters:?} without a fault"));
         }
         self.mark_counters();
         Ok(())
     }
 
-    /// The other thread's turn: as often as it happens to come.
+    /// Polls the read queue at random intervals, as another thread would.
     fn poll_read_queue(&mut self) {
-        // By the seed, so that all other runs are what they were before there were branches.
+        // Decided from the seed, not the generator, so that the other runs keep their random sequence.
         if self.read_queue.is_none() && self.seed.is_multiple_of(3) {
             self.read_queue = self.driver.delegate(1);
             self.was_closed = false;
@@ -248,9 +249,9 @@ impl Harness {
             read_queue.turn(&mut self.model, self.now);
             let was_closed = std::mem::replace(&mut self.was_closed, !read_queue.is_open());
             if self.was_closed {
-                self.mark("lent queue taken away");
+                self.mark("read queue closed");
             } else if was_closed {
-                self.mark("lent queue made anew");
+                self.mark("read queue recreated");
             }
         }
     }
@@ -266,7 +267,7 @@ impl Harness {
             (counters.queue_resets, "queue reset"),
             (counters.resets, "reset"),
             (counters.retried, "retried"),
-            (counters.spurious_completions, "misfit"),
+            (counters.spurious_completions, "spurious completion"),
         ];
         for (count, mark) in counted {
             if count > 0 {
@@ -278,7 +279,7 @@ impl Harness {
         }
     }
 
-    /// Opens the controller anew after a driver ended. `false` where that is not possible in this process.
+    /// Reopens the controller after the driver ended. Returns false if DMA could not be disabled.
     fn reopen(&mut self) -> Result<bool, Failure> {
         match self.driver.ended() {
             Some(EndReason::LostCache) => self.mark("ended: cache lost"),
@@ -286,10 +287,10 @@ impl Harness {
             Some(EndReason::NoAnswer) => self.mark("ended: no answer"),
             Some(EndReason::TooManyResets(_)) => self.mark("ended: too many resets"),
             Some(EndReason::Setup(_) | EndReason::Closed) | None => {}
-            Some(other) => return self.fail("ended", format!("for no reason: {other}")),
+            Some(other) => return self.fail("ended", format!("unexpected reason: {other}")),
         }
         if self.fault_free {
-            return self.fail("quiet", "the driver ended without a fault");
+            return self.fail("fault-free", "the driver ended without a fault");
         }
         if let Some(mut read_queue) = self.read_queue.take() {
             read_queue.turn(&mut self.model, self.now);
@@ -309,7 +310,7 @@ impl Harness {
         Ok(true)
     }
 
-    /// Waits until nothing is under way and the driver takes commands. `false` as for [`Self::reopen`].
+    /// Runs until nothing is in flight and the driver is ready. Returns false if [`Self::reopen`] does.
     fn settle(&mut self) -> Result<bool, Failure> {
         let until = self.now.plus(LIVENESS_TIMEOUT);
         loop {
@@ -322,12 +323,12 @@ impl Harness {
             }
             if self.now >= until {
                 let left: Vec<_> = self.work.keys().collect();
-                return self.fail("patience", format!("{left:?} do not end, or the driver is not ready"));
+                return self.fail("liveness", format!("{left:?} never complete, or the driver is not ready"));
             }
         }
     }
 
-    /// Reads everything. `false` as for [`Self::reopen`].
+    /// Reads and checks every block. Returns false if [`Self::reopen`] does.
     fn audit(&mut self) -> Result<bool, Failure> {
         let mut lba = 0;
         if !self.settle()? {
@@ -341,7 +342,7 @@ impl Harness {
                 continue;
             }
             self.step(false)?;
-            // It may have gone just before, and the driver notices only now.
+            // The controller may have been removed earlier, and the driver only notices now.
             if self.driver.ended().is_some() {
                 if !self.reopen()? {
                     return Ok(false);
@@ -349,13 +350,13 @@ impl Harness {
                 lba = 0;
             }
             if self.now >= until {
-                return self.fail("patience", format!("block {lba} cannot be read"));
+                return self.fail("liveness", format!("block {lba} cannot be read"));
             }
         }
         self.settle()
     }
 
-    /// Submits something; `false` where that is not possible now.
+    /// Submits a random request. Returns false if it cannot be submitted now.
     fn submit_random(&mut self) -> Result<bool, Failure> {
         let lba = self.random.below(BLOCKS);
         let blocks = 1 + self.random.below((BLOCKS - lba).min(32));
@@ -373,7 +374,7 @@ impl Harness {
 
     fn submit(&mut self, operation: Operation, lba: u64, blocks: u64) -> Result<bool, Failure> {
         let (lba, blocks) = if operation == Operation::Flush { (0, 0) } else { (lba, blocks) };
-        // As its user cuts ranges.
+        // Respect the per-command limit, as the driver's real caller does.
         let most = self.driver.info().map_or(1, |info| info.blocks_max(operation, 9));
         let blocks = blocks.min(most.into());
         let range = lba as usize..(lba + blocks) as usize;
@@ -424,7 +425,7 @@ impl Harness {
         }
     }
 
-    /// Lends pages to the controller, wherever some are free.
+    /// Allocates `count` free data pages and allows the controller to access them.
     fn allocate_pages(&mut self, count: usize) -> Option<Vec<usize>> {
         let from = self.random.below(DATA_PAGES as u64) as usize;
         let order = (0..DATA_PAGES).map(|at| (from + at) % DATA_PAGES);
@@ -443,7 +444,7 @@ impl Harness {
         }
     }
 
-    /// Copies an operation's data into its memory, or out of it.
+    /// Copies `data` into an operation's buffer if `into` is true, and out of it otherwise.
     fn place(&mut self, work: &Work, data: &mut [u8], into: bool) {
         for (at, byte) in data.iter_mut().enumerate() {
             let at = work.offset + at;
@@ -468,7 +469,7 @@ impl Harness {
 
     fn take_outcome(&mut self, Outcome { token, result, memory }: Outcome) -> Result<(), Failure> {
         let Some(work) = self.work.remove(&token) else {
-            return self.fail("outcome", format!("operation {token} ended twice"));
+            return self.fail("outcome", format!("operation {token} completed twice"));
         };
         self.report.operations += 1;
         let mut data = vec![0; if work.operation.has_data() { work.stamps.len() * BLOCK } else { 0 }];
@@ -490,7 +491,7 @@ impl Harness {
         if self.model.refuses_optional && verdict == Verdict::Refused(DiskError::Unsupported) {
             self.mark("refused");
         } else if self.fault_free {
-            return self.fail("quiet", format!("{:?} failed: {error}", work.operation));
+            return self.fail("fault-free", format!("{:?} failed: {error}", work.operation));
         }
         if work.operation.changes() {
             let blocks = (work.lba..).zip(&work.stamps);
@@ -527,7 +528,8 @@ impl Harness {
                 Event::Asynchronous { .. } => self.mark("event"),
                 Event::Health(health) if health.temperature_k == 310 => self.mark("health"),
                 Event::NamespaceGone(_) | Event::NamespaceChanged(_) => {
-                    return self.fail("namespace", "it changed or went, and did not");
+                    return self
+                        .fail("namespace", "the driver reported a namespace change that did not happen");
                 }
                 _ => {}
             }
@@ -536,7 +538,7 @@ impl Harness {
     }
 }
 
-/// The runs of an operation's memory: neighbouring pages together.
+/// Returns the runs of an operation's buffer, merging adjacent pages.
 fn runs(pages: &[usize], offset: usize, bytes: usize) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     let mut left = bytes;

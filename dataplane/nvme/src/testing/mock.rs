@@ -1,4 +1,4 @@
-//! Memory and registers that only remember: for tests of single parts, and for fuzzing.
+//! Passive memory and registers, for unit tests and fuzzing.
 
 use crate::PAGE_BYTES;
 use crate::platform::Platform;
@@ -7,9 +7,9 @@ use crate::platform::Platform;
 #[derive(Clone, Debug)]
 pub struct MockPlatform {
     memory: Vec<u8>,
-    /// What was written to registers, in order.
+    /// All register writes in order, as (offset, value).
     pub writes: Vec<(u32, u32)>,
-    /// What registers read as, by number (offset / 4); 0 beyond.
+    /// Register values, indexed by offset / 4. Registers past the end read as 0.
     pub registers: Vec<u32>,
 }
 
@@ -17,7 +17,7 @@ pub struct MockPlatform {
 const BUS: u64 = 0x7000_0000;
 
 impl MockPlatform {
-    /// With `pages` pages of control memory.
+    /// Creates a platform with `pages` pages of control memory.
     #[must_use]
     pub fn new(pages: usize) -> Self {
         Self { memory: vec![0; pages * PAGE_BYTES], writes: Vec::new(), registers: vec![0; 16] }

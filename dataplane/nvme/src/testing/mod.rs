@@ -1,9 +1,10 @@
-//! A controller to test the driver with: deterministic by seed, hostile where asked, and a harness that checks what
-//! the driver promises.
+//! A seeded, deterministic controller model with fault injection, and a harness that checks the driver's
+//! guarantees against it.
 //!
-//! The fault model: a command takes any time, in any order, fails, or never ends; an abort may do nothing; a controller
-//! that is told to stop goes on using the memory of its commands until it says that it has stopped; it may fail, lose
-//! its power and with it any part of its volatile cache, vanish, or send completions that fit nothing.
+//! The fault model: commands complete after any delay and in any order, fail, or never complete. An abort may
+//! have no effect. A controller that is being disabled keeps accessing its buffers until it reports that it
+//! has stopped. The controller may fail, lose power and any part of its volatile cache, be hot-removed, or
+//! post spurious completions.
 
 mod harness;
 mod mock;

@@ -1,4 +1,4 @@
-//! The controller: registers, queues, a disk with a volatile cache, and faults.
+//! The controller model: registers, queues, a disk with a volatile cache, and fault injection.
 
 use std::collections::BTreeMap;
 
@@ -13,11 +13,11 @@ use crate::register::at;
 mod execute;
 mod identify;
 
-/// Bytes of a block.
+/// Block size in bytes.
 pub(super) const BLOCK: usize = 512;
-/// Blocks of the disk.
+/// Disk size in blocks.
 pub(super) const BLOCKS: u64 = 48;
-/// Pages of the host's data memory.
+/// Size of the host's data memory in pages.
 pub(super) const DATA_PAGES: usize = 48;
 
 const CONTROL_BUS: u64 = 0x1000_0000;
@@ -25,35 +25,35 @@ const CONTROL_BUS: u64 = 0x1000_0000;
 pub(super) const DATA_BUS: u64 = 0x4000_0000;
 const MICROSECOND: u64 = 1000;
 
-/// How often what goes wrong, in parts per thousand of the commands, if nothing else is said.
+/// The faults to inject. Rates are per 1000 commands.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Commands that fail for good.
+    /// Rate of permanent errors.
     pub error: u64,
-    /// Commands that fail for now.
+    /// Rate of transient errors.
     pub transient: u64,
-    /// Commands that take longer than the driver waits.
+    /// Rate of commands that are slow enough to time out.
     pub late: u64,
-    /// Commands that never end.
+    /// Rate of I/O commands that never complete.
     pub lost: u64,
-    /// Aborts that do nothing.
+    /// Rate of aborts that have no effect.
     pub abort_ignored: u64,
-    /// Admin commands that never end.
+    /// Rate of admin commands that never complete.
     pub admin_lost: u64,
-    /// Completions sent twice or with nonsense.
+    /// Rate of duplicate or spurious completions.
     pub hostile: u64,
-    /// Whether it cannot be cut off from memory.
+    /// Whether disabling the controller's DMA fails.
     pub dma_disable_fails: bool,
-    /// Whether it refuses to stop when told to.
+    /// Whether the controller ignores requests to disable or shut down.
     pub unstoppable: bool,
 }
 
 /// Limits of commands without data.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// Of Write Zeroes and Verify, in pages: a power of two.
+    /// The base-2 logarithm of the Write Zeroes and Verify limit in pages.
     pub(super) bytes_power: u8,
-    /// Of a deallocation.
+    /// The deallocation limit in blocks.
     pub(super) range_blocks: u32,
 }
 
@@ -73,7 +73,7 @@ struct Completions {
     phase: bool,
 }
 
-/// A command that the controller has.
+/// A command that the controller has fetched and not completed.
 #[derive(Clone, Debug)]
 struct InFlight {
     due: Instant,
@@ -87,7 +87,7 @@ impl InFlight {
     }
 }
 
-/// The controller and the memory of the host.
+/// A simulated controller together with the host's memory.
 #[derive(Debug)]
 pub struct Model {
     pub(super) random: Random,
@@ -95,16 +95,16 @@ pub struct Model {
     now: Instant,
     control: Vec<u8>,
     pub(super) data: Vec<u8>,
-    /// Which data pages the host has lent to commands: all others are not to be touched.
+    /// For each data page, whether it belongs to a command. Access to any other page is a violation.
     pub(super) dma_allowed: Vec<bool>,
-    /// The first time the controller touched what was not its own.
+    /// The first violation by the driver, such as DMA to a released buffer.
     pub(super) violation: Option<String>,
     cc: u32,
     csts: u32,
     aqa: u32,
     asq: u64,
     acq: u64,
-    /// When it will have stopped.
+    /// When a pending disable completes.
     stops: Option<Instant>,
     starts: Option<Instant>,
     submissions: BTreeMap<u16, Submission>,
@@ -115,23 +115,23 @@ pub struct Model {
     pub(super) offers_shadow: bool,
     pub(super) offers_sgl: bool,
     pub(super) has_cache: bool,
-    /// What it says of commands without data, and keeps to.
+    /// The limits that the controller reports and enforces for commands without data.
     pub(super) limits: Option<Limits>,
-    /// Whether it refuses Deallocate and Write Zeroes, though it says that it knows them.
+    /// Whether the controller rejects Deallocate and Write Zeroes although it advertises them.
     pub(super) refuses_optional: bool,
     metadata_bytes: u8,
     durable: Vec<[u8; BLOCK]>,
     cache: BTreeMap<u64, [u8; BLOCK]>,
     gone: bool,
-    /// What its registers read as while it is gone.
+    /// The value that all registers return after hot removal.
     absent_value: u32,
     dma_disabled: bool,
-    /// Fatal status, power cuts and nonsense that were really done.
+    /// Number of duplicate or spurious completions posted.
     pub(super) spurious_sent: u64,
 }
 
 impl Model {
-    /// A controller with a disk of zeros.
+    /// Creates a controller with a zeroed disk.
     #[must_use]
     pub fn new(seed: u64, faults: Faults, layout: Layout) -> Self {
         let mut random = Random::new(seed ^ 0x0DE1);
@@ -139,7 +139,7 @@ impl Model {
             offers_shadow: random.chance(500),
             offers_sgl: random.chance(500),
             has_cache: random.chance(800),
-            // By the seed, so that all other runs are what they were before there were limits.
+            // Decided from the seed, not the generator, so that the other runs keep their random sequence.
             limits: (seed % 5 == 1).then_some(Limits { bytes_power: 1, range_blocks: 10 }),
             refuses_optional: seed % 10 == 1,
             random,
@@ -171,7 +171,7 @@ impl Model {
         }
     }
 
-    /// Lets time pass: what is due happens, in any order.
+    /// Advances time to `now` and executes the commands that are due, in random order.
     pub fn advance(&mut self, now: Instant) {
         self.now = now;
         if self.gone && !self.faults.dma_disable_fails {
@@ -207,7 +207,7 @@ impl Model {
             .map(|(index, _)| index)
     }
 
-    /// Everything of a running controller is forgotten; the admin queue's registers stay.
+    /// Drops all queues and commands. The admin queue's registers keep their values.
     fn stop(&mut self) {
         self.stops = None;
         self.starts = None;
@@ -219,7 +219,7 @@ impl Model {
         self.shadow = false;
     }
 
-    /// Its power goes and comes: any part of what was not flushed is lost, and all registers.
+    /// Power-cycles the controller, which loses all registers and a random subset of the unflushed writes.
     pub fn cut_power(&mut self) {
         self.lose_cache();
         self.stop();
@@ -234,12 +234,12 @@ impl Model {
         }
     }
 
-    /// It fails: only a reset helps, and its cache may be lost.
+    /// Injects a fatal error, which only a reset clears. The cache may be lost.
     pub fn fail(&mut self) {
         if self.csts & 1 != 0 {
             self.csts |= 2;
             self.in_flight.clear();
-            // Long enough to be seen, where it is being stopped.
+            // Delay a pending disable long enough for the driver to see the fatal status.
             self.stops = self.stops.map(|at| at.max(Instant(self.now.0 + 3_000 * MICROSECOND)));
             if self.random.chance(500) {
                 self.lose_cache();
@@ -247,7 +247,8 @@ impl Model {
         }
     }
 
-    /// It vanishes, and with its power its cache; or only its registers do, and it goes on with what it has.
+    /// Hot-removes the controller, which loses power and its cache. With [`Faults::dma_disable_fails`], only
+    /// the registers disappear and the controller keeps executing its commands.
     pub fn hot_remove(&mut self) {
         self.gone = true;
         self.absent_value = !self.absent_value;
@@ -256,7 +257,7 @@ impl Model {
         }
     }
 
-    /// Whoever opens it next resets it first, as the kernel does, and lets it reach memory.
+    /// Resets the controller and enables DMA, as the kernel does when the device is reopened.
     pub fn reopen(&mut self) {
         if self.gone {
             self.lose_cache();
@@ -267,7 +268,7 @@ impl Model {
         (self.cc, self.aqa, self.asq, self.acq) = (0, 0, 0, 0);
     }
 
-    /// Says that something happened.
+    /// Posts a random asynchronous event, if a request for one is outstanding.
     pub fn raise_event(&mut self) {
         if let Some(cid) = self.events.pop() {
             let result = match self.random.below(3) {
@@ -279,12 +280,12 @@ impl Model {
         }
     }
 
-    /// Has so many bytes of metadata with each block from now on, and a second format without.
+    /// Gives the current LBA format `bytes` of metadata per block. A second format has none.
     pub fn add_metadata(&mut self, bytes: u8) {
         self.metadata_bytes = bytes;
     }
 
-    /// Has no more faults.
+    /// Disables all faults.
     pub fn heal(&mut self) {
         self.faults = Faults::default();
     }
@@ -302,7 +303,7 @@ impl Model {
         }
     }
 
-    /// The bytes of host memory at a bus address. What is not lent is a violation.
+    /// Returns the host memory at a bus address. Records a violation if the controller may not access it.
     fn memory(&mut self, bus: u64, len: usize, writes: bool) -> Option<&mut [u8]> {
         if self.dma_disabled {
             return None;
@@ -314,14 +315,14 @@ impl Model {
         }
         let data_end = DATA_BUS + self.data.len() as u64;
         if len == 0 || bus < DATA_BUS || bus + len as u64 > data_end {
-            self.violate(format!("{len} bytes at {bus:#x}, where there is no memory"));
+            self.violate(format!("DMA of {len} bytes at unmapped address {bus:#x}"));
             return None;
         }
         let at = (bus - DATA_BUS) as usize;
         let pages = at / PAGE_BYTES..=(at + len - 1) / PAGE_BYTES;
         if self.dma_allowed[pages].iter().any(|dma_allowed| !dma_allowed) {
             let verb = if writes { "wrote to" } else { "read" };
-            self.violate(format!("it {verb} {len} bytes at {bus:#x} after they were taken back"));
+            self.violate(format!("the controller {verb} {len} bytes at {bus:#x} after their release"));
             return None;
         }
         Some(&mut self.data[at..at + len])
@@ -331,12 +332,12 @@ impl Model {
         self.violation.get_or_insert(what);
     }
 
-    /// Takes the submissions up to `tail`.
+    /// Fetches the submissions up to `tail`.
     fn fetch(&mut self, queue: u16, tail: u16) {
         let Some(mut submission) = self.submissions.get(&queue).copied() else { return };
         if self.csts & 3 != 1 || tail >= submission.size {
             if tail >= submission.size {
-                self.violate(format!("a doorbell of {tail} for a queue of {}", submission.size));
+                self.violate(format!("doorbell value {tail} for a queue of size {}", submission.size));
             }
             return;
         }
@@ -352,11 +353,11 @@ impl Model {
         }
     }
 
-    /// Decides when a command ends.
+    /// Accepts a command and chooses its completion time.
     fn accept(&mut self, queue: u16, entry: [u8; 64]) {
         let command = InFlight { due: self.now, queue, entry };
         if self.in_flight.iter().any(|other| other.queue == queue && other.cid() == command.cid()) {
-            self.violate(format!("two commands {:#x} in queue {queue}", command.cid()));
+            self.violate(format!("duplicate command identifier {:#x} in queue {queue}", command.cid()));
         }
         let lost = if queue == 0 { self.faults.admin_lost } else { self.faults.lost };
         let nanos = if self.random.chance(lost) {
@@ -369,7 +370,7 @@ impl Model {
         self.in_flight.push(InFlight { due: Instant(self.now.0 + nanos), ..command });
     }
 
-    /// Puts a completion into the queue's ring.
+    /// Posts a completion to the completion queue of submission queue `queue`.
     fn post(&mut self, queue: u16, cid: u16, status: u16, result: u32) {
         let Some(submission) = self.submissions.get(&queue).copied() else { return };
         let Some(mut ring) = self.completions.get(&submission.completions).copied() else { return };
@@ -391,7 +392,7 @@ impl Model {
         self.completions.insert(submission.completions, ring);
     }
 
-    /// A completion that fits no command.
+    /// Posts a completion that matches no command.
     fn send_spurious_completion(&mut self) {
         let queue = self.random.below(2) as u16;
         if self.submissions.contains_key(&queue) {
@@ -402,7 +403,7 @@ impl Model {
         }
     }
 
-    /// Takes tails from memory where doorbells lie there, and says when it wants to be woken.
+    /// Fetches submissions according to the shadow doorbells, and updates the event indexes.
     fn poll_shadow_doorbells(&mut self) {
         if !self.shadow {
             return;
@@ -423,7 +424,7 @@ impl Platform for Model {
         if self.gone {
             return self.absent_value;
         }
-        // 512 entries, no contiguous rings asked for, 500 ms, NVM command set.
+        // 512 entries, contiguous queues not required, 500 ms timeout, NVM command set.
         let cap: u64 = 511 | 1 << 24 | 1 << 37;
         match at {
             at::CAP => cap as u32,

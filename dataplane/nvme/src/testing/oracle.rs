@@ -1,27 +1,27 @@
-//! What each block may hold: the register checker.
+//! The oracle that tracks the values each block may legally hold.
 //!
-//! The host never has two operations on one block at once, unless both read, so the order of what happened to a
-//! block is known. A write that failed may or may not have happened. What a device with a volatile cache may forget is
-//! what was not flushed, and only when the driver says that it ended.
+//! The host never has two operations in flight on one block unless both are reads, so each block's history is
+//! totally ordered. A failed write may or may not have taken effect. A device with a volatile cache may lose
+//! only unflushed writes, and only when the driver reports that it ended.
 
 use super::model::{BLOCK, BLOCKS};
 
-/// A block's value: a number that no other write has; 0 for zeros.
+/// A block's value: a number unique to one write, or 0 for zeros.
 pub type Stamp = u64;
 
 #[derive(Clone, Debug)]
 struct Register {
-    /// What a read may find.
+    /// The values that a read may return.
     readable: Vec<Stamp>,
-    /// What may be found after the loss of the cache.
+    /// The values that may remain after the cache is lost.
     after_cache_loss: Vec<Stamp>,
-    /// Changes acknowledged, for flushes to know what they cover.
+    /// Counts changes to the block, so that a flush can tell which ones it covers.
     version: u64,
-    /// Deallocated, and not written since: a reset in between may have it read as something else each time.
+    /// Deallocated and not written since. A reset between reads may change the value they return.
     deallocated: bool,
 }
 
-/// All blocks.
+/// The legal values of every block of the model's disk.
 #[derive(Clone, Debug)]
 pub struct Oracle {
     blocks: Vec<Register>,
@@ -41,7 +41,7 @@ fn add(set: &mut Vec<Stamp>, stamp: Stamp) {
 }
 
 impl Oracle {
-    /// A write of `stamp` was acknowledged.
+    /// Records an acknowledged write of `stamp`.
     pub fn wrote(&mut self, lba: u64, stamp: Stamp, durable: bool) {
         let block = &mut self.blocks[lba as usize];
         block.readable = vec![stamp];
@@ -54,13 +54,13 @@ impl Oracle {
         }
     }
 
-    /// A deallocation was acknowledged: it may have made zeros.
+    /// Records an acknowledged deallocation, which may have zeroed the block.
     pub fn deallocated(&mut self, lba: u64) {
         self.write_failed(lba, 0);
         self.blocks[lba as usize].deallocated = true;
     }
 
-    /// A write of `stamp` failed: it may have happened.
+    /// Records a failed write of `stamp`, which may have taken effect.
     pub fn write_failed(&mut self, lba: u64, stamp: Stamp) {
         let block = &mut self.blocks[lba as usize];
         add(&mut block.readable, stamp);
@@ -68,10 +68,10 @@ impl Oracle {
         block.version += 1;
     }
 
-    /// A read found `stamp`.
+    /// Checks and records a read that returned `stamp`.
     ///
     /// # Errors
-    /// Where it cannot be there.
+    /// If the block cannot legally hold `stamp`.
     pub fn read(&mut self, lba: u64, stamp: Stamp) -> Result<(), String> {
         let block = &mut self.blocks[lba as usize];
         if !block.readable.contains(&stamp) {
@@ -83,13 +83,14 @@ impl Oracle {
         Ok(())
     }
 
-    /// What a flush that begins now will cover.
+    /// Returns the block versions that a flush starting now will cover.
     #[must_use]
     pub fn versions(&self) -> Vec<u64> {
         self.blocks.iter().map(|block| block.version).collect()
     }
 
-    /// A flush that began at these versions was acknowledged. A write that failed meanwhile is in neither.
+    /// Records an acknowledged flush that started at `versions`. Blocks changed since then, even by a failed
+    /// write, are not covered.
     pub fn flushed(&mut self, versions: &[u64]) {
         for (block, version) in self.blocks.iter_mut().zip(versions) {
             if block.version == *version {
@@ -98,7 +99,7 @@ impl Oracle {
         }
     }
 
-    /// The driver ended: what was not flushed may be lost.
+    /// Records that the driver ended, so unflushed writes may be lost.
     pub fn cache_may_be_lost(&mut self) {
         for block in &mut self.blocks {
             let after_cache_loss = block.after_cache_loss.clone();
@@ -107,7 +108,7 @@ impl Oracle {
     }
 }
 
-/// Fills a block with a stamp, which is the same all over it.
+/// Fills a whole block with a pattern derived from `stamp`.
 pub(super) fn fill(block: &mut [u8], stamp: Stamp) {
     for (at, word) in block.chunks_exact_mut(8).enumerate() {
         let mixed = if stamp == 0 { 0 } else { stamp ^ (at as u64) << 56 };
@@ -115,15 +116,15 @@ pub(super) fn fill(block: &mut [u8], stamp: Stamp) {
     }
 }
 
-/// The stamp of a block.
+/// Returns the stamp of a block.
 ///
 /// # Errors
-/// Where the block is a mixture.
+/// If the block is torn.
 pub(super) fn stamp(block: &[u8]) -> Result<Stamp, String> {
     let first = u64::from_le_bytes(block[..8].try_into().expect("8 bytes"));
     let mut expected = [0; BLOCK];
     fill(&mut expected, first);
-    if expected == *block { Ok(first) } else { Err(format!("a mixture that begins with {first:#x}")) }
+    if expected == *block { Ok(first) } else { Err(format!("a torn block that begins with {first:#x}")) }
 }
 
 #[cfg(test)]
@@ -138,7 +139,7 @@ mod tests {
         oracle.write_failed(3, 8);
         assert!(oracle.clone().read(3, 7).is_ok());
         assert!(oracle.read(3, 8).is_ok());
-        assert!(oracle.read(3, 7).is_err(), "it has been seen");
+        assert!(oracle.read(3, 7).is_err(), "the newer value has been observed");
     }
 
     #[test]
@@ -164,6 +165,6 @@ mod tests {
         assert!(oracle.clone().read(2, 8).is_ok() && oracle.clone().read(2, 9).is_ok());
         oracle.wrote(1, 10, true);
         oracle.cache_may_be_lost();
-        assert!(oracle.read(1, 7).is_err(), "it went to the medium at once");
+        assert!(oracle.read(1, 7).is_err(), "the write was durable on completion");
     }
 }

@@ -1,4 +1,4 @@
-//! What commands do.
+//! Command execution in the controller model.
 
 use super::{BLOCK, BLOCKS, Completions, InFlight, Limits, Model, Submission};
 use crate::PAGE_BYTES;
@@ -22,7 +22,7 @@ impl Model {
         let (was, is) = (self.cc & 1 != 0, value & 1 != 0);
         self.cc = value;
         if was && !is && !self.faults.unstoppable {
-            // Until it has stopped it goes on with what it has.
+            // The controller keeps executing its commands until the disable completes.
             self.stops = Some(Instant(self.now.0 + self.random.below(30_000_000)));
         } else if !was && is && self.stops.is_none() {
             self.csts = 0;
@@ -99,7 +99,7 @@ impl Model {
                 let known = self.submissions.contains_key(&id);
                 let ended: Vec<InFlight> = self.in_flight.extract_if(.., |it| it.queue == id).collect();
                 for it in ended {
-                    // Some are said to be aborted, of others nothing is heard.
+                    // Some commands complete as aborted; the others get no completion.
                     if self.random.chance(500) {
                         self.post(id, it.cid(), 0x08, 0);
                     }
@@ -117,14 +117,14 @@ impl Model {
         }
     }
 
-    /// Ends a command by request, or does not; whether it did.
+    /// Tries to abort a command. Returns true if it did.
     fn abort(&mut self, queue: u16, cid: u16) -> bool {
         if self.random.chance(self.faults.abort_ignored) {
             return false;
         }
         let found = self.in_flight.iter().position(|it| it.queue == queue && it.cid() == cid);
         let Some(index) = found else { return false };
-        // Both are seen of controllers: it is over at once, or a little later.
+        // Real controllers show both behaviours: the command completes at once or shortly afterwards.
         if self.random.chance(500) {
             self.in_flight.swap_remove(index);
             self.post(queue, cid, 0x07, 0);
@@ -185,10 +185,11 @@ impl Model {
         }
     }
 
-    /// A command longer than the controller said that it takes is a violation: real ones refuse it, or do half of it.
+    /// Records a violation if a command exceeds the reported limit. Real controllers reject such a command or
+    /// execute only part of it.
     fn check_limit(&mut self, what: &str, blocks: u64, limit: impl Fn(Limits) -> usize) {
         if let Some(most) = self.limits.map(limit).filter(|most| blocks > *most as u64) {
-            self.violate(format!("{what} of {blocks} blocks, where {most} are the most"));
+            self.violate(format!("{what} of {blocks} blocks exceeds the limit of {most}"));
         }
     }
 
@@ -214,7 +215,7 @@ impl Model {
         }
     }
 
-    /// Moves data between a command's memory and `bytes`; returns what `bytes` is then.
+    /// Transfers data between a command's buffer and `bytes`, and returns `bytes`.
     fn transfer(&mut self, command: &InFlight, mut bytes: Vec<u8>, to_host: bool) -> Vec<u8> {
         let mut done = 0;
         for (bus, len) in self.runs(command, bytes.len()) {
@@ -230,13 +231,13 @@ impl Model {
         bytes
     }
 
-    /// Where the memory of a command is, from its PRP entries or its data block.
+    /// Decodes a command's PRP entries or SGL data block into (bus address, length) pairs.
     fn runs(&mut self, command: &InFlight, len: usize) -> Vec<(u64, usize)> {
         let (first, second) = (command.quad(24), command.quad(32));
         if command.entry[1] & 0xC0 == 0x40 {
             let declared = command.dword(8) as usize;
             if declared != len || !self.offers_sgl {
-                self.violate(format!("a data block of {declared} bytes for {len}"));
+                self.violate(format!("SGL data block of {declared} bytes for a transfer of {len}"));
             }
             return vec![(first, len)];
         }
@@ -257,7 +258,7 @@ impl Model {
                 u64::from_le_bytes(entry)
             };
             if !(page as usize).is_multiple_of(PAGE_BYTES) {
-                self.violate(format!("a PRP entry of {page:#x}"));
+                self.violate(format!("misaligned PRP entry {page:#x}"));
             }
             runs.push((page, left.min(PAGE_BYTES)));
             left -= left.min(PAGE_BYTES);

@@ -1,4 +1,4 @@
-//! What the controller says of itself.
+//! The Identify data of the controller model.
 
 use super::{BLOCKS, Model};
 use crate::PAGE_BYTES;
@@ -11,7 +11,7 @@ impl Model {
                 page[..8].copy_from_slice(&BLOCKS.to_le_bytes());
                 page[33] = 9;
                 page[130] = 9;
-                // Its formats: the one in use, and one of 4 KiB.
+                // Two LBA formats: the current one, and one with 4 KiB blocks.
                 (page[25], page[128], page[134]) = (1, self.metadata_bytes, 12);
                 page[46] = 16;
             }
@@ -32,7 +32,7 @@ impl Model {
             }
             (2, 0) => page[0] = 1,
             (6, _) => {
-                let limits = self.limits.expect("asked only where it tells them");
+                let limits = self.limits.expect("only a controller that reports limits is queried");
                 page[..2].fill(limits.bytes_power);
                 page[4..8].copy_from_slice(&limits.range_blocks.to_le_bytes());
             }
