@@ -9,11 +9,11 @@
 #[allow(dead_code, reason = "other tests need more of it")]
 #[path = "../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;
-mod director;
 mod iscsi;
+mod nemesis;
 mod node;
 mod nvme;
 mod plan;
 
-pub use director::run;
+pub use nemesis::run;
 pub use plan::MARKS;

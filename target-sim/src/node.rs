@@ -83,15 +83,15 @@ impl Reactor {
     }
 
     /// Offers the iSCSI target at these addresses only, or at all.
-    pub fn offer_at(&self, listen: &BTreeSet<SocketAddr>) {
+    pub fn advertise_at(&self, listen: &BTreeSet<SocketAddr>) {
         let targets = Arc::new(targets(self.volume.info(), listen.clone()));
         self.iscsi.set_targets(&targets, |_| Some(self.volume.clone()));
     }
 }
 
 impl Service {
-    /// Starts the node's tasks in its present life, the `life`th. Gives the targets on each reactor.
-    pub fn start(&self, control: &Control, life: u64) -> Vec<Reactor> {
+    /// Starts the node's tasks in its present life, the `incarnation`th. Gives the targets on each reactor.
+    pub fn start(&self, control: &Control, incarnation: u64) -> Vec<Reactor> {
         let ends = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
             ends.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
@@ -100,7 +100,7 @@ impl Service {
         let shared = Arc::new(Shared::default());
         let mut reactors = Vec::new();
         for (at, end) in ends.into_iter().enumerate() {
-            let reactor = servers(&envs[at], end, &shared, life, volumes[at].clone());
+            let reactor = servers(&envs[at], end, &shared, incarnation, volumes[at].clone());
             let (nvme, iscsi) = (reactor.nvme.clone(), reactor.iscsi.clone());
             envs[at].spawn(exchanges[at].clone().run(move |event| match event {
                 remote::Event::Other(_, NodeMessage::Nvme(message)) => nvme.deliver(message),
@@ -110,7 +110,7 @@ impl Service {
             reactor
                 .nvme
                 .set_targets(&Arc::new(subsystems(volumes[at].info())), |_| Some(volumes[at].clone()));
-            reactor.offer_at(&BTreeSet::new());
+            reactor.advertise_at(&BTreeSet::new());
             reactors.push(reactor);
         }
         let free = "a node that just started has its ports free";
@@ -143,8 +143,8 @@ impl Service {
     }
 }
 
-fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, life: u64, volume: AnyVol) -> Reactor {
-    let first_session = life << 32 | 1;
+fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, volume: AnyVol) -> Reactor {
+    let first_session = incarnation << 32 | 1;
     let hub = (end.here() == HUB).then(|| HubConfig {
         limits: Default::default(),
         cntlid_min: 1,

@@ -44,7 +44,7 @@ pub struct Plan {
 
 impl Plan {
     /// Hosts of one protocol alone, or of both.
-    pub fn draw(rng: &mut Prng) -> Self {
+    pub fn random(rng: &mut Prng) -> Self {
         let (nvme_hosts, iscsi_hosts) = match rng.below(3) {
             0 => (rng.between(1, 4), 0),
             1 => (0, rng.between(1, 4)),

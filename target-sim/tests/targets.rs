@@ -11,7 +11,7 @@ use ashlar_target_sim::{MARKS, run};
 /// How many seeds run without being asked for.
 const SEEDS: u64 = 120;
 /// Within how many a planted bug must be found.
-const HUNT_SEEDS: u64 = 150;
+const DETECTION_SEEDS: u64 = 150;
 
 fn from_environment(name: &str, default: u64) -> u64 {
     let Ok(text) = std::env::var(name) else { return default };
@@ -23,7 +23,7 @@ fn from_environment(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn hosts_of_both_protocols_see_one_register() {
+fn hosts_of_both_protocols_see_a_linearizable_volume() {
     let first = from_environment("ASHLAR_FIRST_SEED", 0);
     let count = from_environment("ASHLAR_SEEDS", SEEDS);
     let (marks, mut failures, mut steps, mut time) = (Marks::default(), Vec::new(), 0, Duration::ZERO);
@@ -58,8 +58,8 @@ fn planted_bugs_are_found() {
         Planted { fua_stays_cached: true, ..none },
         Planted { net_swaps_bytes: true, ..none },
     ] {
-        let Some(failure) = (0..HUNT_SEEDS).find_map(|seed| run(seed, planted).err()) else {
-            panic!("not found within {HUNT_SEEDS} seeds: {planted:?}");
+        let Some(failure) = (0..DETECTION_SEEDS).find_map(|seed| run(seed, planted).err()) else {
+            panic!("not found within {DETECTION_SEEDS} seeds: {planted:?}");
         };
         println!("found by check={} seed={:#x}: {planted:?}", failure.check, failure.seed);
         assert_ne!(failure.check, "panic", "{failure}");

@@ -13,7 +13,7 @@ use ashlar_sim::check::ledger::{WriteEnd, WriteTicket};
 use ashlar_sim::conformance::{join_all, sleep, within};
 
 use super::TARGET;
-use super::link::{Link, Options, Reply};
+use super::session::{Options, Reply, Session};
 use crate::bytes::Digests;
 use crate::plan::Run;
 
@@ -54,8 +54,8 @@ impl Host {
     pub async fn work(self) {
         while self.left.get() > 0 {
             match self.log_in().await {
-                Some(link) => self.use_up(&link).await,
-                None => sleep(&self.env, Duration::from_micros(self.draw(500_000))).await,
+                Some(session) => self.run_workload(&session).await,
+                None => sleep(&self.env, Duration::from_micros(self.random_below(500_000))).await,
             }
         }
         for ticket in self.unknown.take() {
@@ -68,36 +68,37 @@ impl Host {
     pub async fn audit(self) {
         let (mut lba, blocks) = (0, self.run.plan.blocks);
         while lba < blocks {
-            let Some(link) = self.log_in().await else { continue };
-            while lba < blocks && self.read(&link, lba, 1).await.is_some() {
+            let Some(session) = self.log_in().await else { continue };
+            while lba < blocks && self.read(&session, lba, 1).await.is_some() {
                 lba += 1;
             }
         }
     }
 
-    fn draw(&self, bound: u64) -> u64 {
+    fn random_below(&self, bound: u64) -> u64 {
         self.env.random_below(bound)
     }
 
     /// A session under the host's one ISID: it takes the place of whatever was there, nothing of which takes effect
     /// after this.
-    async fn log_in(&self) -> Option<Link> {
+    async fn log_in(&self) -> Option<Session> {
         let lengths = [512, 1000, 4096, 8192, 65536, 262_144];
-        let length = |draw: u64| lengths[draw as usize % lengths.len()];
+        let length = |index: u64| lengths[index as usize % lengths.len()];
         let options = Options {
-            digests: Digests { header: self.draw(2) == 0, data: self.draw(2) == 0 },
-            initial_r2t: self.draw(2) == 0,
-            immediate_data: self.draw(3) != 0,
-            segment: length(self.draw(6)),
-            burst: length(self.draw(6)),
+            digests: Digests { header: self.random_below(2) == 0, data: self.random_below(2) == 0 },
+            initial_r2t: self.random_below(2) == 0,
+            immediate_data: self.random_below(3) != 0,
+            segment: length(self.random_below(6)),
+            burst: length(self.random_below(6)),
             first_burst: 512,
             r2ts: 1,
         };
-        let (first_burst, r2ts) = (options.burst.min(length(self.draw(5))), 1 + options.segment / 1000 % 4);
+        let (first_burst, r2ts) =
+            (options.burst.min(length(self.random_below(5))), 1 + options.segment / 1000 % 4);
         let options = Options { first_burst, r2ts, ..options };
-        let (path, name) = (self.paths[self.draw(2) as usize], format!("iqn.host:{}", self.number));
-        let open = Link::open(&self.env, path, &name, [0, 2, 3, 0, 0, 1], TARGET, options);
-        let link = within(&self.env, TIMEOUT, open).await.flatten()?;
+        let (path, name) = (self.paths[self.random_below(2) as usize], format!("iqn.host:{}", self.number));
+        let open = Session::open(&self.env, path, &name, [0, 2, 3, 0, 0, 1], TARGET, options);
+        let session = within(&self.env, TIMEOUT, open).await.flatten()?;
         self.env.marks().hit("host: logged in");
         for ticket in self.unknown.take() {
             self.env.marks().hit("host: fenced write");
@@ -105,9 +106,9 @@ impl Host {
         }
         // POWER ON, RESET comes first.
         for _ in 0..10 {
-            let reply = self.call(&link, [0; 16], Vec::new(), 0).await?;
+            let reply = self.call(&session, [0; 16], Vec::new(), 0).await?;
             if reply.is_good() {
-                return Some(link);
+                return Some(session);
             }
             if reply.key() != Some(6) {
                 self.unexpected("TEST UNIT READY", &reply);
@@ -117,8 +118,8 @@ impl Host {
         None
     }
 
-    async fn call(&self, link: &Link, cdb: [u8; 16], out: Vec<u8>, into: u32) -> Option<Reply> {
-        let reply = within(&self.env, TIMEOUT, link.call(cdb, out, into)).await;
+    async fn call(&self, session: &Session, cdb: [u8; 16], out: Vec<u8>, into: u32) -> Option<Reply> {
+        let reply = within(&self.env, TIMEOUT, session.call(cdb, out, into)).await;
         if reply.is_none() {
             self.env.marks().hit("host: no reply in time");
         }
@@ -126,16 +127,16 @@ impl Host {
     }
 
     /// Issues commands until the session breaks, is reset or has done its part.
-    async fn use_up(&self, link: &Link) {
-        let share = Cell::new(1 + self.draw(60));
-        let over = Cell::new(false);
-        let workers = (0..1 + self.draw(8)).map(|_| self.issue(link, &share, &over));
+    async fn run_workload(&self, session: &Session) {
+        let quota = Cell::new(1 + self.random_below(60));
+        let stopped = Cell::new(false);
+        let workers = (0..1 + self.random_below(8)).map(|_| self.issue(session, &quota, &stopped));
         join_all(workers).await;
-        if self.draw(3) > 0 || link.is_dead() {
+        if self.random_below(3) > 0 || session.is_dead() {
             return;
         }
         // What has no reply yet is aborted, or was done before.
-        let reset = within(&self.env, TIMEOUT, link.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
+        let reset = within(&self.env, TIMEOUT, session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
         if let Some(response) = reset {
             if response != 0 {
                 self.env.fail("status", format!("LOGICAL UNIT RESET: {response}"));
@@ -147,41 +148,41 @@ impl Host {
         }
     }
 
-    async fn issue(&self, link: &Link, share: &Cell<u64>, over: &Cell<bool>) {
-        let mut seen: Option<(u64, Vec<u8>)> = None;
-        while share.get() > 0 && self.left.get() > 0 && !over.get() && !link.is_dead() {
-            share.set(share.get() - 1);
+    async fn issue(&self, session: &Session, quota: &Cell<u64>, stopped: &Cell<bool>) {
+        let mut last_read: Option<(u64, Vec<u8>)> = None;
+        while quota.get() > 0 && self.left.get() > 0 && !stopped.get() && !session.is_dead() {
+            quota.set(quota.get() - 1);
             self.left.set(self.left.get() - 1);
             let plan = self.run.plan;
-            let blocks = 1 + self.draw(plan.blocks.min(16));
-            let lba = self.draw(plan.blocks - blocks + 1);
-            let answered = match self.draw(16) {
-                0..5 => match self.read(link, lba, blocks).await {
+            let blocks = 1 + self.random_below(plan.blocks.min(16));
+            let lba = self.random_below(plan.blocks - blocks + 1);
+            let answered = match self.random_below(16) {
+                0..5 => match self.read(session, lba, blocks).await {
                     Some(data) => {
-                        seen = Some((lba, data[..plan.block_bytes as usize].to_vec()));
+                        last_read = Some((lba, data[..plan.block_bytes as usize].to_vec()));
                         true
                     }
-                    None => !link.is_dead(),
+                    None => !session.is_dead(),
                 },
-                5..11 => self.write(link, lba, blocks).await,
-                11 => self.write_same(link, lba, blocks).await,
-                12 => self.unmap(link, lba, blocks).await,
-                13 => self.flush(link).await,
-                _ => match seen.take() {
-                    Some((lba, data)) => self.compare_and_write(link, lba, data).await,
+                5..11 => self.write(session, lba, blocks).await,
+                11 => self.write_same(session, lba, blocks).await,
+                12 => self.unmap(session, lba, blocks).await,
+                13 => self.flush(session).await,
+                _ => match last_read.take() {
+                    Some((lba, data)) => self.compare_and_write(session, lba, data).await,
                     None => {
-                        sleep(&self.env, Duration::from_micros(self.draw(3000))).await;
+                        sleep(&self.env, Duration::from_micros(self.random_below(3000))).await;
                         true
                     }
                 },
             };
             if !answered {
-                over.set(true);
+                stopped.set(true);
             }
-            if self.draw(200) == 0 {
+            if self.random_below(200) == 0 {
                 // Leaves with commands outstanding.
                 self.env.marks().hit("host: left amid commands");
-                over.set(true);
+                stopped.set(true);
                 return;
             }
         }
@@ -193,7 +194,7 @@ impl Host {
     }
 
     /// Statuses of commands that did nothing, for reasons that occur here: another host's reset, and want of memory.
-    fn refused(&self, what: &str, reply: &Reply) {
+    fn check_rejection(&self, what: &str, reply: &Reply) {
         match reply.status {
             TASK_ABORTED => self.env.marks().hit("host: aborted by another"),
             BUSY => self.env.marks().hit("host: busy"),
@@ -208,10 +209,10 @@ impl Host {
         }
     }
 
-    async fn read(&self, link: &Link, lba: u64, blocks: u64) -> Option<Vec<u8>> {
+    async fn read(&self, session: &Session, lba: u64, blocks: u64) -> Option<Vec<u8>> {
         let ticket = self.run.ledger.borrow_mut().begin_read(lba, blocks);
         let bytes = blocks as u32 * self.run.plan.block_bytes;
-        let reply = self.call(link, cdb16(0x88, 0, lba, blocks as u32), Vec::new(), bytes).await;
+        let reply = self.call(session, cdb16(0x88, 0, lba, blocks as u32), Vec::new(), bytes).await;
         let ledger = &mut *self.run.ledger.borrow_mut();
         match reply {
             Some(reply) if reply.is_good() => {
@@ -223,7 +224,7 @@ impl Host {
             other => {
                 ledger.drop_read(ticket);
                 if let Some(reply) = other {
-                    self.refused("READ", &reply);
+                    self.check_rejection("READ", &reply);
                 }
                 None
             }
@@ -231,11 +232,11 @@ impl Host {
     }
 
     /// Ends a write-like command by its reply; whether there was one.
-    fn ended(&self, what: &str, ticket: WriteTicket, reply: Option<&Reply>) -> bool {
+    fn finish_write(&self, what: &str, ticket: WriteTicket, reply: Option<&Reply>) -> bool {
         match reply {
             Some(reply) if reply.is_good() => self.end_write(ticket, WriteEnd::Done),
             Some(reply) => {
-                self.refused(what, reply);
+                self.check_rejection(what, reply);
                 self.end_write(ticket, WriteEnd::Refused);
             }
             None => {
@@ -246,25 +247,25 @@ impl Host {
         reply.is_some()
     }
 
-    async fn write(&self, link: &Link, lba: u64, blocks: u64) -> bool {
+    async fn write(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let mut data = vec![0; blocks as usize * self.run.plan.block_bytes as usize];
-        let fua = self.draw(3) == 0;
+        let fua = self.random_below(3) == 0;
         let ticket = self.run.ledger.borrow_mut().begin_write(self.number, lba, &mut data, fua);
         let cdb = cdb16(0x8A, if fua { FUA } else { 0 }, lba, blocks as u32);
-        let reply = self.call(link, cdb, data, 0).await;
-        self.ended("WRITE", ticket, reply.as_ref())
+        let reply = self.call(session, cdb, data, 0).await;
+        self.finish_write("WRITE", ticket, reply.as_ref())
     }
 
     /// Zeros, sometimes with UNMAP.
-    async fn write_same(&self, link: &Link, lba: u64, blocks: u64) -> bool {
+    async fn write_same(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
-        let cdb = cdb16(0x93, if self.draw(2) == 0 { 0x08 } else { 0 }, lba, blocks as u32);
+        let cdb = cdb16(0x93, if self.random_below(2) == 0 { 0x08 } else { 0 }, lba, blocks as u32);
         let zeros = vec![0; self.run.plan.block_bytes as usize];
-        let reply = self.call(link, cdb, zeros, 0).await;
-        self.ended("WRITE SAME", ticket, reply.as_ref())
+        let reply = self.call(session, cdb, zeros, 0).await;
+        self.finish_write("WRITE SAME", ticket, reply.as_ref())
     }
 
-    async fn unmap(&self, link: &Link, lba: u64, blocks: u64) -> bool {
+    async fn unmap(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
         let mut list = vec![0; 24];
         (list[1], list[3]) = (22, 16);
@@ -272,23 +273,23 @@ impl Host {
         list[16..20].copy_from_slice(&(blocks as u32).to_be_bytes());
         let mut cdb = [0; 16];
         (cdb[0], cdb[8]) = (0x42, 24);
-        let reply = self.call(link, cdb, list, 0).await;
-        self.ended("UNMAP", ticket, reply.as_ref())
+        let reply = self.call(session, cdb, list, 0).await;
+        self.finish_write("UNMAP", ticket, reply.as_ref())
     }
 
-    async fn flush(&self, link: &Link) -> bool {
+    async fn flush(&self, session: &Session) -> bool {
         let ticket = self.run.ledger.borrow_mut().begin_flush();
-        let reply = self.call(link, cdb16(0x91, 0, 0, 0), Vec::new(), 0).await;
+        let reply = self.call(session, cdb16(0x91, 0, 0, 0), Vec::new(), 0).await;
         let Some(reply) = reply else { return false };
         if reply.is_good() {
             self.run.ledger.borrow_mut().end_flush(ticket);
         } else {
-            self.refused("SYNCHRONIZE CACHE", &reply);
+            self.check_rejection("SYNCHRONIZE CACHE", &reply);
         }
         true
     }
 
-    async fn compare_and_write(&self, link: &Link, lba: u64, expected: Vec<u8>) -> bool {
+    async fn compare_and_write(&self, session: &Session, lba: u64, expected: Vec<u8>) -> bool {
         let mut data = vec![0; self.run.plan.block_bytes as usize];
         let (read, write) = {
             let ledger = &mut *self.run.ledger.borrow_mut();
@@ -296,7 +297,7 @@ impl Host {
         };
         let mut cdb = cdb16(0x89, 0, lba, 0);
         cdb[13] = 1;
-        let reply = self.call(link, cdb, [&expected[..], &data].concat(), 0).await;
+        let reply = self.call(session, cdb, [&expected[..], &data].concat(), 0).await;
         let miscompare = reply.as_ref().is_some_and(|reply| reply.key() == Some(0xE));
         if reply.as_ref().is_some_and(Reply::is_good) {
             self.env.marks().hit("host: compared equal");
@@ -311,6 +312,6 @@ impl Host {
             self.end_write(write, WriteEnd::Refused);
             return true;
         }
-        self.ended("COMPARE AND WRITE", write, reply.as_ref())
+        self.finish_write("COMPARE AND WRITE", write, reply.as_ref())
     }
 }

@@ -1,7 +1,7 @@
 //! An iSCSI initiator.
 
 pub mod host;
-mod link;
+mod session;
 
 /// What the hosts log in to.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:simulated";

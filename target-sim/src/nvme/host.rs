@@ -44,7 +44,7 @@ struct Association {
     kato: Duration,
     /// Every write is durable when it completes: the host never asked whether there is a cache.
     write_through: bool,
-    over: Cell<bool>,
+    stopped: Cell<bool>,
     /// The host has begun to reset the controller.
     resetting: Cell<bool>,
     /// Writes without a reply.
@@ -77,7 +77,7 @@ impl Host {
     pub async fn work(self) {
         while self.left.get() > 0 {
             match self.associate().await {
-                Some(association) => self.use_up(association).await,
+                Some(association) => self.run_workload(association).await,
                 None => sleep(&self.env, Duration::from_micros(self.env.random_below(500_000))).await,
             }
         }
@@ -95,7 +95,7 @@ impl Host {
         }
     }
 
-    fn draw(&self, bound: u64) -> u64 {
+    fn random_below(&self, bound: u64) -> u64 {
         self.env.random_below(bound)
     }
 
@@ -108,7 +108,13 @@ impl Host {
     }
 
     /// An admin or Fabrics command that must succeed. `None` when the connection ends first.
-    async fn ask(&self, queue: &Queue, sqe: Sqe, out: Vec<u8>, into: usize) -> Option<Reply> {
+    async fn call_expecting_success(
+        &self,
+        queue: &Queue,
+        sqe: Sqe,
+        out: Vec<u8>,
+        into: usize,
+    ) -> Option<Reply> {
         let reply = self.reply(queue.call(sqe, out, into)).await?;
         if !reply.status().is_success() {
             self.env.marks().hit("host: set-up refused");
@@ -119,15 +125,15 @@ impl Host {
 
     /// Brings a controller up. `None` where the network, or a target that just lost the controller, says no.
     async fn associate(&self) -> Option<Association> {
-        let path = self.paths[self.draw(2) as usize];
+        let path = self.paths[self.random_below(2) as usize];
         let options = Options {
-            header_digest: self.draw(2) == 0,
-            data_digest: self.draw(2) == 0,
-            hpda: self.draw(4) as u8,
-            max_r2t: self.draw(4) as u32,
+            header_digest: self.random_below(2) == 0,
+            data_digest: self.random_below(2) == 0,
+            hpda: self.random_below(4) as u8,
+            max_r2t: self.random_below(4) as u32,
         };
-        let kato = [0, 5_000, 120_000][self.draw(3) as usize];
-        let cattr = if self.draw(2) == 0 { CATTR_DISABLE_SQ_FLOW_CONTROL } else { 0 };
+        let kato = [0, 5_000, 120_000][self.random_below(3) as usize];
+        let cattr = if self.random_below(2) == 0 { CATTR_DISABLE_SQ_FLOW_CONTROL } else { 0 };
         let open = within(&self.env, TIMEOUT, Queue::open(&self.env, path, options));
         let admin = open.await.flatten()?;
         if kato == 0 {
@@ -137,21 +143,21 @@ impl Host {
         let cntlid = connected.cqe.dw0.get() as u16;
         self.set_property(&admin, property::CONFIGURATION, ENABLE).await?;
         self.wait_ready(&admin, 1).await?;
-        let write_through = self.draw(4) == 0;
+        let write_through = self.random_below(4) == 0;
         if !write_through {
             let mut identify = command(admin::IDENTIFY, 0);
             identify.cdw10 = U32::new(1);
-            let reply = self.ask(&admin, identify, Vec::new(), 4096).await?;
+            let reply = self.call_expecting_success(&admin, identify, Vec::new(), 4096).await?;
             let cache = reply.data.get(525).is_some_and(|vwc| vwc & 1 != 0);
             if cache != self.run.plan.volatile_cache {
                 self.env.fail("identify", format!("VWC says {cache}"));
             }
         }
-        let queues = 1 + self.draw(3) as u16;
-        let mut ask_queues = command(admin::SET_FEATURES, 0);
-        ask_queues.cdw10 = U32::new(7);
-        ask_queues.cdw11 = U32::new(u32::from(queues - 1) * 0x1_0001);
-        self.ask(&admin, ask_queues, Vec::new(), 0).await?;
+        let queues = 1 + self.random_below(3) as u16;
+        let mut set_queue_count = command(admin::SET_FEATURES, 0);
+        set_queue_count.cdw10 = U32::new(7);
+        set_queue_count.cdw11 = U32::new(u32::from(queues - 1) * 0x1_0001);
+        self.call_expecting_success(&admin, set_queue_count, Vec::new(), 0).await?;
         let mut io = Vec::new();
         for qid in 1..=queues {
             let queue = within(&self.env, TIMEOUT, Queue::open(&self.env, path, options)).await.flatten()?;
@@ -168,7 +174,7 @@ impl Host {
             io,
             kato: Duration::from_millis(u64::from(kato)),
             write_through,
-            over: Cell::new(false),
+            stopped: Cell::new(false),
             resetting: Cell::new(false),
             unknown: RefCell::default(),
         })
@@ -185,14 +191,14 @@ impl Host {
         sqe.cdw10 = U32::new(u32::from(qid) << 16);
         sqe.cdw11 = U32::new(31 | u32::from(cattr) << 16);
         sqe.cdw12 = U32::new(kato);
-        self.ask(queue, sqe, data.as_bytes().to_vec(), 0).await
+        self.call_expecting_success(queue, sqe, data.as_bytes().to_vec(), 0).await
     }
 
     async fn set_property(&self, queue: &Queue, offset: u32, value: u32) -> Option<Reply> {
         let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_SET));
         sqe.cdw11 = U32::new(offset);
         sqe.cdw12 = U32::new(value);
-        self.ask(queue, sqe, Vec::new(), 0).await
+        self.call_expecting_success(queue, sqe, Vec::new(), 0).await
     }
 
     /// Waits until CSTS.RDY is `wanted`.
@@ -200,7 +206,7 @@ impl Host {
         let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_GET));
         sqe.cdw11 = U32::new(property::STATUS);
         loop {
-            let reply = self.ask(queue, sqe, Vec::new(), 0).await?;
+            let reply = self.call_expecting_success(queue, sqe, Vec::new(), 0).await?;
             if reply.cqe.dw0.get() & 1 == wanted {
                 return Some(());
             }
@@ -209,53 +215,58 @@ impl Host {
     }
 
     /// Issues commands until the association breaks, is reset or has done its part.
-    async fn use_up(&self, association: Association) {
+    async fn run_workload(&self, association: Association) {
         let association = &association;
-        let share = Cell::new(1 + self.draw(60));
-        let busy = Cell::new(1 + self.draw(8));
+        let quota = Cell::new(1 + self.random_below(60));
+        let busy = Cell::new(1 + self.random_below(8));
         let workers = (0..busy.get()).map(|_| async {
-            self.issue(association, &share).await;
+            self.issue(association, &quota).await;
             busy.set(busy.get() - 1);
         });
-        let resets = self.draw(4) == 0;
-        let keeper = async {
-            let mut gone = false;
-            while busy.get() > 0 && !gone {
-                if resets && self.draw(8) == 0 {
-                    gone = self.reset(association).await;
-                    association.over.set(true);
+        let resets = self.random_below(4) == 0;
+        let keep_alive = async {
+            let mut reset_confirmed = false;
+            while busy.get() > 0 && !reset_confirmed {
+                if resets && self.random_below(8) == 0 {
+                    reset_confirmed = self.reset(association).await;
+                    association.stopped.set(true);
                     break;
                 }
                 let pause = if association.kato.is_zero() { TIMEOUT } else { association.kato / 2 };
-                let pause = Duration::from_micros(self.draw(20_000)).min(pause);
+                let pause = Duration::from_micros(self.random_below(20_000)).min(pause);
                 sleep(&self.env, pause).await;
                 if !association.kato.is_zero()
                     && self
-                        .ask(&association.admin, command(admin::KEEP_ALIVE, 0), Vec::new(), 0)
+                        .call_expecting_success(
+                            &association.admin,
+                            command(admin::KEEP_ALIVE, 0),
+                            Vec::new(),
+                            0,
+                        )
                         .await
                         .is_none()
                 {
-                    association.over.set(true);
+                    association.stopped.set(true);
                     break;
                 }
             }
-            gone
+            reset_confirmed
         };
-        let mut keeper = Box::pin(keeper);
+        let mut keep_alive = Box::pin(keep_alive);
         let mut workers = Box::pin(join_all(workers));
-        let (mut worked, mut gone) = (false, None);
+        let (mut worked, mut reset_confirmed) = (false, None);
         poll_fn(|cx| {
             worked = worked || workers.as_mut().poll(cx).is_ready();
-            if gone.is_none()
-                && let Poll::Ready(value) = keeper.as_mut().poll(cx)
+            if reset_confirmed.is_none()
+                && let Poll::Ready(value) = keep_alive.as_mut().poll(cx)
             {
-                gone = Some(value);
+                reset_confirmed = Some(value);
             }
-            if worked && gone.is_some() { Poll::Ready(()) } else { Poll::Pending }
+            if worked && reset_confirmed.is_some() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
         // After a reset that the target confirmed, nothing of the old controller may take effect any more.
-        let end = if gone == Some(true) { WriteEnd::Fenced } else { WriteEnd::Unknown };
+        let end = if reset_confirmed == Some(true) { WriteEnd::Fenced } else { WriteEnd::Unknown };
         for ticket in association.unknown.take() {
             self.env.marks().hit(if end == WriteEnd::Fenced {
                 "host: fenced write"
@@ -280,18 +291,18 @@ impl Host {
         confirmed
     }
 
-    async fn issue(&self, association: &Association, share: &Cell<u64>) {
-        let mut seen: Option<(u64, Vec<u8>)> = None;
-        while share.get() > 0 && self.left.get() > 0 && !association.over.get() {
-            share.set(share.get() - 1);
+    async fn issue(&self, association: &Association, quota: &Cell<u64>) {
+        let mut last_read: Option<(u64, Vec<u8>)> = None;
+        while quota.get() > 0 && self.left.get() > 0 && !association.stopped.get() {
+            quota.set(quota.get() - 1);
             self.left.set(self.left.get() - 1);
             let plan = self.run.plan;
-            let blocks = 1 + self.draw(plan.blocks.min(16));
-            let lba = self.draw(plan.blocks - blocks + 1);
-            let answered = match self.draw(16) {
+            let blocks = 1 + self.random_below(plan.blocks.min(16));
+            let lba = self.random_below(plan.blocks - blocks + 1);
+            let answered = match self.random_below(16) {
                 0..5 => match self.read(association, lba, blocks).await {
                     Some(data) => {
-                        seen = Some((lba, data[..plan.block_bytes as usize].to_vec()));
+                        last_read = Some((lba, data[..plan.block_bytes as usize].to_vec()));
                         true
                     }
                     None => false,
@@ -300,25 +311,25 @@ impl Host {
                 10 => self.write_zeroes(association, lba, blocks).await,
                 11 => self.deallocate(association, lba, blocks).await,
                 12 => self.flush(association).await,
-                n => match seen.take() {
+                n => match last_read.take() {
                     Some((lba, data)) if n == 13 => self.compare(association, lba, data).await,
                     Some((lba, data)) => self.compare_and_write(association, lba, data).await,
                     None => {
-                        sleep(&self.env, Duration::from_micros(self.draw(3000))).await;
+                        sleep(&self.env, Duration::from_micros(self.random_below(3000))).await;
                         true
                     }
                 },
             };
             if !answered {
-                association.over.set(true);
+                association.stopped.set(true);
             }
         }
     }
 
     fn queue<'a>(&self, association: &'a Association) -> &'a Queue {
-        let queue = &association.io[self.draw(association.io.len() as u64) as usize];
+        let queue = &association.io[self.random_below(association.io.len() as u64) as usize];
         if queue.is_dead() {
-            association.over.set(true);
+            association.stopped.set(true);
         }
         queue
     }
@@ -350,7 +361,7 @@ impl Host {
             other => {
                 ledger.drop_read(ticket);
                 if let Some(reply) = other {
-                    self.refused("read", reply.status(), association);
+                    self.check_rejection("read", reply.status(), association);
                 }
                 None
             }
@@ -358,7 +369,7 @@ impl Host {
     }
 
     /// A command on a controller that was reset may be refused; any other must not.
-    fn refused(&self, what: &str, status: Status, association: &Association) {
+    fn check_rejection(&self, what: &str, status: Status, association: &Association) {
         let ended = [
             Status::COMMAND_SEQUENCE_ERROR,
             Status::ABORTED_SQ_DELETION,
@@ -371,7 +382,7 @@ impl Host {
     }
 
     /// Ends a write-like command by its reply; whether there was one.
-    fn ended(
+    fn finish_write(
         &self,
         what: &str,
         association: &Association,
@@ -381,7 +392,7 @@ impl Host {
         match reply.map(Reply::status) {
             Some(status) if status.is_success() => self.end_write(ticket, WriteEnd::Done),
             Some(status) => {
-                self.refused(what, status, association);
+                self.check_rejection(what, status, association);
                 self.end_write(ticket, WriteEnd::Fenced);
             }
             None => association.unknown.borrow_mut().push(ticket),
@@ -391,22 +402,22 @@ impl Host {
 
     async fn write(&self, association: &Association, lba: u64, blocks: u64) -> bool {
         let mut data = vec![0; blocks as usize * self.run.plan.block_bytes as usize];
-        let fua = self.draw(3) == 0;
+        let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
         let ticket = self.run.ledger.borrow_mut().begin_write(self.number, lba, &mut data, durable);
         let sqe = ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
         let reply = self.reply(self.queue(association).call(sqe, data, 0)).await;
-        self.ended("write", association, ticket, reply.as_ref())
+        self.finish_write("write", association, ticket, reply.as_ref())
     }
 
     async fn write_zeroes(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let fua = self.draw(3) == 0;
+        let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
         let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, durable);
-        let flags = if fua { FUA } else { 0 } | (self.draw(2) as u32) << 25;
+        let flags = if fua { FUA } else { 0 } | (self.random_below(2) as u32) << 25;
         let sqe = ranged(io::WRITE_ZEROES, lba, blocks, flags);
         let reply = self.reply(self.queue(association).call(sqe, Vec::new(), 0)).await;
-        self.ended("write zeroes", association, ticket, reply.as_ref())
+        self.finish_write("write zeroes", association, ticket, reply.as_ref())
     }
 
     async fn deallocate(&self, association: &Association, lba: u64, blocks: u64) -> bool {
@@ -417,7 +428,7 @@ impl Host {
         range[4..8].copy_from_slice(&(blocks as u32).to_le_bytes());
         range[8..16].copy_from_slice(&lba.to_le_bytes());
         let reply = self.reply(self.queue(association).call(sqe, range, 0)).await;
-        self.ended("deallocate", association, ticket, reply.as_ref())
+        self.finish_write("deallocate", association, ticket, reply.as_ref())
     }
 
     async fn flush(&self, association: &Association) -> bool {
@@ -427,7 +438,7 @@ impl Host {
         if status.is_success() {
             self.run.ledger.borrow_mut().end_flush(ticket);
         } else {
-            self.refused("flush", status, association);
+            self.check_rejection("flush", status, association);
         }
         true
     }
@@ -436,10 +447,10 @@ impl Host {
         let ticket = self.run.ledger.borrow_mut().begin_read(lba, 1);
         let sqe = ranged(io::COMPARE, lba, 1, 0);
         let reply = self.reply(self.queue(association).call(sqe, data.clone(), 0)).await;
-        self.compared("compare", association, ticket, &data, reply.as_ref())
+        self.finish_compare("compare", association, ticket, &data, reply.as_ref())
     }
 
-    fn compared(
+    fn finish_compare(
         &self,
         what: &str,
         association: &Association,
@@ -459,7 +470,7 @@ impl Host {
                 ledger.drop_read(ticket);
                 match other {
                     Some(Status::COMPARE_FAILURE) => self.env.marks().hit("host: miscompare"),
-                    Some(status) => self.refused(what, status, association),
+                    Some(status) => self.check_rejection(what, status, association),
                     None => {}
                 }
             }
@@ -480,11 +491,11 @@ impl Host {
         let pair = self.queue(association).call_pair([(first, expected.clone()), (second, data)]);
         let replies = within(&self.env, TIMEOUT, pair).await.unwrap_or([None, None]);
         let [compared, written] = &replies;
-        let answered = self.compared("fused compare", association, read, &expected, compared.as_ref());
+        let answered = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
         if written.as_ref().is_some_and(|reply| reply.status() == Status::ABORTED_FAILED_FUSED) {
             self.end_write(write, WriteEnd::Refused);
             return answered;
         }
-        self.ended("fused write", association, write, written.as_ref()) && answered
+        self.finish_write("fused write", association, write, written.as_ref()) && answered
     }
 }

@@ -104,7 +104,7 @@ impl Queue {
             pump: RefCell::default(),
         });
         let pump = Rc::clone(&inner);
-        env.spawn(async move { poll_fn(|cx| pump.turn(cx)).await });
+        env.spawn(async move { poll_fn(|cx| pump.poll_io(cx)).await });
         Some(Self { inner })
     }
 
@@ -207,10 +207,10 @@ impl Inner {
     }
 
     /// Moves bytes until there is nothing to do; ready when the connection is over.
-    fn turn(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
         *self.pump.borrow_mut() = Some(cx.waker().clone());
-        let over = self.closing.get() || !self.send(cx) || !self.receive(cx) || !self.send(cx);
-        if !over {
+        let stopped = self.closing.get() || !self.send(cx) || !self.receive(cx) || !self.send(cx);
+        if !stopped {
             return Poll::Pending;
         }
         self.dead.set(true);
@@ -340,11 +340,11 @@ impl Inner {
         let (pdo, length) = (usize::from(data.header.pdo), data.length.get() as usize);
         let data_digest = if self.options.data_digest { 4 } else { 0 };
         let unit = 4 * (usize::from(self.options.hpda) + 1);
-        let shaped = pdo >= 24 + digest
+        let well_formed = pdo >= 24 + digest
             && pdo.is_multiple_of(unit)
             && pdu.len() == pdo + length + data_digest
             && (data.header.flags & flags::DDGST != 0) == self.options.data_digest;
-        if !shaped {
+        if !well_formed {
             return Err(wrong());
         }
         let bytes = &pdu[pdo..pdo + length];

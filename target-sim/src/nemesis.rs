@@ -15,7 +15,7 @@ use crate::{iscsi, nvme};
 
 /// How long everything may take once the network is healed: a target gives a host that vanished up after ten minutes
 /// of silence.
-const PATIENCE: Duration = Duration::from_secs(1200);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// Runs one seed, with what is wrong below the targets `planted`.
 ///
@@ -23,7 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(1200);
 /// What the checkers found, with the command that shows it again.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
-    let plan = Plan::draw(&mut rng);
+    let plan = Plan::random(&mut rng);
     let mut profile = Profile::swarm(seed);
     // A connection holds buffers while it lives, so a pool has a size below which nothing works.
     profile.pool = Profile::calm().pool;
@@ -37,7 +37,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         home: plan.home,
     };
     let run = Rc::new(Run::new(plan));
-    let director = sim.node("director", 1);
+    let nemesis = sim.node("director", 1);
     let reactors = service.start(&sim, 0);
     // Numbers tell writers apart in the ledger.
     for number in 1..=plan.nvme_hosts as u32 {
@@ -49,7 +49,9 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         sim.spawn_on(host, 0, move |env| iscsi_host(env, &run, number, service.node).work());
     }
     let control = sim.control();
-    sim.goal_on(director, 0, |env| Director { env, control, rng, service, run, reactors, lives: 0 }.direct());
+    sim.goal_on(nemesis, 0, |env| {
+        Nemesis { env, control, rng, service, run, reactors, restarts: 0 }.inject_faults()
+    });
     sim.run()
 }
 
@@ -65,7 +67,7 @@ fn iscsi_host(env: SimEnv, run: &Rc<Run>, number: u32, node: NodeId) -> iscsi::h
     iscsi::host::Host::new(env, Rc::clone(run), number, paths(node, iscsi::PORT))
 }
 
-struct Director {
+struct Nemesis {
     env: SimEnv,
     control: Control,
     rng: Prng,
@@ -74,20 +76,20 @@ struct Director {
     /// The targets of the node's present life.
     reactors: Vec<Reactor>,
     /// How often the node came back.
-    lives: u64,
+    restarts: u64,
 }
 
-impl Director {
-    async fn direct(mut self) {
+impl Nemesis {
+    async fn inject_faults(mut self) {
         while self.run.hosts_left.get() > 0 {
             self.pause(60_000).await;
             match self.rng.below(16) {
-                0..2 if self.lives < self.run.plan.crashes => self.crash_and_restart().await,
+                0..2 if self.restarts < self.run.plan.crashes => self.crash_and_restart().await,
                 2 => {
                     let time = Duration::from_micros(self.rng.tail(500_000));
                     self.control.pause(self.service.node, time);
                 }
-                3 => self.cut_off().await,
+                3 => self.partition_host().await,
                 4 => self.move_target(),
                 _ => {}
             }
@@ -117,19 +119,19 @@ impl Director {
         }
         self.pause(2_000_000).await;
         self.control.restart(self.service.node);
-        self.lives += 1;
-        self.reactors = self.service.start(&self.control, self.lives);
+        self.restarts += 1;
+        self.reactors = self.service.start(&self.control, self.restarts);
     }
 
     /// Takes the iSCSI target from one of the node's two addresses, or gives it back: hosts are sent to the other.
     fn move_target(&mut self) {
         let paths = paths(self.service.node, iscsi::PORT);
         let listen = paths.get(self.rng.below(3) as usize).copied().into_iter().collect();
-        self.reactors.iter().for_each(|reactor| reactor.offer_at(&listen));
+        self.reactors.iter().for_each(|reactor| reactor.advertise_at(&listen));
     }
 
     /// Cuts one path of a host, in one direction or in both, for a while.
-    async fn cut_off(&mut self) {
+    async fn partition_host(&mut self) {
         // The hosts' numbers follow those of the node and the director.
         let host = NodeId(2 + self.rng.below(self.run.plan.hosts()) as u16);
         let (node, path) = (self.service.node, Some(self.rng.below(2) as u8));
@@ -146,8 +148,10 @@ impl Director {
     async fn audit(&self) {
         let by_nvme = nvme_host(self.env.clone(), &self.run, 0, self.service.node).audit();
         let by_iscsi = iscsi_host(self.env.clone(), &self.run, 100, self.service.node).audit();
-        for ended in [within(&self.env, PATIENCE, by_nvme).await, within(&self.env, PATIENCE, by_iscsi).await]
-        {
+        for ended in [
+            within(&self.env, LIVENESS_TIMEOUT, by_nvme).await,
+            within(&self.env, LIVENESS_TIMEOUT, by_iscsi).await,
+        ] {
             if ended.is_none() {
                 self.env.fail("liveness", "the audit did not end though the network is healed");
             }
@@ -156,18 +160,18 @@ impl Director {
 
     async fn wait_until_idle(&self) {
         let idle = async {
-            while let Some(left) = self.left_over() {
+            while let Some(left) = self.leaked() {
                 self.env.note(left as u64, 0, 0);
                 sleep(&self.env, Duration::from_secs(1)).await;
             }
         };
-        if within(&self.env, PATIENCE, idle).await.is_none() && !self.half_open() {
-            self.env.fail("left over", format!("{:?}", self.left_over()));
+        if within(&self.env, LIVENESS_TIMEOUT, idle).await.is_none() && !self.half_open() {
+            self.env.fail("left over", format!("{:?}", self.leaked()));
         }
     }
 
     /// How many connections, sessions and buffers the idle node still holds, if any.
-    fn left_over(&self) -> Option<usize> {
+    fn leaked(&self) -> Option<usize> {
         let (node, all) = (self.service.node, Profile::calm().pool.limits.iter().sum::<usize>());
         let free = |reactor| self.control.env(node, reactor).buffers().free_count();
         let held: usize = (0..self.run.plan.reactors).map(|reactor| all - free(reactor)).sum();

@@ -36,7 +36,7 @@ pub struct Options {
 }
 
 /// A session. Dropping it closes the connection.
-pub struct Link {
+pub struct Session {
     inner: Rc<Inner>,
 }
 
@@ -46,7 +46,7 @@ struct Inner {
     options: Options,
     tx: RefCell<VecDeque<u8>>,
     rx: RefCell<Vec<u8>>,
-    in_force: Cell<Digests>,
+    active_digests: Cell<Digests>,
     commands: RefCell<BTreeMap<u32, Command>>,
     login: RefCell<Option<Received>>,
     login_waker: RefCell<Option<Waker>>,
@@ -91,7 +91,7 @@ impl Reply {
     }
 }
 
-impl Link {
+impl Session {
     /// Logs in, at another address if it is sent there. `None` where the network, or the target, will not have it.
     pub async fn open(
         env: &SimEnv,
@@ -102,13 +102,13 @@ impl Link {
         options: Options,
     ) -> Option<Self> {
         loop {
-            let link = Self::connect(env, address, options.clone()).await?;
-            let Some(elsewhere) = link.log_in(name, isid, target).await? else { return Some(link) };
+            let session = Self::connect(env, address, options.clone()).await?;
+            let Some(redirect) = session.log_in(name, isid, target).await? else { return Some(session) };
             env.marks().hit("host: sent to another address");
-            if elsewhere == address {
+            if redirect == address {
                 env.fail("login", format!("sent from {address} to where it came to"));
             }
-            address = elsewhere;
+            address = redirect;
         }
     }
 
@@ -121,7 +121,7 @@ impl Link {
             options,
             tx: RefCell::default(),
             rx: RefCell::default(),
-            in_force: Cell::default(),
+            active_digests: Cell::default(),
             commands: RefCell::default(),
             login: RefCell::default(),
             login_waker: RefCell::default(),
@@ -134,7 +134,7 @@ impl Link {
             pump: RefCell::default(),
         });
         let pump = Rc::clone(&inner);
-        env.spawn(async move { poll_fn(|cx| pump.turn(cx)).await });
+        env.spawn(async move { poll_fn(|cx| pump.poll_io(cx)).await });
         Some(Self { inner })
     }
 
@@ -219,13 +219,13 @@ impl Link {
         (header.lun, header.itt) = (U64::new(1 << 48), U32::new(tag));
         (header.referenced_tag, header.cmd_sn) = (U32::new(NO_TAG), U32::new(inner.cmd_sn.get()));
         inner.commands.borrow_mut().insert(tag, Command::default());
-        inner.send(&bytes::pdu(inner.in_force.get(), &header, &[]));
+        inner.send(&bytes::pdu(inner.active_digests.get(), &header, &[]));
         inner.wake_pump();
         inner.reply(tag).await.map(|reply| reply.status)
     }
 }
 
-impl Drop for Link {
+impl Drop for Session {
     fn drop(&mut self) {
         self.inner.closing.set(true);
         self.inner.wake_pump();
@@ -278,7 +278,7 @@ impl Inner {
             header.flags &= !FINAL;
         }
         let tag = header.itt.get();
-        self.send(&bytes::pdu(self.in_force.get(), header, &out[..immediate]));
+        self.send(&bytes::pdu(self.active_digests.get(), header, &out[..immediate]));
         if unsolicited {
             self.data_out(tag, NO_TAG, immediate, &out[immediate..most]);
         }
@@ -293,16 +293,16 @@ impl Inner {
             (header.opcode, header.flags) = (opcode::DATA_OUT, if later.is_empty() { FINAL } else { 0 });
             (header.itt, header.ttt) = (U32::new(tag), U32::new(ttt));
             (header.data_sn, header.offset) = (U32::new(number), U32::new(offset as u32));
-            self.send(&bytes::pdu(self.in_force.get(), &header, now));
+            self.send(&bytes::pdu(self.active_digests.get(), &header, now));
             (number, offset, data) = (number + 1, offset + n, later);
         }
     }
 
     /// Moves bytes until there is nothing to do; ready when the connection is over.
-    fn turn(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
         *self.pump.borrow_mut() = Some(cx.waker().clone());
-        let over = self.closing.get() || !self.flush(cx) || !self.receive(cx) || !self.flush(cx);
-        if !over {
+        let stopped = self.closing.get() || !self.flush(cx) || !self.receive(cx) || !self.flush(cx);
+        if !stopped {
             return Poll::Pending;
         }
         self.dead.set(true);
@@ -346,7 +346,7 @@ impl Inner {
     }
 
     fn take_pdus(&self) -> Result<(), String> {
-        while let Some(received) = bytes::take(self.in_force.get(), &mut self.rx.borrow_mut())? {
+        while let Some(received) = bytes::take(self.active_digests.get(), &mut self.rx.borrow_mut())? {
             self.pdu(&received).map_err(|why| format!("{why}: {:?}", received.bhs))?;
         }
         Ok(())
@@ -382,7 +382,7 @@ impl Inner {
         self.check_numbers(received)?;
         match received.bhs.kind() {
             opcode::LOGIN_RESPONSE => {
-                self.in_force.set(self.options.digests);
+                self.active_digests.set(self.options.digests);
                 *self.login.borrow_mut() = Some(received.clone());
                 if let Some(waker) = self.login_waker.take() {
                     waker.wake();
@@ -401,7 +401,7 @@ impl Inner {
                 let mut header = NopOut::new_zeroed();
                 (header.opcode, header.flags) = (opcode::NOP_OUT | opcode::IMMEDIATE, FINAL);
                 (header.itt, header.ttt) = (U32::new(NO_TAG), ping.ttt);
-                self.send(&bytes::pdu(self.in_force.get(), &header, &[]));
+                self.send(&bytes::pdu(self.active_digests.get(), &header, &[]));
                 Ok(())
             }
             opcode::ASYNC => Ok(()),
