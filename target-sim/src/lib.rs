@@ -1,12 +1,12 @@
-//! Both targets in the simulator: a node that serves one volume by NVMe/TCP and iSCSI on several reactors, under
-//! models of hosts (initiators written from the specifications, apart from the targets), network faults, crashes and
-//! power failures.
+//! Deterministic simulation of both targets. One node serves one volume over NVMe/TCP and iSCSI on several
+//! reactors, under network faults, crashes and power failures. The host models are initiators written from
+//! the specifications, independently of the targets.
 //!
-//! Every block is checked as one linearizable register over the hosts of both protocols, compare-and-writes against
-//! fused pairs included, durability by the crash oracle, and every PDU against its specification. A seed has hosts of
-//! one protocol or of both; `tests/targets.rs` runs the seeds.
+//! Each block is checked as one linearizable register across the hosts of both protocols, including COMPARE
+//! AND WRITE racing with fused commands. The crash oracle checks durability, and every PDU is checked against
+//! its specification. A seed has hosts of one or both protocols; `tests/targets.rs` runs the seeds.
 
-#[allow(dead_code, reason = "other tests need more of it")]
+#[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;
 mod iscsi;

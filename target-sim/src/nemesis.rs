@@ -1,5 +1,5 @@
-//! A run: hosts at work, and a director who crashes, pauses and cuts off their node, heals everything, audits, and looks
-//! for what was left over.
+//! One simulation run. Hosts issue I/O while the nemesis crashes, pauses and partitions their node. The
+//! nemesis then heals the network, audits all blocks and checks for leaks.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -13,19 +13,19 @@ use crate::node::{Reactor, Service};
 use crate::plan::{Plan, Run};
 use crate::{iscsi, nvme};
 
-/// How long everything may take once the network is healed: a target gives a host that vanished up after ten minutes
-/// of silence.
+/// Time limit for each phase after the network heals. It must exceed the 10 minutes of silence after which a
+/// target drops a vanished host.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1200);
 
-/// Runs one seed, with what is wrong below the targets `planted`.
+/// Runs one seed, with the `planted` bugs enabled in the simulated disk and network.
 ///
 /// # Errors
-/// What the checkers found, with the command that shows it again.
+/// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
     let plan = Plan::random(&mut rng);
     let mut profile = Profile::swarm(seed);
-    // A connection holds buffers while it lives, so a pool has a size below which nothing works.
+    // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::calm().pool;
     let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
         "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-target-sim",
@@ -37,9 +37,9 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         home: plan.home,
     };
     let run = Rc::new(Run::new(plan));
-    let nemesis = sim.node("director", 1);
+    let nemesis = sim.node("nemesis", 1);
     let reactors = service.start(&sim, 0);
-    // Numbers tell writers apart in the ledger.
+    // Host numbers identify the writers in the ledger.
     for number in 1..=plan.nvme_hosts as u32 {
         let (host, run) = (sim.node(&format!("nvme host {number}"), 1), Rc::clone(&run));
         sim.spawn_on(host, 0, move |env| nvme_host(env, &run, number, service.node).work());
@@ -73,9 +73,9 @@ struct Nemesis {
     rng: Prng,
     service: Service,
     run: Rc<Run>,
-    /// The targets of the node's present life.
+    /// The targets of the node's current incarnation.
     reactors: Vec<Reactor>,
-    /// How often the node came back.
+    /// Number of times the node has restarted.
     restarts: u64,
 }
 
@@ -123,16 +123,17 @@ impl Nemesis {
         self.reactors = self.service.start(&self.control, self.restarts);
     }
 
-    /// Takes the iSCSI target from one of the node's two addresses, or gives it back: hosts are sent to the other.
+    /// Restricts the iSCSI target to one of the node's two addresses, which redirects hosts, or lifts the
+    /// restriction.
     fn move_target(&mut self) {
         let paths = paths(self.service.node, iscsi::PORT);
         let listen = paths.get(self.rng.below(3) as usize).copied().into_iter().collect();
         self.reactors.iter().for_each(|reactor| reactor.advertise_at(&listen));
     }
 
-    /// Cuts one path of a host, in one direction or in both, for a while.
+    /// Temporarily cuts one network path of a host, in one or both directions.
     async fn partition_host(&mut self) {
-        // The hosts' numbers follow those of the node and the director.
+        // Host node IDs follow those of the target node and the nemesis.
         let host = NodeId(2 + self.rng.below(self.run.plan.hosts()) as u16);
         let (node, path) = (self.service.node, Some(self.rng.below(2) as u8));
         let both = self.rng.hits(Rate::percent(50));
@@ -144,7 +145,7 @@ impl Nemesis {
         self.control.set_cut(node, host, path, false);
     }
 
-    /// Reads every block by both protocols.
+    /// Reads every block over both protocols.
     async fn audit(&self) {
         let by_nvme = nvme_host(self.env.clone(), &self.run, 0, self.service.node).audit();
         let by_iscsi = iscsi_host(self.env.clone(), &self.run, 100, self.service.node).audit();
@@ -153,7 +154,7 @@ impl Nemesis {
             within(&self.env, LIVENESS_TIMEOUT, by_iscsi).await,
         ] {
             if ended.is_none() {
-                self.env.fail("liveness", "the audit did not end though the network is healed");
+                self.env.fail("liveness", "the audit did not finish after the network was healed");
             }
         }
     }
@@ -166,11 +167,11 @@ impl Nemesis {
             }
         };
         if within(&self.env, LIVENESS_TIMEOUT, idle).await.is_none() && !self.half_open() {
-            self.env.fail("left over", format!("{:?}", self.leaked()));
+            self.env.fail("leak", format!("{:?}", self.leaked()));
         }
     }
 
-    /// How many connections, sessions and buffers the idle node still holds, if any.
+    /// Returns the number of connections, sessions and buffers that the idle node still holds, if any.
     fn leaked(&self) -> Option<usize> {
         let (node, all) = (self.service.node, Profile::calm().pool.limits.iter().sum::<usize>());
         let free = |reactor| self.control.env(node, reactor).buffers().free_count();
@@ -179,8 +180,8 @@ impl Nemesis {
         Some(held + busy + self.control.connection_count(node)).filter(|&left| left > 0)
     }
 
-    /// Whether an NVMe host that wanted no keep-alive may have vanished behind a partition: nothing in NVMe/TCP tells
-    /// the target of that, and the network model has no keep-alive of its own.
+    /// Returns true if an NVMe host without keep-alive may have vanished behind a partition. NVMe/TCP gives
+    /// the target no way to notice that, and the network model has no TCP keep-alive.
     fn half_open(&self) -> bool {
         let marks = self.control.marks();
         marks.count("net: retransmission gave up") > 0 && marks.count("host: wanted no keep-alive") > 0

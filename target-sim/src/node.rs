@@ -1,4 +1,4 @@
-//! A node that serves one volume by both protocols, put together as a real node is.
+//! A node that serves one volume over both protocols, assembled like a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::{iscsi, nvme};
 
 const HUB: ReactorId = ReactorId(0);
 
-/// What the reactors of the node send each other.
+/// A message between the node's reactors.
 pub enum NodeMessage {
     Volume(VolumeMessage),
     Nvme(ashlar_nvmeof::server::message::Message<SimAccepted>),
@@ -59,13 +59,13 @@ type AnyVol = AnyVolume<SimEnv, SimDisk, Mailbox, NodeMessage>;
 type NvmeServer = ashlar_nvmeof::server::Server<SimEnv, AnyVol, NodeMessage, Mailbox>;
 type IscsiServer = ashlar_iscsi::server::Server<SimEnv, AnyVol, NodeMessage, Mailbox>;
 
-/// What is served, and by how many reactors.
+/// The node and the volume that it serves.
 #[derive(Clone, Copy, Debug)]
 pub struct Service {
     pub node: NodeId,
     pub disk: DiskId,
     pub block: BlockSize,
-    /// The reactor the volume lives on.
+    /// The reactor that owns the volume.
     pub home: u16,
 }
 
@@ -77,12 +77,12 @@ pub struct Reactor {
 }
 
 impl Reactor {
-    /// Connections and sessions that are not over.
+    /// Returns the number of open connections and sessions.
     pub fn busy(&self) -> usize {
         self.nvme.connections() + self.iscsi.connections() + self.iscsi.sessions().len()
     }
 
-    /// Offers the iSCSI target at these addresses only, or at all.
+    /// Advertises the iSCSI target only at the addresses in `listen`, or at all addresses if it is empty.
     pub fn advertise_at(&self, listen: &BTreeSet<SocketAddr>) {
         let targets = Arc::new(targets(self.volume.info(), listen.clone()));
         self.iscsi.set_targets(&targets, |_| Some(self.volume.clone()));
@@ -90,7 +90,7 @@ impl Reactor {
 }
 
 impl Service {
-    /// Starts the node's tasks in its present life, the `incarnation`th. Gives the targets on each reactor.
+    /// Starts the node's tasks for the given incarnation. Returns the targets of each reactor.
     pub fn start(&self, control: &Control, incarnation: u64) -> Vec<Reactor> {
         let ends = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
@@ -113,7 +113,7 @@ impl Service {
             reactor.advertise_at(&BTreeSet::new());
             reactors.push(reactor);
         }
-        let free = "a node that just started has its ports free";
+        let free = "the ports of a freshly started node are free";
         reactors[0].nvme.listen(([0, 0, 0, 0], nvme::PORT).into()).expect(free);
         reactors[0].iscsi.listen(([0, 0, 0, 0], iscsi::PORT).into()).expect(free);
         reactors
@@ -161,7 +161,7 @@ fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, v
             Default::default(),
             HUB,
             Arc::clone(shared),
-            // The two protocols' sessions have numbers of their own, as in a node.
+            // The two protocols use disjoint session numbers, as on a real node.
             first_session | 1 << 31,
         ),
         volume,

@@ -1,4 +1,4 @@
-//! What a run is: drawn from its seed.
+//! The parameters of a run, derived from its seed.
 
 use std::cell::{Cell, RefCell};
 
@@ -6,12 +6,12 @@ use ashlar_env::units::BlockSize;
 use ashlar_sim::check::ledger::Ledger;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
 
-/// States that many seeds together must reach.
+/// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
     "host: associated",
     "host: controller reset",
     "host: logged in",
-    "host: sent to another address",
+    "host: login redirected",
     "host: unit reset",
     "host: unit attention",
     "host: fenced write",
@@ -26,24 +26,24 @@ pub const MARKS: &[&str] = &[
     "disk: cached write lost at a crash",
 ];
 
-/// How large a run is.
+/// The size and shape of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub nvme_hosts: u64,
     pub iscsi_hosts: u64,
-    /// Commands of each host.
+    /// Number of commands per host.
     pub commands: u64,
     pub blocks: u64,
     pub block_bytes: u32,
     pub reactors: u16,
-    /// The reactor that the volume lives on.
+    /// The reactor that owns the volume.
     pub home: u16,
     pub crashes: u64,
     pub volatile_cache: bool,
 }
 
 impl Plan {
-    /// Hosts of one protocol alone, or of both.
+    /// Generates a plan with hosts of one or both protocols.
     pub fn random(rng: &mut Prng) -> Self {
         let (nvme_hosts, iscsi_hosts) = match rng.below(3) {
             0 => (rng.between(1, 4), 0),
@@ -69,10 +69,10 @@ impl Plan {
     }
 
     pub fn block(&self) -> BlockSize {
-        BlockSize::new(self.block_bytes).expect("a block size hosts know")
+        BlockSize::new(self.block_bytes).expect("a supported block size")
     }
 
-    /// The disk that the volume fills.
+    /// Returns the geometry of the disk that backs the volume.
     pub fn disk(&self) -> DiskGeometry {
         let mut geometry = DiskGeometry::of_bytes(self.blocks * u64::from(self.block_bytes));
         (geometry.block_bytes, geometry.sector_bytes) = (self.block_bytes, self.block_bytes);
@@ -81,7 +81,7 @@ impl Plan {
     }
 }
 
-/// What all hosts of a run share.
+/// The state shared by all hosts of a run.
 pub struct Run {
     pub plan: Plan,
     pub ledger: RefCell<Ledger>,

@@ -1,16 +1,16 @@
-//! Seeds of the targets' simulation, and planted bugs that its checkers must find.
+//! Runs seeds of the target simulation, and checks that its checkers detect planted bugs.
 //!
-//! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` choose the seeds; with an ordinary number of them or more, every mark must be
-//! reached.
+//! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. With at least the default number of seeds, every
+//! coverage mark must be reached.
 
 use std::time::Duration;
 
 use ashlar_sim::{Marks, Planted};
 use ashlar_target_sim::{MARKS, run};
 
-/// How many seeds run without being asked for.
+/// Default number of seeds.
 const SEEDS: u64 = 120;
-/// Within how many a planted bug must be found.
+/// Number of seeds within which a planted bug must be detected.
 const DETECTION_SEEDS: u64 = 150;
 
 fn from_environment(name: &str, default: u64) -> u64 {
@@ -42,12 +42,12 @@ fn hosts_of_both_protocols_see_a_linearizable_volume() {
         println!("{count:>10}  {mark}");
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n\n"));
-    // Few seeds cannot reach everything.
+    // A small number of seeds cannot reach every mark.
     let missing = marks.missing(MARKS);
     assert!(count < SEEDS || missing.is_empty(), "never reached: {missing:?}");
 }
 
-/// What is wrong below the targets is found, whichever protocol meets it.
+/// A bug in the disk or network below the targets is detected, whichever protocol hits it.
 #[test]
 fn planted_bugs_are_found() {
     let none = Planted::default();

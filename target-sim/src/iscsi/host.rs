@@ -1,5 +1,5 @@
-//! A host model: it logs in as a real initiator does, keeps several commands outstanding, gives up and comes back under
-//! the same name, and tells the ledger of every command.
+//! The iSCSI host model. It logs in like a real initiator, keeps several commands in flight, reconnects under
+//! the same name after a failure, and records every command in the ledger.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -23,15 +23,15 @@ const FUA: u8 = 0x08;
 const TASK_ABORTED: u8 = 0x40;
 const BUSY: u8 = 0x08;
 
-/// One host.
+/// A simulated iSCSI host.
 pub struct Host {
     run: Rc<Run>,
     env: SimEnv,
     number: u32,
     paths: [SocketAddr; 2],
-    /// Commands it still has to issue.
+    /// Number of commands still to issue.
     left: Cell<u64>,
-    /// Writes without a reply, of sessions that may not have ended yet.
+    /// Unanswered writes from sessions that may still exist on the target.
     unknown: RefCell<Vec<WriteTicket>>,
 }
 
@@ -44,13 +44,13 @@ fn cdb16(code: u8, flags: u8, lba: u64, blocks: u32) -> [u8; 16] {
 }
 
 impl Host {
-    /// The host `number` of a run, which reaches its target by `paths`.
+    /// Creates host `number` of a run, which reaches its target over `paths`.
     pub fn new(env: SimEnv, run: Rc<Run>, number: u32, paths: [SocketAddr; 2]) -> Self {
         let left = Cell::new(run.plan.commands);
         Self { run, env, number, paths, left, unknown: RefCell::default() }
     }
 
-    /// Works until all commands are issued, over as many sessions as it takes.
+    /// Issues all of the host's commands, logging in again as often as necessary.
     pub async fn work(self) {
         while self.left.get() > 0 {
             match self.log_in().await {
@@ -64,7 +64,7 @@ impl Host {
         self.run.hosts_left.set(self.run.hosts_left.get() - 1);
     }
 
-    /// Reads every block once, trying until it works.
+    /// Reads every block once, retrying until each read succeeds.
     pub async fn audit(self) {
         let (mut lba, blocks) = (0, self.run.plan.blocks);
         while lba < blocks {
@@ -79,8 +79,7 @@ impl Host {
         self.env.random_below(bound)
     }
 
-    /// A session under the host's one ISID: it takes the place of whatever was there, nothing of which takes effect
-    /// after this.
+    /// Logs in with the host's fixed ISID. Session reinstatement fences all commands of the previous session.
     async fn log_in(&self) -> Option<Session> {
         let lengths = [512, 1000, 4096, 8192, 65536, 262_144];
         let length = |index: u64| lengths[index as usize % lengths.len()];
@@ -104,7 +103,7 @@ impl Host {
             self.env.marks().hit("host: fenced write");
             self.end_write(ticket, WriteEnd::Fenced);
         }
-        // POWER ON, RESET comes first.
+        // Consume the POWER ON, RESET unit attention that a new session reports first.
         for _ in 0..10 {
             let reply = self.call(&session, [0; 16], Vec::new(), 0).await?;
             if reply.is_good() {
@@ -114,7 +113,7 @@ impl Host {
                 self.unexpected("TEST UNIT READY", &reply);
             }
         }
-        self.env.fail("status", "unit attentions without end");
+        self.env.fail("status", "unit attentions never stop");
         None
     }
 
@@ -126,7 +125,8 @@ impl Host {
         reply.flatten()
     }
 
-    /// Issues commands until the session breaks, is reset or has done its part.
+    /// Issues commands until the session fails or its quota is used up, then sometimes resets the logical
+    /// unit.
     async fn run_workload(&self, session: &Session) {
         let quota = Cell::new(1 + self.random_below(60));
         let stopped = Cell::new(false);
@@ -135,7 +135,7 @@ impl Host {
         if self.random_below(3) > 0 || session.is_dead() {
             return;
         }
-        // What has no reply yet is aborted, or was done before.
+        // After the reset, every unanswered command has either been aborted or has already taken effect.
         let reset = within(&self.env, TIMEOUT, session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
         if let Some(response) = reset {
             if response != 0 {
@@ -180,23 +180,23 @@ impl Host {
                 stopped.set(true);
             }
             if self.random_below(200) == 0 {
-                // Leaves with commands outstanding.
-                self.env.marks().hit("host: left amid commands");
+                // Abandon the session with commands in flight.
+                self.env.marks().hit("host: disconnected with commands in flight");
                 stopped.set(true);
                 return;
             }
         }
     }
 
-    /// A status that nothing here explains.
+    /// Fails the run for a status that this simulation cannot explain.
     fn unexpected(&self, what: &str, reply: &Reply) {
         self.env.fail("status", format!("{what}: {reply:?}"));
     }
 
-    /// Statuses of commands that did nothing, for reasons that occur here: another host's reset, and want of memory.
+    /// Checks the status of a rejected command. Only another host's reset and memory pressure are expected.
     fn check_rejection(&self, what: &str, reply: &Reply) {
         match reply.status {
-            TASK_ABORTED => self.env.marks().hit("host: aborted by another"),
+            TASK_ABORTED => self.env.marks().hit("host: aborted by another host"),
             BUSY => self.env.marks().hit("host: busy"),
             2 if reply.key() == Some(6) => self.env.marks().hit("host: unit attention"),
             _ => self.unexpected(what, reply),
@@ -231,7 +231,7 @@ impl Host {
         }
     }
 
-    /// Ends a write-like command by its reply; whether there was one.
+    /// Records the outcome of a modifying command. Returns true if there was a reply.
     fn finish_write(&self, what: &str, ticket: WriteTicket, reply: Option<&Reply>) -> bool {
         match reply {
             Some(reply) if reply.is_good() => self.end_write(ticket, WriteEnd::Done),
@@ -256,7 +256,7 @@ impl Host {
         self.finish_write("WRITE", ticket, reply.as_ref())
     }
 
-    /// Zeros, sometimes with UNMAP.
+    /// Writes zeros with WRITE SAME, sometimes with the UNMAP bit.
     async fn write_same(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
         let cdb = cdb16(0x93, if self.random_below(2) == 0 { 0x08 } else { 0 }, lba, blocks as u32);

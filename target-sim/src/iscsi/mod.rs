@@ -3,6 +3,6 @@
 pub mod host;
 mod session;
 
-/// What the hosts log in to.
+/// The IQN of the simulated target.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:simulated";
 pub const PORT: u16 = 3260;

@@ -1,5 +1,5 @@
-//! One session of the host model: an initiator written from the specification and apart from the target's own session,
-//! strict about all it receives.
+//! One session of the host model. This initiator is written from the specification, independently of the
+//! target's session code, and strictly validates everything it receives.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -22,7 +22,7 @@ use zerocopy::big_endian::{U16, U32, U64};
 
 use crate::bytes::{self, Digests, Received};
 
-/// What an initiator asks for.
+/// The login parameters that the initiator proposes.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub digests: Digests,
@@ -70,13 +70,13 @@ struct Command {
     waker: Option<Waker>,
 }
 
-/// How a command ended.
+/// The result of a command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
-    /// SCSI status, or the answer to a task management function.
+    /// The SCSI status, or the response to a task management function.
     pub status: u8,
     pub data: Vec<u8>,
-    /// Behind their length.
+    /// The sense data, preceded by its 2-byte length.
     pub sense: Vec<u8>,
 }
 
@@ -85,14 +85,14 @@ impl Reply {
         self.status == 0
     }
 
-    /// The sense key, and whether there is one.
+    /// Returns the sense key if the status is CHECK CONDITION.
     pub fn key(&self) -> Option<u8> {
         (self.status == 2).then(|| self.sense.get(4).map_or(0, |key| key & 15))
     }
 }
 
 impl Session {
-    /// Logs in, at another address if it is sent there. `None` where the network, or the target, will not have it.
+    /// Connects and logs in, following redirects. Returns `None` if the network or the target refuses.
     pub async fn open(
         env: &SimEnv,
         mut address: SocketAddr,
@@ -104,9 +104,9 @@ impl Session {
         loop {
             let session = Self::connect(env, address, options.clone()).await?;
             let Some(redirect) = session.log_in(name, isid, target).await? else { return Some(session) };
-            env.marks().hit("host: sent to another address");
+            env.marks().hit("host: login redirected");
             if redirect == address {
-                env.fail("login", format!("sent from {address} to where it came to"));
+                env.fail("login", format!("{address} redirected to itself"));
             }
             address = redirect;
         }
@@ -138,7 +138,7 @@ impl Session {
         Some(Self { inner })
     }
 
-    /// Where to log in instead, if it is elsewhere. `None` when it failed.
+    /// Logs in. Returns `None` on failure, and otherwise the redirect address, if there is one.
     async fn log_in(&self, name: &str, isid: [u8; 6], target: &str) -> Option<Option<SocketAddr>> {
         let inner = &self.inner;
         let Options { digests, initial_r2t, immediate_data, segment, burst, first_burst, r2ts } =
@@ -168,7 +168,7 @@ impl Session {
                         let text = String::from_utf8_lossy(&received.data);
                         let address =
                             text.strip_prefix("TargetAddress=").and_then(|rest| rest.strip_suffix('\0'));
-                        Some(Some(address.expect("a redirect says where to").parse().expect("an address")))
+                        Some(Some(address.expect("a redirect has an address").parse().expect("an address")))
                     }
                     _ => None,
                 });
@@ -183,11 +183,11 @@ impl Session {
         self.inner.dead.get()
     }
 
-    /// Sends a command with `out`, and waits for its response and up to `into` bytes. `None` when the connection ends
-    /// first.
+    /// Sends a command with the data `out`, and waits for its response and up to `into` bytes of data.
+    /// Returns `None` if the connection closes first.
     pub async fn call(&self, cdb: [u8; 16], out: Vec<u8>, into: u32) -> Option<Reply> {
         let inner = &self.inner;
-        // The window is seldom full: a little patience will do.
+        // The command window is rarely full, so polling is good enough.
         while inner.max_cmd_sn.get().wrapping_sub(inner.cmd_sn.get()) as i32 <= 0 {
             if inner.dead.get() {
                 return None;
@@ -210,7 +210,7 @@ impl Session {
         inner.reply(tag).await
     }
 
-    /// A task management function on the unit.
+    /// Sends a task management function for the logical unit and returns its response.
     pub async fn manage(&self, function: u8) -> Option<u8> {
         let inner = &self.inner;
         let tag = inner.new_tag();
@@ -242,7 +242,7 @@ impl Inner {
     async fn reply(&self, tag: u32) -> Option<Reply> {
         poll_fn(|cx| {
             let mut commands = self.commands.borrow_mut();
-            let command = commands.get_mut(&tag).expect("a command is there until its reply is taken");
+            let command = commands.get_mut(&tag).expect("a command is tracked until its reply is taken");
             if let Some(reply) = command.done.take() {
                 commands.remove(&tag);
                 return Poll::Ready(Some(reply));
@@ -263,7 +263,7 @@ impl Inner {
         self.tx.borrow_mut().extend(bytes);
     }
 
-    /// The command, and the data that may come unasked.
+    /// Sends the command with its immediate and unsolicited data.
     fn begin(&self, header: &mut ScsiCommand, out: &[u8]) {
         let options = &self.options;
         let most = out.len().min(options.first_burst as usize);
@@ -298,7 +298,7 @@ impl Inner {
         }
     }
 
-    /// Moves bytes until there is nothing to do; ready when the connection is over.
+    /// Sends and receives until the stream would block. Returns `Ready` when the connection has closed.
     fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
         *self.pump.borrow_mut() = Some(cx.waker().clone());
         let stopped = self.closing.get() || !self.flush(cx) || !self.receive(cx) || !self.flush(cx);
@@ -352,7 +352,7 @@ impl Inner {
         Ok(())
     }
 
-    /// StatSN goes up by one with each status; the window never goes back.
+    /// Checks that StatSN increases by 1 with each status and that MaxCmdSN never decreases.
     fn check_numbers(&self, received: &Received) -> Result<(), String> {
         let field =
             |at: usize| u32::from_be_bytes(received.bhs.rest[at..at + 4].try_into().expect("4 bytes"));
@@ -372,7 +372,7 @@ impl Inner {
             self.stat_sn.set(Some(stat_sn.wrapping_add(1)));
         }
         if (max_cmd_sn.wrapping_sub(self.max_cmd_sn.get()) as i32) < 0 && kind != opcode::LOGIN_RESPONSE {
-            return Err("MaxCmdSN goes back".into());
+            return Err("MaxCmdSN decreased".into());
         }
         self.max_cmd_sn.set(max_cmd_sn);
         Ok(())
@@ -405,7 +405,7 @@ impl Inner {
                 Ok(())
             }
             opcode::ASYNC => Ok(()),
-            _ => Err("unexpected".into()),
+            _ => Err("unexpected opcode".into()),
         }
     }
 
@@ -416,7 +416,7 @@ impl Inner {
     ) -> Result<(), String> {
         let mut commands = self.commands.borrow_mut();
         let command = commands.get_mut(&tag).filter(|command| command.done.is_none());
-        let command = command.ok_or("a response to no command")?;
+        let command = command.ok_or("response for an unknown command")?;
         command.done = Some(reply(command)?);
         if let Some(waker) = command.waker.take() {
             waker.wake();
@@ -432,12 +432,12 @@ impl Inner {
         let data = {
             let mut commands = self.commands.borrow_mut();
             let command = commands.get_mut(&tag).filter(|command| command.done.is_none());
-            let command = command.ok_or("an R2T for no command")?;
+            let command = command.ok_or("R2T for an unknown command")?;
             if pdu.r2t_sn.get() != command.r2t_sn {
-                return Err("R2TSN".into());
+                return Err("R2TSN out of order".into());
             }
             command.r2t_sn += 1;
-            command.out.get(offset..offset + len).ok_or("an R2T beyond the data")?.to_vec()
+            command.out.get(offset..offset + len).ok_or("R2T past the end of the data")?.to_vec()
         };
         self.data_out(tag, pdu.ttt.get(), offset, &data);
         Ok(())
@@ -448,13 +448,13 @@ impl Inner {
         {
             let mut commands = self.commands.borrow_mut();
             let command = commands.get_mut(&tag).filter(|command| command.done.is_none());
-            let command = command.ok_or("data for no command")?;
+            let command = command.ok_or("Data-In for an unknown command")?;
             let in_order =
                 pdu.data_sn.get() == command.data_sn && pdu.offset.get() as usize == command.data.len();
             let fits = data.len() <= self.options.segment as usize
                 && command.data.len() + data.len() <= command.into as usize;
             if !in_order || !fits {
-                return Err("data out of order, or too many".into());
+                return Err("Data-In out of order or too long".into());
             }
             command.data_sn += 1;
             command.data.extend(data);
@@ -464,7 +464,7 @@ impl Inner {
         }
         self.finish(tag, |command| {
             if command.data.len() != command.into as usize {
-                return Err("a status without residual before all data".into());
+                return Err("status without a residual before all data arrived".into());
             }
             Ok(Reply { status: pdu.status, data: std::mem::take(&mut command.data), sense: Vec::new() })
         })
@@ -475,10 +475,10 @@ impl Inner {
             let expected = command.into.max(command.out.len() as u32);
             let residual = pdu.residual.get();
             if pdu.flags & UNDERFLOW != 0 && residual > expected || pdu.flags & OVERFLOW != 0 {
-                return Err("residual".into());
+                return Err("invalid residual".into());
             }
             if pdu.status == 0 && command.into > 0 && command.data.len() as u32 + residual != command.into {
-                return Err("GOOD with less data than the residual says".into());
+                return Err("GOOD status with a data length that does not match the residual".into());
             }
             Ok(Reply { status: pdu.status, data: std::mem::take(&mut command.data), sense: sense.to_vec() })
         })

@@ -1,5 +1,5 @@
-//! A host model: it brings controllers up as a real host does, keeps several commands outstanding on several
-//! queues, gives up and comes back, and tells the ledger of every command.
+//! The NVMe/TCP host model. It initialises controllers like a real host, keeps several commands in flight on
+//! several queues, reconnects after a failure, and records every command in the ledger.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -27,13 +27,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const ENABLE: u32 = 4 << 20 | 6 << 16 | 1;
 const FUA: u32 = 1 << 30;
 
-/// One host.
+/// A simulated NVMe/TCP host.
 pub struct Host {
     run: Rc<Run>,
     env: SimEnv,
     number: u32,
     paths: [SocketAddr; 2],
-    /// Commands it still has to issue.
+    /// Number of commands still to issue.
     left: Cell<u64>,
 }
 
@@ -42,7 +42,7 @@ struct Association {
     admin: Queue,
     io: Vec<Queue>,
     kato: Duration,
-    /// Every write is durable when it completes: the host never asked whether there is a cache.
+    /// The host never checked for a volatile cache, so every write must be durable on completion.
     write_through: bool,
     stopped: Cell<bool>,
     /// The host has begun to reset the controller.
@@ -67,13 +67,13 @@ fn ranged(opcode: u8, lba: u64, blocks: u64, flags: u32) -> Sqe {
 }
 
 impl Host {
-    /// The host `number` of a run, which reaches its target by `paths`.
+    /// Creates host `number` of a run, which reaches its target over `paths`.
     pub fn new(env: SimEnv, run: Rc<Run>, number: u32, paths: [SocketAddr; 2]) -> Self {
         let left = Cell::new(run.plan.commands);
         Self { run, env, number, paths, left }
     }
 
-    /// Works until all commands are issued, over as many associations as it takes.
+    /// Issues all of the host's commands, creating new associations as often as necessary.
     pub async fn work(self) {
         while self.left.get() > 0 {
             match self.associate().await {
@@ -84,7 +84,7 @@ impl Host {
         self.run.hosts_left.set(self.run.hosts_left.get() - 1);
     }
 
-    /// Reads every block once, trying until it works.
+    /// Reads every block once, retrying until each read succeeds.
     pub async fn audit(self) {
         let (mut lba, blocks) = (0, self.run.plan.blocks);
         while lba < blocks {
@@ -107,7 +107,7 @@ impl Host {
         reply.flatten()
     }
 
-    /// An admin or Fabrics command that must succeed. `None` when the connection ends first.
+    /// Sends an admin or Fabrics command. Returns `None` if it fails or the connection closes first.
     async fn call_expecting_success(
         &self,
         queue: &Queue,
@@ -123,7 +123,8 @@ impl Host {
         Some(reply)
     }
 
-    /// Brings a controller up. `None` where the network, or a target that just lost the controller, says no.
+    /// Creates and enables a controller. Returns `None` if the network fails or the target has just dropped
+    /// the controller.
     async fn associate(&self) -> Option<Association> {
         let path = self.paths[self.random_below(2) as usize];
         let options = Options {
@@ -150,7 +151,7 @@ impl Host {
             let reply = self.call_expecting_success(&admin, identify, Vec::new(), 4096).await?;
             let cache = reply.data.get(525).is_some_and(|vwc| vwc & 1 != 0);
             if cache != self.run.plan.volatile_cache {
-                self.env.fail("identify", format!("VWC says {cache}"));
+                self.env.fail("identify", format!("unexpected VWC: {cache}"));
             }
         }
         let queues = 1 + self.random_below(3) as u16;
@@ -214,7 +215,7 @@ impl Host {
         }
     }
 
-    /// Issues commands until the association breaks, is reset or has done its part.
+    /// Issues commands until the association fails, is reset or has used up its quota.
     async fn run_workload(&self, association: Association) {
         let association = &association;
         let quota = Cell::new(1 + self.random_below(60));
@@ -265,7 +266,7 @@ impl Host {
             if worked && reset_confirmed.is_some() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        // After a reset that the target confirmed, nothing of the old controller may take effect any more.
+        // Once the target has confirmed a reset, no command of the old controller may take effect.
         let end = if reset_confirmed == Some(true) { WriteEnd::Fenced } else { WriteEnd::Unknown };
         for ticket in association.unknown.take() {
             self.env.marks().hit(if end == WriteEnd::Fenced {
@@ -277,7 +278,7 @@ impl Host {
         }
     }
 
-    /// Resets the controller with commands outstanding; whether the target confirmed it.
+    /// Resets the controller with commands in flight. Returns true if the target confirmed the reset.
     async fn reset(&self, association: &Association) -> bool {
         association.resetting.set(true);
         let reset = async {
@@ -334,7 +335,7 @@ impl Host {
         queue
     }
 
-    /// A status that nothing here explains.
+    /// Fails the run for a status that this simulation cannot explain.
     fn unexpected(&self, what: &str, status: Status) {
         self.env.fail("status", format!("{what}: {status:?}"));
     }
@@ -368,7 +369,7 @@ impl Host {
         }
     }
 
-    /// A command on a controller that was reset may be refused; any other must not.
+    /// Checks the status of a rejected command. Only a controller that is being reset may reject one.
     fn check_rejection(&self, what: &str, status: Status, association: &Association) {
         let ended = [
             Status::COMMAND_SEQUENCE_ERROR,
@@ -381,7 +382,7 @@ impl Host {
         }
     }
 
-    /// Ends a write-like command by its reply; whether there was one.
+    /// Records the outcome of a modifying command. Returns true if there was a reply.
     fn finish_write(
         &self,
         what: &str,

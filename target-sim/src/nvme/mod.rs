@@ -3,6 +3,6 @@
 pub mod host;
 mod queue;
 
-/// What the hosts connect to.
+/// The NQN of the simulated subsystem.
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:simulated";
 pub const PORT: u16 = 4420;

@@ -1,5 +1,5 @@
-//! One queue of the host model: an NVMe/TCP connection, written from the specification and apart from the
-//! target's own transport, strict about all it receives.
+//! One queue of the host model. This NVMe/TCP connection is written from the specification, independently of
+//! the target's transport, and strictly validates everything it receives.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -19,10 +19,10 @@ use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
-/// Data that may go in the capsule, as the target's Identify says.
+/// Maximum in-capsule data size in bytes, as the target reports in Identify.
 const IN_CAPSULE_BYTES: usize = 8192;
 
-/// What a host asks for when it sets a connection up.
+/// The parameters that the host requests in ICReq.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub header_digest: bool,
@@ -45,7 +45,7 @@ struct Inner {
     rx: RefCell<Vec<u8>>,
     commands: RefCell<BTreeMap<u16, Command>>,
     next_cid: Cell<u16>,
-    /// The connection is over.
+    /// The connection has closed.
     dead: Cell<bool>,
     closing: Cell<bool>,
     pump: RefCell<Option<Waker>>,
@@ -74,7 +74,7 @@ impl Reply {
 }
 
 impl Queue {
-    /// Connects and exchanges ICReq and ICResp. `None` where the network will not have it.
+    /// Connects and exchanges ICReq and ICResp. Returns `None` if the connection fails.
     pub async fn open(env: &SimEnv, address: SocketAddr, options: Options) -> Option<Self> {
         let stream = env.connect(address).await.ok()?;
         let mut request = IcReq::new_zeroed();
@@ -112,14 +112,14 @@ impl Queue {
         self.inner.dead.get()
     }
 
-    /// Sends a command with `out` and waits for its completion and up to `into` bytes. `None` when the
-    /// connection ends first.
+    /// Sends a command with the data `out`, and waits for its completion and up to `into` bytes of data.
+    /// Returns `None` if the connection closes first.
     pub async fn call(&self, sqe: Sqe, out: Vec<u8>, into: usize) -> Option<Reply> {
         let cid = self.submit(sqe, out, into);
         self.reply(cid).await
     }
 
-    /// Sends two commands one right after the other, as a fused pair must be.
+    /// Sends two commands back to back, as a fused operation requires.
     pub async fn call_pair(&self, calls: [(Sqe, Vec<u8>); 2]) -> [Option<Reply>; 2] {
         let [first, second] = calls.map(|(sqe, out)| self.submit(sqe, out, 0));
         [self.reply(first).await, self.reply(second).await]
@@ -152,7 +152,7 @@ impl Queue {
     async fn reply(&self, cid: u16) -> Option<Reply> {
         poll_fn(|cx| {
             let mut commands = self.inner.commands.borrow_mut();
-            let command = commands.get_mut(&cid).expect("a command is there until its reply is taken");
+            let command = commands.get_mut(&cid).expect("a command is tracked until its reply is taken");
             if let Some(cqe) = command.cqe {
                 let mut data = std::mem::take(&mut command.into);
                 data.truncate(command.received);
@@ -183,7 +183,7 @@ impl Inner {
         }
     }
 
-    /// Puts a PDU with `header` after the common header and `data` into the send queue.
+    /// Queues a PDU that consists of the common header, `header` and `data`.
     fn send_pdu(&self, kind: u8, more_flags: u8, header: &[u8], data: &[u8]) {
         let hlen = 8 + header.len();
         let digest = if self.options.header_digest { 4 } else { 0 };
@@ -206,7 +206,7 @@ impl Inner {
         }
     }
 
-    /// Moves bytes until there is nothing to do; ready when the connection is over.
+    /// Sends and receives until the stream would block. Returns `Ready` when the connection has closed.
     fn poll_io(&self, cx: &mut Context<'_>) -> Poll<()> {
         *self.pump.borrow_mut() = Some(cx.waker().clone());
         let stopped = self.closing.get() || !self.send(cx) || !self.receive(cx) || !self.send(cx);
@@ -271,7 +271,7 @@ impl Inner {
 
     fn pdu(&self, header: Header, pdu: &[u8]) -> Result<(), String> {
         if header.kind == kind::C2H_TERM {
-            return Err(format!("the target terminates the connection: {pdu:?}"));
+            return Err(format!("the target terminated the connection: {pdu:?}"));
         }
         let digest = if self.options.header_digest { 4 } else { 0 };
         if header.hlen != 24 || (header.flags & flags::HDGST != 0) != self.options.header_digest {
@@ -296,13 +296,14 @@ impl Inner {
     fn complete(&self, cqe: Cqe) -> Result<(), String> {
         let mut commands = self.commands.borrow_mut();
         let cid = cqe.cid.get();
-        let command = commands.get_mut(&cid).ok_or_else(|| format!("completion of no command: {cqe:?}"))?;
+        let command =
+            commands.get_mut(&cid).ok_or_else(|| format!("completion for an unknown command: {cqe:?}"))?;
         if command.cqe.is_some() {
-            return Err(format!("a second completion: {cqe:?}"));
+            return Err(format!("duplicate completion: {cqe:?}"));
         }
         let success = Status::from_field(cqe.status.get()).is_success();
         if success && !command.into.is_empty() && !command.last_seen {
-            return Err(format!("success without the last data: {cqe:?}"));
+            return Err(format!("success before the last C2HData PDU: {cqe:?}"));
         }
         command.cqe = Some(cqe);
         if let Some(waker) = command.waker.take() {
