@@ -49,7 +49,7 @@ pub struct NetFaults {
     /// How often a segment is cut at an arbitrary byte.
     pub split: Rate,
     /// How often a poll says "not now" although there is data or room.
-    pub hesitate: Rate,
+    pub spurious_pending: Rate,
     /// How often a segment is lost and sent again: a delay of 200 ms to 1 s.
     pub loss: Rate,
     /// How often a segment breaks the connection, both ways.
@@ -131,7 +131,7 @@ impl Profile {
                 window_bytes: 256 << 10,
                 partial: Rate::percent(5),
                 split: Rate::percent(5),
-                hesitate: Rate::percent(1),
+                spurious_pending: Rate::percent(1),
                 loss: Rate::NEVER,
                 reset: Rate::NEVER,
                 stall: Rate::NEVER,
@@ -172,11 +172,11 @@ impl Profile {
             6..8 => Policy::Oldest,
             _ => Policy::Newest,
         };
-        it.schedule.spurious_poll = draw(&mut rng, 10);
+        it.schedule.spurious_poll = random_rate(&mut rng, 10);
         it.schedule.clock_drift_ppm_max = if rng.hits(Rate::percent(50)) { 200 } else { 0 };
         it.net.swarm(&mut rng);
         it.disk.latency_mean = Duration::from_nanos(rng.between(1_000, 2_000_000));
-        it.disk.slow = draw(&mut rng, 5);
+        it.disk.slow = random_rate(&mut rng, 5);
         it.disk.drop_at_crash = Rate::percent(rng.between(20, 100) as u32);
         it.mesh_delay_mean = Duration::from_nanos(rng.between(0, 100_000));
         if rng.hits(Rate::percent(40)) {
@@ -190,10 +190,10 @@ impl Profile {
     pub fn swarm_with_disk_errors(seed: u64) -> Self {
         let mut it = Self::swarm(seed);
         let mut rng = Prng::split(seed, "profile", 1);
-        it.disk.latent_read_error = draw(&mut rng, 5);
-        it.disk.write_error = draw(&mut rng, 2);
+        it.disk.latent_read_error = random_rate(&mut rng, 5);
+        it.disk.write_error = random_rate(&mut rng, 2);
         it.disk.write_error_stays = rng.hits(Rate::percent(50));
-        it.disk.flush_error = draw(&mut rng, 5);
+        it.disk.flush_error = random_rate(&mut rng, 5);
         it
     }
 
@@ -210,19 +210,19 @@ impl NetFaults {
     fn swarm(&mut self, rng: &mut Prng) {
         self.delay_mean = Duration::from_nanos(rng.between(0, 3_000_000));
         self.window_bytes = rng.between(4 << 10, 512 << 10) as usize;
-        self.partial = draw(rng, 50);
-        self.split = draw(rng, 50);
-        self.hesitate = draw(rng, 20);
-        self.loss = draw(rng, 5);
-        self.reset = Rate(draw(rng, 1).0 / 4);
-        self.stall = Rate(draw(rng, 1).0 / 2);
+        self.partial = random_rate(rng, 50);
+        self.split = random_rate(rng, 50);
+        self.spurious_pending = random_rate(rng, 20);
+        self.loss = random_rate(rng, 5);
+        self.reset = Rate(random_rate(rng, 1).0 / 4);
+        self.stall = Rate(random_rate(rng, 1).0 / 2);
         self.stall_max = Duration::from_millis(rng.between(1, 20_000));
-        self.refuse = draw(rng, 20);
+        self.refuse = random_rate(rng, 20);
     }
 }
 
 /// Off in half of the cases, else up to `percent_max`.
-fn draw(rng: &mut Prng, percent_max: u32) -> Rate {
+fn random_rate(rng: &mut Prng, percent_max: u32) -> Rate {
     let on = rng.hits(Rate::percent(50));
     let rate = rng.below(u64::from(percent_max) * 10_000 + 1) as u32;
     if on { Rate(rate) } else { Rate::NEVER }

@@ -6,7 +6,7 @@ use ashlar_sim::conformance::{buffers, clock, disk, mesh, net, spawn};
 use ashlar_sim::{DiskGeometry, Prng, Profile, Rate, Sim};
 
 /// A swarm without what the suite must not meet: failures.
-fn gentle(seed: u64) -> Profile {
+fn without_failures(seed: u64) -> Profile {
     let mut profile = Profile::swarm(seed);
     profile.net.reset = Rate::NEVER;
     profile.net.refuse = Rate::NEVER;
@@ -28,7 +28,7 @@ fn run(sim: &Sim) {
 #[test]
 fn clock_spawn_and_buffers() {
     for seed in 0..100 {
-        let sim = Sim::new(seed, gentle(seed));
+        let sim = Sim::new(seed, without_failures(seed));
         let node = sim.node("node", 1);
         sim.goal_on(node, 0, |env| async move {
             clock::all(env.clone()).await;
@@ -43,7 +43,7 @@ fn clock_spawn_and_buffers() {
 #[test]
 fn network() {
     for seed in 0..20 {
-        let sim = Sim::new(seed, gentle(seed));
+        let sim = Sim::new(seed, without_failures(seed));
         let node = sim.node("node", 1);
         let address = if seed % 2 == 0 { ([127, 0, 0, 1], 0).into() } else { (node.ip(3), 0).into() };
         sim.goal_on(node, 0, move |env| net::all(env, address));
@@ -55,7 +55,7 @@ fn network() {
 #[test]
 fn disks() {
     for seed in 0..8 {
-        let sim = Sim::new(seed, gentle(seed));
+        let sim = Sim::new(seed, without_failures(seed));
         let node = sim.node("node", 1);
         let mut rng = Prng::split(seed, "geometry", 0);
         let mut geometry = DiskGeometry::of_bytes(disk::BYTES_MIN);
@@ -74,7 +74,7 @@ fn disks() {
 #[test]
 fn links() {
     for seed in 0..20 {
-        let sim = Sim::new(seed, gentle(seed));
+        let sim = Sim::new(seed, without_failures(seed));
         let reactors = 1 + (seed % 3) as u16;
         let node = sim.node("node", reactors);
         for (reactor, end) in sim.mesh::<u64>(node).into_iter().enumerate() {

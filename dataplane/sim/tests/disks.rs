@@ -86,7 +86,7 @@ fn states<F: Future<Output = ()> + 'static>(
 }
 
 #[test]
-fn what_is_durable_survives_and_what_is_cached_may_not() {
+fn durable_writes_survive_a_crash_and_cached_ones_may_not() {
     let cached = states(geometry(), Crash::Power, |env, disk| async move {
         write(&env, &disk, 0, 1, 2048, Durability::Cached).await;
     });
@@ -152,7 +152,7 @@ fn a_write_in_flight_may_be_torn_between_sectors() {
 }
 
 #[test]
-fn nothing_of_an_old_life_lands_after_a_restart() {
+fn no_write_from_before_a_crash_lands_after_the_restart() {
     for seed in 0..50 {
         live(
             seed,
@@ -173,7 +173,7 @@ fn nothing_of_an_old_life_lands_after_a_restart() {
 }
 
 #[test]
-fn an_unreadable_sector_is_told_until_it_is_written() {
+fn an_unreadable_sector_fails_reads_until_it_is_written() {
     live(
         1,
         geometry(),
@@ -269,7 +269,7 @@ fn a_read_only_disk_refuses_writes() {
 }
 
 #[test]
-fn silent_faults_lie_over_the_right_data() {
+fn silent_faults_mask_the_correct_data_until_healed() {
     for which in 0..3 {
         let change = move |p: &mut Profile| match which {
             0 => p.disk.lost_write = Rate::ALWAYS,
@@ -286,7 +286,7 @@ fn silent_faults_lie_over_the_right_data() {
 }
 
 #[test]
-fn a_misdirected_read_gives_what_lies_elsewhere_and_changes_nothing() {
+fn a_misdirected_read_returns_other_data_and_changes_nothing() {
     live(
         5,
         geometry(),
@@ -303,7 +303,7 @@ fn a_misdirected_read_gives_what_lies_elsewhere_and_changes_nothing() {
 }
 
 #[test]
-fn a_disk_that_takes_the_place_of_another_is_blank() {
+fn a_replacement_disk_is_blank() {
     live(
         5,
         geometry(),
@@ -319,7 +319,7 @@ fn a_disk_that_takes_the_place_of_another_is_blank() {
 
 /// A write that a dead process had under way may be there and go with the power, until somebody flushes.
 #[test]
-fn what_a_dead_process_forced_is_durable_with_the_next_flush() {
+fn a_fua_write_of_a_crashed_process_is_durable_after_the_next_flush() {
     let mut lost = [0; 2];
     for seed in 0..100 {
         let flushes = seed % 2 == 1;
@@ -380,7 +380,7 @@ fn a_lying_flush_is_a_profile_of_its_own() {
 }
 
 #[test]
-fn discard_without_a_promise_leaves_anything() {
+fn discard_without_the_zeroes_guarantee_leaves_arbitrary_data() {
     let vague = DiskGeometry { discard_zeroes: false, ..geometry() };
     let mut kinds = BTreeSet::new();
     for seed in 0..20 {

@@ -65,7 +65,7 @@ fn the_seed_orders_tasks() {
 }
 
 #[test]
-fn a_failure_says_what_happened_and_how_to_see_it_again() {
+fn a_failure_reports_its_cause_and_a_reproduction_command() {
     let sim = calm(0x1f2e).reproduce_by("cargo test -- --seed {seed}");
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |_| async { panic!("the cow is {}", "gone") });
@@ -104,8 +104,8 @@ fn a_failure_says_what_happened_and_how_to_see_it_again() {
         env.fail("register", "second");
         pending().await
     });
-    let told = failure(&sim);
-    assert_eq!((told.check.as_str(), told.message.as_str()), ("register", "first"));
+    let reported = failure(&sim);
+    assert_eq!((reported.check.as_str(), reported.message.as_str()), ("register", "first"));
 }
 
 /// Tries to work when it is dropped, as a destructor might.
@@ -120,7 +120,7 @@ impl<E: Env> Drop for Busy<E> {
 }
 
 #[test]
-fn a_crash_takes_the_tasks_and_leaves_a_dead_environment() {
+fn a_crash_drops_the_tasks_and_invalidates_the_environment() {
     let sim = calm(6);
     let (node, other) = (sim.node("node", 1), sim.node("other", 1));
     let (count, ran) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));

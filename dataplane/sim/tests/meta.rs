@@ -12,7 +12,7 @@ fn line(seed: u64) -> String {
 }
 
 #[test]
-fn one_seed_is_one_run() {
+fn a_seed_is_deterministic_across_processes() {
     let mut lines = Vec::new();
     for seed in 0..40 {
         let (first, second) = (line(seed), line(seed));
@@ -26,7 +26,7 @@ fn one_seed_is_one_run() {
 }
 
 #[test]
-fn wrong_use_is_told() {
+fn invalid_arguments_print_the_usage() {
     for arguments in [vec![], vec!["--seed"], vec!["--seed", "x"], vec!["--seeds", "1"]] {
         let output =
             Command::new(env!("CARGO_BIN_EXE_sim")).args(&arguments).output().expect("the simulator runs");

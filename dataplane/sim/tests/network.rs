@@ -30,7 +30,7 @@ async fn serve_each<F: Future<Output = ()> + 'static>(env: SimEnv, serve: impl F
 }
 
 /// Receives until the end and throws it away.
-async fn swallow(_: SimEnv, stream: SimStream) {
+async fn drain(_: SimEnv, stream: SimStream) {
     let mut buf = [0; 4096];
     while let Ok(1..) = receive(&stream, &mut buf).await {}
 }
@@ -79,7 +79,7 @@ fn resets_come_in_mid_stream() {
     for seed in 0..20 {
         let it = scene(seed, |profile| profile.net.reset = Rate::percent(1));
         let to = address(it.server);
-        it.sim.spawn_on(it.server, 0, |env| serve_each(env, swallow));
+        it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
         it.sim.goal_on(it.host, 0, move |env| async move {
             let stream = env.connect(to).await.expect("a connection");
             assert_eq!(send_until_error(&stream).await.0, NetError::Reset);
@@ -131,10 +131,10 @@ fn loss_delays_and_changes_nothing() {
 }
 
 #[test]
-fn a_refused_connection_says_so() {
+fn a_refused_connection_reports_the_reason() {
     let it = scene(1, |profile| profile.net.refuse = Rate::ALWAYS);
     let to = address(it.server);
-    it.sim.spawn_on(it.server, 0, |env| serve_each(env, swallow));
+    it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
     it.sim.goal_on(it.host, 0, move |env| async move {
         assert!(matches!(env.connect(to).await, Err(NetError::Unreachable(why)) if why.contains("refused")));
         let nowhere = env.connect(([203, 0, 113, 1], 1).into()).await;
@@ -144,11 +144,11 @@ fn a_refused_connection_says_so() {
 }
 
 #[test]
-fn a_partition_stops_everything_and_ends_in_a_time_out() {
+fn a_partition_blocks_all_traffic_until_a_timeout() {
     let it = scene(2, |_| ());
     let (to, control) = (address(it.server), it.control.clone());
     let (server, host) = (it.server, it.host);
-    it.sim.spawn_on(it.server, 0, |env| serve_each(env, swallow));
+    it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
     it.sim.goal_on(it.host, 0, move |env| async move {
         let stream = env.connect(to).await.expect("a connection");
         control.set_partition(host, server, true);
@@ -278,7 +278,7 @@ fn a_full_backlog_makes_hosts_wait() {
 }
 
 #[test]
-fn a_stall_holds_one_direction_up() {
+fn a_stall_delays_one_direction() {
     let it = scene(7, |profile| {
         profile.net.stall = Rate::ALWAYS;
         profile.net.stall_max = Duration::from_secs(10);

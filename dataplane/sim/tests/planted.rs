@@ -29,7 +29,7 @@ fn a_flush_that_does_nothing_is_found() {
 }
 
 #[test]
-fn bytes_that_change_places_are_found() {
+fn swapped_bytes_are_found() {
     let (_, check) = hunt(Planted { net_swaps_bytes: true, ..Planted::default() }, 100);
     assert!(["stamp", "wire"].contains(&check.as_str()), "{check}");
 }

@@ -18,7 +18,7 @@ use ashlar_iscsi::scsi::Shared;
 use ashlar_iscsi::server::Server;
 use ashlar_iscsi::server::message::Message;
 use ashlar_iscsi::view::{Access, Portal, Target, Targets, Unit};
-use ashlar_sim::still::{ADDRESS, Alone, StillDisk, StillEnv};
+use ashlar_sim::still::{ADDRESS, SingleReactorMesh, StillDisk, StillEnv};
 use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
 use bytes::Digests;
 use host::{Host, Kind};
@@ -45,7 +45,14 @@ const MIXED: Mix = |n| match n % 4 {
 /// Serves `volume`.
 fn serve<V: Volume>(env: &StillEnv, volume: &V) {
     let (limits, shared) = (Limits::default(), Arc::new(Shared::default()));
-    let server = Server::<_, _, Message<usize>, _>::new(env.clone(), Alone, limits, Alone::HERE, shared, 1);
+    let server = Server::<_, _, Message<usize>, _>::new(
+        env.clone(),
+        SingleReactorMesh,
+        limits,
+        SingleReactorMesh::HERE,
+        shared,
+        1,
+    );
     server.set_targets(&Arc::new(targets(volume)), |_| Some(volume.clone()));
     server.listen(ADDRESS).unwrap();
 }

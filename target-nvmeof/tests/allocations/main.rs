@@ -19,7 +19,7 @@ use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io;
-use ashlar_sim::still::{ADDRESS, Alone, StillDisk, StillEnv};
+use ashlar_sim::still::{ADDRESS, SingleReactorMesh, StillDisk, StillEnv};
 use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
 use bytes::Digests;
 use host::Host;
@@ -53,8 +53,13 @@ fn serve<V: Volume>(env: &StillEnv, volume: &V) {
         firmware: "1".into(),
         first_session: 1,
     };
-    let server =
-        Server::<_, _, Message<usize>, _>::new(env.clone(), Alone, Limits::default(), Alone::HERE, Some(hub));
+    let server = Server::<_, _, Message<usize>, _>::new(
+        env.clone(),
+        SingleReactorMesh,
+        Limits::default(),
+        SingleReactorMesh::HERE,
+        Some(hub),
+    );
     server.set_targets(&Arc::new(targets(volume)), |_| Some(volume.clone()));
     server.listen(ADDRESS).unwrap();
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_sim::check::Value;
-use ashlar_sim::check::ledger::{Cause, FlushTicket, Ledger, ReadTicket, WriteEnd, WriteTicket, Wrong};
+use ashlar_sim::check::ledger::{Cause, FlushTicket, Ledger, ReadError, ReadTicket, WriteEnd, WriteTicket};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::node::NodePlan;
@@ -93,7 +93,7 @@ impl Books {
     /// A read gave `data`, or a compare found the blocks equal to it. Gives the blocks' values.
     pub fn end_read(&mut self, env: &SimEnv, volume: usize, ticket: ReadTicket, data: &[u8]) -> Vec<Value> {
         self.reads += 1;
-        self.volumes[volume].ledger.end_read(ticket, data).unwrap_or_else(|Wrong { lba, cause }| {
+        self.volumes[volume].ledger.end_read(ticket, data).unwrap_or_else(|ReadError { lba, cause }| {
             let check = if matches!(cause, Cause::Violation(_)) { "register" } else { "stamp" };
             env.fail(check, format!("vol={volume} lba={lba}: {cause}"));
             Vec::new()

@@ -71,7 +71,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     let chaos = control.node("chaos", 1);
     control.goal_on(chaos, 0, |env| live(world, env, hosts));
     sim.run()?;
-    Ok(ledgers.iter().map(|ledger| ledger.borrow().compared_wholes()).sum())
+    Ok(ledgers.iter().map(|ledger| ledger.borrow().atomicity_checks()).sum())
 }
 
 #[test]

@@ -16,7 +16,7 @@ use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
 use ashlar_sim::check::ledger::{Ledger, WriteEnd};
-use ashlar_sim::check::stamp::{Damage, value_of};
+use ashlar_sim::check::stamp::{Corruption, value_of};
 
 use super::world::World;
 
@@ -72,7 +72,7 @@ const WRITERS_MAX: u32 = 16;
 
 impl Host {
     pub fn new(world: &World, number: u32, block: u32, blocks: u64) -> Self {
-        let ledger = Rc::new(RefCell::new(Ledger::new(u64::from(number), block, false).with_whole_writes()));
+        let ledger = Rc::new(RefCell::new(Ledger::new(u64::from(number), block, false).with_atomic_writes()));
         Self {
             world: world.clone(),
             number,
@@ -293,7 +293,7 @@ impl Host {
         for (unit, block) in (0..).zip(bytes.chunks(self.block as usize)) {
             let volume = u64::from(origin);
             let (from, value) = match value_of(volume, unit * sectors, block) {
-                Err(Damage::Misdirected { of, .. }) => (of / sectors, value_of(volume, of, block)),
+                Err(Corruption::Misdirected { of, .. }) => (of / sectors, value_of(volume, of, block)),
                 value => (unit, value),
             };
             match value {
@@ -307,7 +307,7 @@ impl Host {
 
     /// From now on the volume holds `bytes`, which hosts of volume `origin` wrote.
     pub fn begin_with(&self, origin: u32, bytes: &[u8]) {
-        let mut ledger = Ledger::new(u64::from(origin), self.block, false).with_whole_writes();
+        let mut ledger = Ledger::new(u64::from(origin), self.block, false).with_atomic_writes();
         for (unit, from, value) in self.stamps(origin, bytes) {
             let ticket = ledger.begin_copy(&[(from, value)], unit, true);
             ledger.end_write(ticket, WriteEnd::Done).expect("it was not refused");

@@ -333,7 +333,7 @@ pub fn run(
     control.goal_on(chaos, 0, |env| story.run(env));
     let report = sim.run()?;
     tally.checked += ledgers.iter().map(|ledger| ledger.borrow().checker().checked()).sum::<u64>();
-    tally.wholes += ledgers.iter().map(|ledger| ledger.borrow().compared_wholes()).sum::<u64>();
+    tally.wholes += ledgers.iter().map(|ledger| ledger.borrow().atomicity_checks()).sum::<u64>();
     tally.marks.merge(control.marks());
     Ok(report)
 }

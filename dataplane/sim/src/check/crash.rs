@@ -80,7 +80,7 @@ impl Oracle {
             write.completion = Some(completion);
             write.covered |= durable;
         }
-        forget(writes);
+        prune(writes);
     }
 
     /// A write was reported failed or aborted: it has taken effect by now or never will.
@@ -110,7 +110,7 @@ impl Oracle {
             for write in writes.iter_mut().filter(|w| w.completion.is_some_and(|c| c <= flush.0)) {
                 write.covered = true;
             }
-            forget(writes);
+            prune(writes);
         }
     }
 
@@ -176,7 +176,7 @@ impl Oracle {
 }
 
 /// Removes what a covered write has surely overwritten.
-fn forget(writes: &mut Vec<Write>) {
+fn prune(writes: &mut Vec<Write>) {
     let last = writes.iter().filter(|write| write.covered).map(|write| write.began).max();
     if let Some(last) = last {
         writes.retain(|write| write.ended >= last);

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn three_ways_to_judge_agree() {
+    fn all_three_checkers_agree() {
         let mut rng = Prng::new(0x0A51_1A12);
         let (mut good, mut bad) = (0, 0);
         for _ in 0..60_000 {
@@ -188,7 +188,7 @@ mod tests {
 
     /// With zeros written often the streaming checker may miss, but never accuses wrongly.
     #[test]
-    fn repeated_zeros_are_never_accused_wrongly() {
+    fn repeated_zeros_cause_no_false_positives() {
         let mut rng = Prng::new(0x0A51_1A13);
         let (mut missed, mut found) = (0, 0);
         for _ in 0..30_000 {

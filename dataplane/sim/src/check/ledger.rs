@@ -9,10 +9,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use super::atomic::AtomicWrites;
 use super::crash::{FlushId, Oracle, WriteId};
 use super::register::{Checker, OperationId};
-use super::stamp::{Damage, SECTOR_BYTES, Stamp, value_of};
-use super::whole::Wholes;
+use super::stamp::{Corruption, SECTOR_BYTES, Stamp, value_of};
 use super::{Time, Value, Violation};
 
 /// The ledger of one volume.
@@ -26,11 +26,11 @@ pub struct Ledger {
     now: Time,
     sequence: u64,
     /// Power failures so far.
-    lives: u64,
+    power_failures: u64,
     /// Copies: where a value was copied to, where it is stamped for, and which.
     copies: BTreeSet<(u64, u64, Value)>,
     /// Where writes happen as a whole.
-    wholes: Option<Wholes>,
+    atomic_writes: Option<AtomicWrites>,
 }
 
 /// A write, write-zeroes, deallocate or copy under way.
@@ -40,7 +40,7 @@ pub struct WriteTicket {
     fua: bool,
     ids: Vec<(OperationId, WriteId)>,
     /// Its number in the books of whole writes.
-    whole: Option<u64>,
+    atomic: Option<u64>,
 }
 
 /// A read or compare under way.
@@ -48,7 +48,7 @@ pub struct WriteTicket {
 #[must_use = "tell the ledger how the read ended"]
 pub struct ReadTicket {
     lba: u64,
-    lives: u64,
+    power_failures: u64,
     ids: Vec<OperationId>,
 }
 
@@ -57,7 +57,7 @@ pub struct ReadTicket {
 #[must_use = "tell the ledger how the flush ended"]
 pub struct FlushTicket {
     flush: FlushId,
-    lives: u64,
+    power_failures: u64,
 }
 
 /// How a write ended, as far as its host knows.
@@ -76,19 +76,19 @@ pub enum WriteEnd {
 /// What is wrong, and where.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("lba={lba}: {cause}")]
-pub struct Wrong {
+pub struct ReadError {
     /// The block.
     pub lba: u64,
     /// What is wrong with it.
     pub cause: Cause,
 }
 
-/// See [`Wrong`].
+/// See [`ReadError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
     /// the block is not what was written by anybody
     #[error("{0}")]
-    Damage(#[from] Damage),
+    Corruption(#[from] Corruption),
     /// the block is not what it may be now
     #[error("{0}")]
     Violation(#[from] Violation),
@@ -122,16 +122,16 @@ impl Ledger {
             oracle: Oracle::new(volatile_cache),
             now: 0,
             sequence: 0,
-            lives: 0,
+            power_failures: 0,
             copies: BTreeSet::new(),
-            wholes: None,
+            atomic_writes: None,
         }
     }
 
     /// The volume promises that a write of several blocks happens as a whole or not at all, whatever becomes of its node.
     #[must_use]
-    pub fn with_whole_writes(self) -> Self {
-        Self { wholes: Some(Wholes::default()), ..self }
+    pub fn with_atomic_writes(self) -> Self {
+        Self { atomic_writes: Some(AtomicWrites::default()), ..self }
     }
 
     fn tick(&mut self) -> Time {
@@ -160,8 +160,13 @@ impl Ledger {
     ) -> WriteTicket {
         assert!(data.len().is_multiple_of(self.block_bytes()), "a write is made of blocks");
         self.sequence += 1;
-        let stamp =
-            Stamp { volume: self.volume, writer, sequence: self.sequence, attempt: 0, epoch: self.lives };
+        let stamp = Stamp {
+            volume: self.volume,
+            writer,
+            sequence: self.sequence,
+            attempt: 0,
+            epoch: self.power_failures,
+        };
         stamp.fill(lba * self.block_sectors, data);
         let mut values = vec![stamp.value(); data.len() / self.block_bytes()];
         let block_bytes = self.block_bytes();
@@ -198,14 +203,15 @@ impl Ledger {
     ) -> WriteTicket {
         let at = self.tick();
         let end = first + values.len() as u64;
-        let whole = self.wholes.as_mut().map(|wholes| wholes.begin(first..end, stamp, holes));
+        let atomic =
+            self.atomic_writes.as_mut().map(|atomic_writes| atomic_writes.begin(first..end, stamp, holes));
         let ids = (first..end)
             .zip(values)
             .map(|(unit, value)| {
                 (self.checker.begin_write(unit, value, at), self.oracle.begin_write(unit, value, at))
             })
             .collect();
-        WriteTicket { fua, ids, whole }
+        WriteTicket { fua, ids, atomic }
     }
 
     /// A write ended.
@@ -214,10 +220,10 @@ impl Ledger {
     /// Where a refused write has been seen.
     pub fn end_write(&mut self, ticket: WriteTicket, end: WriteEnd) -> Result<(), Violation> {
         let at = self.tick();
-        if let (Some(wholes), Some(whole)) = (&mut self.wholes, ticket.whole)
+        if let (Some(atomic_writes), Some(atomic)) = (&mut self.atomic_writes, ticket.atomic)
             && end != WriteEnd::Unknown
         {
-            wholes.end(whole);
+            atomic_writes.end(atomic);
         }
         let mut result = Ok(());
         for (write, oracle) in ticket.ids {
@@ -244,40 +250,42 @@ impl Ledger {
     pub fn begin_read(&mut self, lba: u64, blocks: u64) -> ReadTicket {
         let at = self.tick();
         let ids = (lba..lba + blocks).map(|unit| self.checker.begin_read(unit, at)).collect();
-        ReadTicket { lba, lives: self.lives, ids }
+        ReadTicket { lba, power_failures: self.power_failures, ids }
     }
 
     /// A read ended with `data`, or a compare found the blocks equal to `data`. Gives the blocks' values.
     ///
     /// # Errors
     /// The first thing that is wrong.
-    pub fn end_read(&mut self, ticket: ReadTicket, data: &[u8]) -> Result<Vec<Value>, Wrong> {
+    pub fn end_read(&mut self, ticket: ReadTicket, data: &[u8]) -> Result<Vec<Value>, ReadError> {
         let at = self.tick();
         let wanted_bytes = ticket.ids.len() * self.block_bytes();
         if data.len() != wanted_bytes {
             let cause = Cause::Length { wanted_bytes, got_bytes: data.len() };
-            return Err(Wrong { lba: ticket.lba, cause });
+            return Err(ReadError { lba: ticket.lba, cause });
         }
         let units = (ticket.lba..).zip(ticket.ids).zip(data.chunks(self.block_bytes()));
         units
             .map(|((lba, id), block)| {
-                let wrong = |cause| Wrong { lba, cause };
-                let value = self.value_of(lba, block).map_err(|damage| wrong(damage.into()))?;
-                if self.lives == ticket.lives {
+                let error = |cause| ReadError { lba, cause };
+                let value = self.value_of(lba, block).map_err(|corruption| error(corruption.into()))?;
+                if self.power_failures == ticket.power_failures {
                     self.oracle.settle(lba, value);
                 }
-                self.checker.end_read(id, value, at).map_err(|violation| wrong(violation.into()))?;
-                if let Some(torn) = self.wholes.as_mut().and_then(|wholes| wholes.see(lba, value)) {
-                    return Err(wrong(Cause::Torn(torn)));
+                self.checker.end_read(id, value, at).map_err(|violation| error(violation.into()))?;
+                if let Some(torn) =
+                    self.atomic_writes.as_mut().and_then(|atomic_writes| atomic_writes.observe(lba, value))
+                {
+                    return Err(error(Cause::Torn(torn)));
                 }
                 Ok(value)
             })
             .collect()
     }
 
-    fn value_of(&self, lba: u64, block: &[u8]) -> Result<Value, Damage> {
+    fn value_of(&self, lba: u64, block: &[u8]) -> Result<Value, Corruption> {
         let result = value_of(self.volume, lba * self.block_sectors, block);
-        if let Err(Damage::Misdirected { of, stamp, .. }) = &result {
+        if let Err(Corruption::Misdirected { of, stamp, .. }) = &result {
             let from = of / self.block_sectors;
             if self.copies.contains(&(lba, from, stamp.value())) {
                 return value_of(self.volume, from * self.block_sectors, block);
@@ -294,12 +302,12 @@ impl Ledger {
 
     /// Begins a flush.
     pub fn begin_flush(&mut self) -> FlushTicket {
-        FlushTicket { flush: self.oracle.begin_flush(), lives: self.lives }
+        FlushTicket { flush: self.oracle.begin_flush(), power_failures: self.power_failures }
     }
 
     /// A flush was acknowledged. One that failed covers nothing: do not tell.
     pub fn end_flush(&mut self, ticket: FlushTicket) {
-        if ticket.lives == self.lives {
+        if ticket.power_failures == self.power_failures {
             self.oracle.end_flush(ticket.flush);
         }
     }
@@ -307,7 +315,7 @@ impl Ledger {
     /// The process that executes commands died, and the device did not.
     pub fn process_died(&mut self) {
         let at = self.tick();
-        self.wholes.iter_mut().for_each(Wholes::died);
+        self.atomic_writes.iter_mut().for_each(AtomicWrites::node_crashed);
         self.oracle.process_died(at);
         self.checker.fence_all(at);
     }
@@ -315,8 +323,8 @@ impl Ledger {
     /// The power failed under the device.
     pub fn power_failed(&mut self) {
         let at = self.tick();
-        self.lives += 1;
-        self.wholes.iter_mut().for_each(Wholes::died);
+        self.power_failures += 1;
+        self.atomic_writes.iter_mut().for_each(AtomicWrites::node_crashed);
         self.checker.fence_all(at);
         for (unit, allowed) in self.oracle.power_failed(at) {
             self.checker.restart(unit, &allowed, at);
@@ -325,8 +333,8 @@ impl Ledger {
 
     /// How many blocks of writes under way at a crash were held against others of the same write.
     #[must_use]
-    pub fn compared_wholes(&self) -> u64 {
-        self.wholes.as_ref().map_or(0, Wholes::compared)
+    pub fn atomicity_checks(&self) -> u64 {
+        self.atomic_writes.as_ref().map_or(0, AtomicWrites::compared)
     }
 
     /// The registers, for their counters.
@@ -340,7 +348,7 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn read(it: &mut Ledger, lba: u64, data: &[u8]) -> Result<Vec<Value>, Wrong> {
+    fn read(it: &mut Ledger, lba: u64, data: &[u8]) -> Result<Vec<Value>, ReadError> {
         let ticket = it.begin_read(lba, data.len() as u64 / 4096);
         it.end_read(ticket, data)
     }
@@ -353,24 +361,24 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_what_was_written_last() {
+    fn a_block_holds_its_last_write() {
         let mut it = Ledger::new(7, 4096, true);
         let old = write(&mut it, 10, 2, WriteEnd::Done);
         assert!(read(&mut it, 10, &old).is_ok());
         let new = write(&mut it, 10, 2, WriteEnd::Done);
         assert!(read(&mut it, 10, &new).is_ok());
-        let wrong = read(&mut it, 10, &old).expect_err("a stale read");
-        assert_eq!(wrong.lba, 10);
-        assert!(wrong.to_string().starts_with("lba=10: read Value"), "{wrong}");
-        let wrong = read(&mut it, 11, &new[..4096]).expect_err("a misdirected read");
-        assert!(matches!(wrong.cause, Cause::Damage(Damage::Misdirected { .. })));
+        let error = read(&mut it, 10, &old).expect_err("a stale read");
+        assert_eq!(error.lba, 10);
+        assert!(error.to_string().starts_with("lba=10: read Value"), "{error}");
+        let error = read(&mut it, 11, &new[..4096]).expect_err("a misdirected read");
+        assert!(matches!(error.cause, Cause::Corruption(Corruption::Misdirected { .. })));
         let ticket = it.begin_read(0, 1);
-        assert!(matches!(it.end_read(ticket, &[]), Err(Wrong { cause: Cause::Length { .. }, .. })));
+        assert!(matches!(it.end_read(ticket, &[]), Err(ReadError { cause: Cause::Length { .. }, .. })));
     }
 
     #[test]
-    fn a_whole_write_is_not_torn_by_a_crash() {
-        let mut it = Ledger::new(7, 4096, false).with_whole_writes();
+    fn an_atomic_write_is_not_torn_by_a_crash() {
+        let mut it = Ledger::new(7, 4096, false).with_atomic_writes();
         let old = write(&mut it, 0, 4, WriteEnd::Done);
         let new = write(&mut it, 0, 4, WriteEnd::Unknown);
         let other = write(&mut it, 3, 1, WriteEnd::Done);
@@ -378,8 +386,8 @@ mod tests {
         assert!(read(&mut it.clone(), 0, &old[..2 * 4096]).is_ok());
         assert!(read(&mut it.clone(), 0, &[&new[..3 * 4096], &other[..]].concat()).is_ok());
         let half = [&new[..4096], &old[4096..3 * 4096]].concat();
-        let wrong = read(&mut it.clone(), 0, &half).expect_err("half a write");
-        assert!(matches!(wrong, Wrong { lba: 1, cause: Cause::Torn(_) }), "{wrong}");
+        let error = read(&mut it.clone(), 0, &half).expect_err("half a write");
+        assert!(matches!(error, ReadError { lba: 1, cause: Cause::Torn(_) }), "{error}");
         // What is written over it since tells nothing of it.
         let later = write(&mut it, 0, 1, WriteEnd::Done);
         assert!(read(&mut it, 0, &[&later[..], &old[4096..3 * 4096]].concat()).is_ok());
@@ -391,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_and_refusals() {
+    fn zeroes_and_refused_writes() {
         let mut it = Ledger::new(7, 4096, true);
         let data = write(&mut it, 0, 1, WriteEnd::Done);
         let refused = write(&mut it, 0, 1, WriteEnd::Refused);
@@ -416,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_failure_takes_back_what_was_not_flushed() {
+    fn a_power_failure_may_lose_unflushed_writes() {
         let mut it = Ledger::new(7, 4096, true);
         let first = write(&mut it, 0, 1, WriteEnd::Done);
         let flush = it.begin_flush();

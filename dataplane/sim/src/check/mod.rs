@@ -8,15 +8,15 @@
 //!   ones, against which both forms of the rule are tested.
 //! * [`stamp`]: self-describing sectors.
 //! * [`crash`]: what a unit may hold after a crash.
-//! * [`whole`]: writes that may not happen in part.
+//! * [`atomic`]: writes that may not happen in part.
 //! * [`ledger`]: all of them together, in commands over runs of blocks: what a host model or load generator uses.
 
+pub mod atomic;
 pub mod crash;
 pub mod history;
 pub mod ledger;
 pub mod register;
 pub mod stamp;
-pub mod whole;
 
 /// A point in the order of events. Any clock does that never runs back and that all who feed one checker
 /// share; a counter raised with each event is the sharpest. Starts at 1: 0 is before everything.

@@ -42,7 +42,7 @@ struct Register {
     /// Outstanding reads and when they began.
     reads: Vec<(OperationId, Time)>,
     /// The values that fell last, to tell a stale read from a phantom in messages.
-    fallen: VecDeque<Value>,
+    retired: VecDeque<Value>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ struct Entry {
 }
 
 /// How many fallen values a register remembers.
-const FALLEN_KEPT: usize = 16;
+const RETIRED_MAX: usize = 16;
 
 impl Checker {
     /// A volume whose units are all zeros.
@@ -99,7 +99,7 @@ impl Checker {
             entry.earliest_finish = entry.earliest_finish.min(at);
             entry.write = None;
         }
-        register.forget(at);
+        register.prune(at);
     }
 
     /// A write can take effect no more from now on, and whether it did is unknown: it was reported failed or
@@ -113,7 +113,7 @@ impl Checker {
                 entry.earliest_finish = entry.earliest_finish.min(at);
             }
         }
-        register.forget(at);
+        register.prune(at);
     }
 
     /// Fences all writes under way: whoever could have executed them is gone.
@@ -134,7 +134,7 @@ impl Checker {
         let Some(register) = self.end(id) else { return Ok(()) };
         let Some(index) = register.live.iter().position(|e| e.write == Some(id)) else { return Ok(()) };
         let entry = register.live.remove(index);
-        register.forget(at);
+        register.prune(at);
         if entry.read { Err(Violation::Phantom { value: entry.value }) } else { Ok(()) }
     }
 
@@ -147,7 +147,7 @@ impl Checker {
         let Some(index) = register.reads.iter().position(|&(read, _)| read == id) else { return Ok(()) };
         let (_, began) = register.reads.swap_remove(index);
         let result = register.returned(value, began, at);
-        register.forget(at);
+        register.prune(at);
         self.checked += 1;
         result
     }
@@ -156,7 +156,7 @@ impl Checker {
     pub fn drop_read(&mut self, id: OperationId, at: Time) {
         let Some(register) = self.end(id) else { return };
         register.reads.retain(|&(read, _)| read != id);
-        register.forget(at);
+        register.prune(at);
     }
 
     /// After a power failure that may have taken writes back, `unit` holds one of `allowed`; the first read settles it.
@@ -173,7 +173,7 @@ impl Checker {
             read: false,
         };
         let live: Vec<Entry> = allowed.iter().map(entry).collect();
-        self.registers.insert(unit, Register { live, reads: Vec::new(), fallen: VecDeque::new() });
+        self.registers.insert(unit, Register { live, reads: Vec::new(), retired: VecDeque::new() });
     }
 
     /// The units that were ever touched, ascending.
@@ -223,7 +223,7 @@ impl Checker {
                 read: false,
             }],
             reads: Vec::new(),
-            fallen: VecDeque::new(),
+            retired: VecDeque::new(),
         })
     }
 }
@@ -245,7 +245,7 @@ impl Entry {
 impl Register {
     fn returned(&mut self, value: Value, began: Time, ended: Time) -> Result<(), Violation> {
         let mut possible = Vec::new();
-        let mut violation = if self.fallen.contains(&value) {
+        let mut violation = if self.retired.contains(&value) {
             Violation::Stale { value }
         } else {
             Violation::Phantom { value }
@@ -273,7 +273,7 @@ impl Register {
     }
 
     /// Removes what has fallen.
-    fn forget(&mut self, now: Time) {
+    fn prune(&mut self, now: Time) {
         let floor = self.reads.iter().map(|&(_, began)| began).min().unwrap_or(now);
         // The latest and the second latest start among the values that finished below the floor.
         let (mut best, mut second) = (None::<(Time, usize)>, None::<Time>);
@@ -287,7 +287,7 @@ impl Register {
         }
         let Some((first, owner)) = best else { return };
         let mut index = 0;
-        let fallen = &mut self.fallen;
+        let retired = &mut self.retired;
         self.live.retain(|entry| {
             let other_start = if index == owner { second } else { Some(first) };
             index += 1;
@@ -295,14 +295,14 @@ impl Register {
             let ended = if finish < floor { Some(finish) } else { None };
             let fenced = (!entry.read && entry.fenced < Time::MAX).then_some(entry.fenced);
             let limit = ended.or(fenced);
-            let falls = limit.zip(other_start).is_some_and(|(limit, start)| start > limit);
-            if falls {
-                if fallen.len() == FALLEN_KEPT {
-                    fallen.pop_front();
+            let retires = limit.zip(other_start).is_some_and(|(limit, start)| start > limit);
+            if retires {
+                if retired.len() == RETIRED_MAX {
+                    retired.pop_front();
                 }
-                fallen.push_back(entry.value);
+                retired.push_back(entry.value);
             }
-            !falls
+            !retires
         });
     }
 }
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_back_from_new_to_old() {
+    fn a_read_never_returns_an_older_value_than_an_earlier_read() {
         let mut it = Checker::new();
         let open = it.begin_write(0, A, 1);
         assert_eq!(read(&mut it, 2, 3, A), Ok(()));
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_by_what_is_outstanding() {
+    fn memory_is_bounded_by_outstanding_operations() {
         let mut it = Checker::new();
         let mut now = 1;
         for value in 1..10_000 {

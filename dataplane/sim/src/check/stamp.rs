@@ -40,7 +40,7 @@ pub struct Stamp {
 
 /// What is wrong with a block.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum Corruption {
     /// the bytes are neither zeros nor a whole stamped sector
     #[error("sector {lba} is corrupt")]
     Corrupt {
@@ -114,17 +114,17 @@ impl Stamp {
     pub fn parse(sector: &[u8]) -> Option<(Self, u64)> {
         let word =
             |at: usize| -> Option<u64> { Some(u64::from_le_bytes(sector.get(at..at + 8)?.try_into().ok()?)) };
-        let whole = sector.len() == SECTOR_BYTES
+        let intact = sector.len() == SECTOR_BYTES
             && word(0)? == MAGIC
             && word(FILLER.end)? == digest(&sector[..FILLER.end]);
-        if !whole {
+        if !intact {
             return None;
         }
-        let parties = word(24)?;
+        let writer_and_attempt = word(24)?;
         let stamp = Self {
             volume: word(8)?,
-            writer: parties as u32,
-            attempt: (parties >> 32) as u32,
+            writer: writer_and_attempt as u32,
+            attempt: (writer_and_attempt >> 32) as u32,
             sequence: word(32)?,
             epoch: word(40)?,
         };
@@ -137,7 +137,7 @@ impl Stamp {
 ///
 /// # Errors
 /// What is wrong with it.
-pub fn value_of(volume: u64, lba: u64, unit: &[u8]) -> Result<Value, Damage> {
+pub fn value_of(volume: u64, lba: u64, unit: &[u8]) -> Result<Value, Corruption> {
     let mut first = None;
     for (lba, sector) in (lba..).zip(unit.chunks(SECTOR_BYTES)) {
         let value = value_of_sector(volume, lba, sector)?;
@@ -145,7 +145,7 @@ pub fn value_of(volume: u64, lba: u64, unit: &[u8]) -> Result<Value, Damage> {
             None => first = Some(value),
             Some(seen) if seen != value => {
                 let name = |value: Value| (value != Value::ZERO).then_some(value);
-                return Err(Damage::Torn { lba, first: name(seen), other: name(value) });
+                return Err(Corruption::Torn { lba, first: name(seen), other: name(value) });
             }
             Some(_) => {}
         }
@@ -153,16 +153,16 @@ pub fn value_of(volume: u64, lba: u64, unit: &[u8]) -> Result<Value, Damage> {
     Ok(first.unwrap_or(Value::ZERO))
 }
 
-fn value_of_sector(volume: u64, lba: u64, sector: &[u8]) -> Result<Value, Damage> {
+fn value_of_sector(volume: u64, lba: u64, sector: &[u8]) -> Result<Value, Corruption> {
     let Some((stamp, of)) = Stamp::parse(sector) else {
         let zeros = sector.iter().all(|&byte| byte == 0);
-        return if zeros { Ok(Value::ZERO) } else { Err(Damage::Corrupt { lba }) };
+        return if zeros { Ok(Value::ZERO) } else { Err(Corruption::Corrupt { lba }) };
     };
     if stamp.volume != volume {
-        return Err(Damage::Leak { lba, stamp });
+        return Err(Corruption::Leak { lba, stamp });
     }
     if of != lba {
-        return Err(Damage::Misdirected { lba, of, stamp });
+        return Err(Corruption::Misdirected { lba, of, stamp });
     }
     Ok(stamp.value())
 }
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamp_survives() {
+    fn a_stamp_round_trips() {
         let data = block();
         assert_eq!(Stamp::parse(&data[512..1024]), Some((STAMP, 65)));
         assert_eq!(value_of(3, 64, &data), Ok(STAMP.value()));
@@ -193,23 +193,23 @@ mod tests {
         for at in 0..512 {
             let mut bad = data.clone();
             bad[at] ^= 1 << (at % 8);
-            assert_eq!(value_of(3, 64, &bad), Err(Damage::Corrupt { lba: 64 }), "byte {at}");
+            assert_eq!(value_of(3, 64, &bad), Err(Corruption::Corrupt { lba: 64 }), "byte {at}");
         }
     }
 
     #[test]
-    fn each_kind_of_damage_has_its_name() {
+    fn each_kind_of_corruption_is_identified() {
         let data = block();
         let elsewhere = value_of(3, 65, &data);
-        assert_eq!(elsewhere, Err(Damage::Misdirected { lba: 65, of: 64, stamp: STAMP }));
-        assert_eq!(value_of(4, 64, &data), Err(Damage::Leak { lba: 64, stamp: STAMP }));
+        assert_eq!(elsewhere, Err(Corruption::Misdirected { lba: 65, of: 64, stamp: STAMP }));
+        assert_eq!(value_of(4, 64, &data), Err(Corruption::Leak { lba: 64, stamp: STAMP }));
         let mut torn = data.clone();
         let other = Stamp { sequence: 78, ..STAMP };
         other.fill(66, &mut torn[1024..1536]);
-        let damage = Damage::Torn { lba: 66, first: Some(STAMP.value()), other: Some(other.value()) };
-        assert_eq!(value_of(3, 64, &torn), Err(damage));
+        let corruption = Corruption::Torn { lba: 66, first: Some(STAMP.value()), other: Some(other.value()) };
+        assert_eq!(value_of(3, 64, &torn), Err(corruption));
         let mut half = data;
         half[2048..].fill(0);
-        assert!(matches!(value_of(3, 64, &half), Err(Damage::Torn { lba: 68, other: None, .. })));
+        assert!(matches!(value_of(3, 64, &half), Err(Corruption::Torn { lba: 68, other: None, .. })));
     }
 }

@@ -12,7 +12,7 @@ pub async fn all<E: Env>(env: E) {
     every_class_is_aligned(&env);
     an_exhausted_pool_makes_callers_wait(&env).await;
     a_dropped_waiter_takes_nothing(&env).await;
-    pools_are_bounded_and_apart(&env);
+    pools_are_bounded_and_independent(&env);
 }
 
 fn every_class_is_aligned<E: Env>(env: &E) {
@@ -52,15 +52,15 @@ async fn a_dropped_waiter_takes_nothing<E: Env>(env: &E) {
     assert_eq!(env.buffers().free_count(), free, "a waiter that gave up kept a buffer");
 }
 
-fn pools_are_bounded_and_apart<E: Env>(env: &E) {
+fn pools_are_bounded_and_independent<E: Env>(env: &E) {
     let all = |pool: &BufPool| std::iter::from_fn(|| pool.try_alloc(MAX_BYTES)).collect::<Vec<_>>();
-    let of_hosts = all(env.buffers());
+    let host_buffers = all(env.buffers());
     // Together they may have more than there are for hosts.
-    let pools = [1, of_hosts.len() + 1].map(|limit| env.pool(PoolPlan { limits: [2, 0, 0, 0, limit] }));
+    let pools = [1, host_buffers.len() + 1].map(|limit| env.pool(PoolPlan { limits: [2, 0, 0, 0, limit] }));
     for _ in 0..2 {
         let held = pools.each_ref().map(all);
-        assert_eq!(held.each_ref().map(Vec::len), [1, of_hosts.len() + 1], "one waits for another's");
+        assert_eq!(held.each_ref().map(Vec::len), [1, host_buffers.len() + 1], "one waits for another's");
         assert!(pools.iter().all(|pool| pool.free_count() == 2 && pool.try_alloc(1).is_some()));
     }
-    assert_eq!(pools.map(|pool| pool.free_count()), [3, of_hosts.len() + 3], "buffers were lost");
+    assert_eq!(pools.map(|pool| pool.free_count()), [3, host_buffers.len() + 3], "buffers were lost");
 }

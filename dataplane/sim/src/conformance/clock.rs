@@ -12,7 +12,7 @@ pub async fn all<C: Clock>(clock: C) {
     a_sleep_lasts_until_its_deadline(&clock).await;
     a_past_deadline_does_not_wait(&clock).await;
     sleeps_end_in_the_order_of_their_deadlines(&clock).await;
-    a_dropped_sleep_disturbs_nobody(&clock).await;
+    a_dropped_sleep_affects_no_other_timer(&clock).await;
     assert!(clock.wall_ms() > 1_577_836_800_000, "the wall clock shows a year before 2020");
 }
 
@@ -52,7 +52,7 @@ async fn sleeps_end_in_the_order_of_their_deadlines(clock: &impl Clock) {
     assert!(order, "sleeps of 60, 20 and 40 ms ended at {ends:?}");
 }
 
-async fn a_dropped_sleep_disturbs_nobody(clock: &impl Clock) {
+async fn a_dropped_sleep_affects_no_other_timer(clock: &impl Clock) {
     let dropped = within(clock, Duration::from_millis(5), clock.sleep_until(Instant::FAR_FUTURE)).await;
     assert!(dropped.is_none(), "the far future came");
     sleep(clock, Duration::from_millis(5)).await;

@@ -14,7 +14,7 @@ use super::{fill, first_difference, join_all, sleep, within};
 /// The smallest disk that the suite runs on, in bytes.
 pub const BYTES_MIN: u64 = 4 << 20;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// All of them; the contents of the disk are destroyed.
 pub async fn all<E: Env, D: Disk>(env: E, disk: D) {
@@ -31,9 +31,9 @@ pub async fn all<E: Env, D: Disk>(env: E, disk: D) {
     a_dropped_write_still_happens(&env, &disk).await;
     a_dropped_read_is_harmless(&env, &disk).await;
     zeroes_read_as_zeroes(&env, &disk).await;
-    discard_keeps_its_promise(&env, &disk).await;
+    discard_behaves_as_advertised(&env, &disk).await;
     flushes_succeed(&env, &disk).await;
-    within(&env, PATIENCE, async {
+    within(&env, TIMEOUT, async {
         while env.buffers().free_count() < free {
             sleep(&env, Duration::from_millis(1)).await;
         }
@@ -188,7 +188,7 @@ async fn a_dropped_write_still_happens<E: Env, D: Disk>(env: &E, disk: &D) {
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    within(env, PATIENCE, lands).await.expect("a write went with its future");
+    within(env, TIMEOUT, lands).await.expect("a write went with its future");
 }
 
 async fn a_dropped_read_is_harmless<E: Env, D: Disk>(env: &E, disk: &D) {
@@ -221,7 +221,7 @@ async fn zeroes_read_as_zeroes<E: Env, D: Disk>(env: &E, disk: &D) {
     expect_zeroes(env, disk, block, block as usize).await;
 }
 
-async fn discard_keeps_its_promise<E: Env, D: Disk>(env: &E, disk: &D) {
+async fn discard_behaves_as_advertised<E: Env, D: Disk>(env: &E, disk: &D) {
     write(env, disk, 70, 0, 1 << 20).await;
     match disk.discard(ByteRange { start: 65_536, len: 131_072 }).await {
         Ok(()) if disk.info().discard_zeroes => expect_zeroes(env, disk, 65_536, 131_072).await,

@@ -11,18 +11,18 @@ use ashlar_env::{Env, Listener, Stream};
 
 use super::{Signal, fill, first_difference, join_all, receive, send_all, sleep, within};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// All of them, on `address` with port 0, which must be of this machine.
 pub async fn all<E: Env>(env: E, address: SocketAddr) {
     assert_eq!(address.port(), 0, "the suite picks free ports");
-    addresses_are_told(&env, address).await;
+    addresses_are_reported(&env, address).await;
     an_address_in_use_is_refused(&env, address);
-    nobody_listens(&env, address).await;
+    connecting_without_a_listener_is_refused(&env, address).await;
     bytes_arrive_unchanged_both_ways(&env, address).await;
     many_slices_are_one_stream(&env, address).await;
-    shutdown_sends_the_rest_and_ends(&env, address).await;
-    drop_sends_the_rest_and_ends(&env, address).await;
+    shutdown_delivers_pending_data_then_eof(&env, address).await;
+    drop_delivers_pending_data_then_eof(&env, address).await;
     a_writer_waits_for_a_reader_that_stops(&env, address).await;
     a_writer_learns_that_the_reader_is_gone(&env, address).await;
     an_accepted_connection_may_be_dropped(&env, address).await;
@@ -37,7 +37,7 @@ fn must_be_send<T: Send>(value: T) -> T {
 async fn pair<E: Env>(env: &E, address: SocketAddr) -> (E::Stream, E::Stream) {
     let listener = env.listen(address).expect("a free port");
     let to = listener.local_addr();
-    let both = within(env, PATIENCE, join_two(env.connect(to), listener.accept())).await;
+    let both = within(env, TIMEOUT, join_two(env.connect(to), listener.accept())).await;
     let (client, accepted) = both.expect("a connection in time");
     let (accepted, peer) = accepted.expect("a connection");
     let client = client.expect("a connection");
@@ -71,7 +71,7 @@ async fn join_two<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
     .await
 }
 
-async fn addresses_are_told<E: Env>(env: &E, address: SocketAddr) {
+async fn addresses_are_reported<E: Env>(env: &E, address: SocketAddr) {
     let listener = env.listen(address).expect("a free port");
     assert_ne!(listener.local_addr().port(), 0, "port 0 is not a port");
     drop(listener);
@@ -89,11 +89,11 @@ fn an_address_in_use_is_refused<E: Env>(env: &E, address: SocketAddr) {
     assert!(matches!(foreign, Err(NetError::CannotListen(_))), "an address of another machine was bound");
 }
 
-async fn nobody_listens<E: Env>(env: &E, address: SocketAddr) {
+async fn connecting_without_a_listener_is_refused<E: Env>(env: &E, address: SocketAddr) {
     let listener = env.listen(address).expect("a free port");
     let gone = listener.local_addr();
     drop(listener);
-    let refused = within(env, PATIENCE, env.connect(gone)).await.expect("a refusal in time");
+    let refused = within(env, TIMEOUT, env.connect(gone)).await.expect("a refusal in time");
     assert!(matches!(refused, Err(NetError::Unreachable(_))), "connected to nobody");
 }
 
@@ -106,7 +106,7 @@ async fn bytes_arrive_unchanged_both_ways<E: Env>(env: &E, address: SocketAddr) 
     let (mut up_got, mut down_got) = (vec![0; BYTES], vec![0; BYTES]);
     let sends = join_two(send_all(&client, &up), send_all(&server, &down));
     let receives = join_two(receive(&server, &mut up_got), receive(&client, &mut down_got));
-    let all = within(env, PATIENCE, join_two(sends, receives)).await.expect("both streams in time");
+    let all = within(env, TIMEOUT, join_two(sends, receives)).await.expect("both streams in time");
     assert_eq!(all, ((Ok(()), Ok(())), (Ok(BYTES), Ok(BYTES))));
     assert_eq!(first_difference(1, 0, &up_got), None, "a byte changed on its way");
     assert_eq!(first_difference(2, 0, &down_got), None, "a byte changed on its way");
@@ -142,7 +142,7 @@ async fn many_slices_are_one_stream<E: Env>(env: &E, address: SocketAddr) {
             got.extend_from_slice(&b[..count.saturating_sub(7)]);
         }
     };
-    within(env, PATIENCE, join_two(send, receive)).await.expect("all in time");
+    within(env, TIMEOUT, join_two(send, receive)).await.expect("all in time");
     assert_eq!(first_difference(3, 0, &got), None, "slices were filled out of order");
     let nothing = poll_fn(|cx| client.poll_send(cx, &[])).await;
     assert_eq!(nothing, Ok(0), "an empty send");
@@ -150,27 +150,27 @@ async fn many_slices_are_one_stream<E: Env>(env: &E, address: SocketAddr) {
     assert_eq!(nothing, Ok(0), "an empty receive");
 }
 
-async fn shutdown_sends_the_rest_and_ends<E: Env>(env: &E, address: SocketAddr) {
+async fn shutdown_delivers_pending_data_then_eof<E: Env>(env: &E, address: SocketAddr) {
     let (client, server) = pair(env, address).await;
     send_all(&client, b"the rest").await.expect("a send");
     client.shutdown();
     let mut got = [0; 64];
-    let count = within(env, PATIENCE, receive(&server, &mut got)).await.expect("the end in time");
+    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
     assert_eq!(count, Ok(8), "what was sent before a shutdown arrives, then the end");
     assert_eq!(&got[..8], b"the rest");
-    let after = within(env, PATIENCE, send_all(&client, b"more")).await.expect("an answer");
+    let after = within(env, TIMEOUT, send_all(&client, b"more")).await.expect("an answer");
     assert!(after.is_err(), "a send after a shutdown");
     let mut byte = [0];
-    let after = within(env, PATIENCE, receive(&client, &mut byte)).await.expect("an answer");
+    let after = within(env, TIMEOUT, receive(&client, &mut byte)).await.expect("an answer");
     assert!(matches!(after, Ok(0) | Err(_)), "a receive after a shutdown");
 }
 
-async fn drop_sends_the_rest_and_ends<E: Env>(env: &E, address: SocketAddr) {
+async fn drop_delivers_pending_data_then_eof<E: Env>(env: &E, address: SocketAddr) {
     let (client, server) = pair(env, address).await;
     send_all(&client, b"the rest").await.expect("a send");
     drop(client);
     let mut got = [0; 64];
-    let count = within(env, PATIENCE, receive(&server, &mut got)).await.expect("the end in time");
+    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
     assert_eq!(count, Ok(8), "what was sent before a close arrives, then the end");
 }
 
@@ -193,7 +193,7 @@ async fn a_writer_waits_for_a_reader_that_stops<E: Env>(env: &E, address: Socket
     assert!(sent < 64 << 20, "64 MiB were taken though nobody reads");
     let mut got = vec![0; sent];
     let drained = join_two(receive(&server, &mut got), send_all(&client, b"x"));
-    let (count, more) = within(env, PATIENCE, drained).await.expect("the writer is woken");
+    let (count, more) = within(env, TIMEOUT, drained).await.expect("the writer is woken");
     assert_eq!((count, more), (Ok(sent), Ok(())));
 }
 
@@ -208,7 +208,7 @@ async fn a_writer_learns_that_the_reader_is_gone<E: Env>(env: &E, address: Socke
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    let error = within(env, PATIENCE, write).await.expect("the writer learns it in time");
+    let error = within(env, TIMEOUT, write).await.expect("the writer learns it in time");
     assert_eq!(error, NetError::Reset);
 }
 
@@ -216,11 +216,11 @@ async fn an_accepted_connection_may_be_dropped<E: Env>(env: &E, address: SocketA
     let listener = env.listen(address).expect("a free port");
     let to = listener.local_addr();
     let (client, accepted) =
-        within(env, PATIENCE, join_two(env.connect(to), listener.accept())).await.expect("a connection");
+        within(env, TIMEOUT, join_two(env.connect(to), listener.accept())).await.expect("a connection");
     let client = client.expect("a connection");
     drop(accepted);
     let mut byte = [0];
-    let end = within(env, PATIENCE, receive(&client, &mut byte)).await.expect("the end in time");
+    let end = within(env, TIMEOUT, receive(&client, &mut byte)).await.expect("the end in time");
     assert!(matches!(end, Ok(0) | Err(NetError::Reset)), "{end:?}");
 }
 
@@ -243,7 +243,7 @@ async fn a_dropped_accept_loses_no_connection<E: Env>(env: &E, address: SocketAd
         }
         all
     };
-    let both = within(env, PATIENCE, join_two(connect, accept)).await;
+    let both = within(env, TIMEOUT, join_two(connect, accept)).await;
     let (streams, accepted) = both.expect("three connections in time");
     assert!(streams.iter().all(Result::is_ok));
     assert_eq!(accepted.len(), 3);

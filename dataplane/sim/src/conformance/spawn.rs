@@ -14,16 +14,16 @@ pub async fn all<E: Env>(env: E) {
     a_task_runs_on_its_own(&env).await;
     tasks_spawn_tasks(&env).await;
     yielding_lets_others_run(&env).await;
-    a_task_runs_only_where_others_await(&env).await;
+    tasks_switch_only_at_await_points(&env).await;
 }
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn a_task_runs_on_its_own<E: Env>(env: &E) {
     let done = Signal::default();
     let signal = done.clone();
     env.spawn(async move { signal.set() });
-    within(env, PATIENCE, done.wait()).await.expect("a spawned task did not run");
+    within(env, TIMEOUT, done.wait()).await.expect("a spawned task did not run");
 }
 
 async fn tasks_spawn_tasks<E: Env>(env: &E) {
@@ -35,7 +35,7 @@ async fn tasks_spawn_tasks<E: Env>(env: &E) {
             last.spawn(async move { signal.set() });
         });
     });
-    within(env, PATIENCE, done.wait()).await.expect("a task spawned by a task did not run");
+    within(env, TIMEOUT, done.wait()).await.expect("a task spawned by a task did not run");
 }
 
 async fn yielding_lets_others_run<E: Env>(env: &E) {
@@ -44,23 +44,23 @@ async fn yielding_lets_others_run<E: Env>(env: &E) {
         let count = Rc::clone(&count);
         env.spawn(async move { count.set(count.get() + 1) });
     }
-    let patience = async {
+    let yield_loop = async {
         while count.get() < 10 {
             yield_now().await;
         }
     };
-    within(env, PATIENCE, patience).await.expect("a task that yields starved ten others");
+    within(env, TIMEOUT, yield_loop).await.expect("a task that yields starved ten others");
 }
 
-async fn a_task_runs_only_where_others_await<E: Env>(env: &E) {
+async fn tasks_switch_only_at_await_points<E: Env>(env: &E) {
     let ran = Rc::new(Cell::new(false));
     let seen = Rc::clone(&ran);
     env.spawn(async move { seen.set(true) });
     assert!(!ran.get(), "a spawned task ran before its parent awaited");
-    let patience = async {
+    let yield_loop = async {
         while !ran.get() {
             yield_now().await;
         }
     };
-    within(env, PATIENCE, patience).await.expect("the task never ran");
+    within(env, TIMEOUT, yield_loop).await.expect("the task never ran");
 }

@@ -13,17 +13,17 @@ use crate::rng::{Prng, Rate};
 use crate::world::World;
 
 /// How long retransmission goes on before the sender gives the connection up, in nanoseconds.
-const GIVE_UP_NS: u64 = 60_000_000_000;
+const RETRANSMIT_TIMEOUT_NS: u64 = 60_000_000_000;
 
 /// Whether a side still has its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gone {
+pub(crate) enum SocketState {
     /// yes
-    No,
+    Open,
     /// closed: its kernel answers with a reset
     Closed,
     /// without power: nothing answers until the node is back
-    Silent,
+    PoweredOff,
 }
 
 /// How far the set-up is, as the connecting side sees it.
@@ -45,7 +45,7 @@ pub(crate) struct Conn {
 pub(crate) struct End {
     pub node: NodeId,
     pub addr: SocketAddr,
-    pub gone: Gone,
+    pub state: SocketState,
     /// This side has learned that the connection broke.
     pub broken: bool,
     /// This side shut the connection down.
@@ -60,8 +60,8 @@ pub(crate) struct End {
 #[derive(Default)]
 pub(crate) struct Pipe {
     /// On the way, each with the time it arrives, ascending; an empty one is the FIN.
-    pub flight: VecDeque<(u64, Vec<u8>)>,
-    pub flight_bytes: usize,
+    pub in_flight: VecDeque<(u64, Vec<u8>)>,
+    pub in_flight_bytes: usize,
     /// Arrived and not read yet.
     pub arrived: VecDeque<u8>,
     pub last_due: u64,
@@ -77,7 +77,7 @@ impl End {
         Self {
             node,
             addr,
-            gone: Gone::No,
+            state: SocketState::Open,
             broken: false,
             shut: false,
             out: Pipe::default(),
@@ -110,8 +110,9 @@ impl NetState {
     }
 
     /// Forgets a connection that neither side has any more.
-    fn forget_if_gone(&mut self, id: ConnId) {
-        if self.conns.get(&id).is_some_and(|conn| conn.ends.iter().all(|end| end.gone != Gone::No)) {
+    fn remove_if_closed(&mut self, id: ConnId) {
+        if self.conns.get(&id).is_some_and(|conn| conn.ends.iter().all(|end| end.state != SocketState::Open))
+        {
             self.conns.remove(&id);
         }
     }
@@ -129,7 +130,7 @@ pub(super) fn delay(world: &World, rng: &mut Prng) -> u64 {
 }
 
 /// Puts a segment (or, if empty, the FIN) on its way from `side`.
-pub(super) fn launch(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side, bytes: Vec<u8>) {
+pub(super) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side, bytes: Vec<u8>) {
     let faults = world.profile.net;
     let (lost, broken, stalled) =
         (net.fault(id, faults.loss), net.fault(id, faults.reset), net.fault(id, faults.stall));
@@ -141,8 +142,8 @@ pub(super) fn launch(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Si
     }
     let pipe = &mut conn.ends[side].out;
     pipe.last_due = pipe.last_due.max(now.saturating_add(takes));
-    pipe.flight_bytes += bytes.len();
-    pipe.flight.push_back((pipe.last_due, bytes));
+    pipe.in_flight_bytes += bytes.len();
+    pipe.in_flight.push_back((pipe.last_due, bytes));
     let due = pipe.last_due;
     if stalled {
         let time = conn.rng.between(1, faults.stall_max.as_nanos() as u64);
@@ -168,7 +169,7 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
         let pipe = &conn.ends[near].out;
-        if pipe.flight.front().is_none_or(|&(due, _)| due > now) {
+        if pipe.in_flight.front().is_none_or(|&(due, _)| due > now) {
             return;
         }
         if pipe.stalled_until > now {
@@ -176,19 +177,19 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
             world.after(wait, move |world| deliver(world, id, side));
             return;
         }
-        let silent = conn.ends[far].gone == Gone::Silent && !world.nodes.borrow().get(to).alive;
+        let silent = conn.ends[far].state == SocketState::PoweredOff && !world.nodes.borrow().get(to).alive;
         if cut || silent {
             retransmit_later(world, conn, id, side);
             return;
         }
-        if conn.ends[far].gone != Gone::No {
+        if conn.ends[far].state != SocketState::Open {
             answer_with_reset(world, conn, id, side);
             return;
         }
         let pipe = &mut conn.ends[near].out;
         pipe.stuck_since = None;
-        let (_, bytes) = pipe.flight.pop_front().expect("there is one");
-        pipe.flight_bytes -= bytes.len();
+        let (_, bytes) = pipe.in_flight.pop_front().expect("there is one");
+        pipe.in_flight_bytes -= bytes.len();
         world.log(Kind::Arrive, name(id, far), bytes.len() as u64, 0);
         if bytes.is_empty() {
             pipe.fin_arrived = true;
@@ -204,7 +205,7 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
 fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {
     let now = world.now.get();
     let since = *conn.ends[side].out.stuck_since.get_or_insert(now);
-    if now - since > GIVE_UP_NS {
+    if now - since > RETRANSMIT_TIMEOUT_NS {
         world.marks.hit("net: retransmission gave up");
         break_side(world, conn, id, side);
         return;
@@ -216,9 +217,9 @@ fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) 
 /// The far side has been closed: what `side` sent is thrown away and a reset comes back.
 fn answer_with_reset(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {
     let pipe = &mut conn.ends[side].out;
-    let only_fin = pipe.flight.iter().all(|(_, bytes)| bytes.is_empty());
-    pipe.flight.clear();
-    pipe.flight_bytes = 0;
+    let only_fin = pipe.in_flight.iter().all(|(_, bytes)| bytes.is_empty());
+    pipe.in_flight.clear();
+    pipe.in_flight_bytes = 0;
     if !only_fin {
         let wait = delay(world, &mut conn.rng);
         world.after(wait, move |world| break_one(world, id, side));
@@ -232,8 +233,8 @@ fn break_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
     }
     let lose = conn.rng.hits(Rate::percent(50));
     conn.ends[side].broken = true;
-    conn.ends[side].out.flight.clear();
-    conn.ends[side].out.flight_bytes = 0;
+    conn.ends[side].out.in_flight.clear();
+    conn.ends[side].out.in_flight_bytes = 0;
     if lose {
         conn.ends[1 - side].out.arrived.clear();
     }
@@ -259,24 +260,24 @@ pub(super) fn break_both(world: &Rc<World>, id: ConnId) {
 }
 
 /// Sends the FIN of `side`, once.
-pub(super) fn finish(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side) {
+pub(super) fn send_fin(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side) {
     let Some(conn) = net.conn(id) else { return };
     let end = &mut conn.ends[side];
     if end.broken || std::mem::replace(&mut end.out.fin_sent, true) {
         return;
     }
     world.log(Kind::Fin, name(id, side), 0, 0);
-    launch(world, net, id, side, Vec::new());
+    transmit(world, net, id, side, Vec::new());
 }
 
 /// The owner of `side` lets go: FIN, or a reset where it left something unread.
 pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
-    if conn.ends[side].gone != Gone::No {
+    if conn.ends[side].state != SocketState::Open {
         return;
     }
-    conn.ends[side].gone = Gone::Closed;
+    conn.ends[side].state = SocketState::Closed;
     conn.ends[side].receiver = None;
     conn.ends[side].sender = None;
     let unread = !conn.ends[1 - side].out.arrived.is_empty();
@@ -284,14 +285,14 @@ pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     // The peer's writer may have waited for room.
     conn.ends[1 - side].wake_sender();
     if unread && !conn.ends[side].broken {
-        conn.ends[side].out.flight.clear();
-        conn.ends[side].out.flight_bytes = 0;
+        conn.ends[side].out.in_flight.clear();
+        conn.ends[side].out.in_flight_bytes = 0;
         let wait = delay(world, &mut conn.rng);
         world.after(wait, move |world| break_one(world, id, 1 - side));
     } else {
-        finish(world, &mut net, id, side);
+        send_fin(world, &mut net, id, side);
     }
-    net.forget_if_gone(id);
+    net.remove_if_closed(id);
 }
 
 /// The node of `side` crashed.
@@ -309,12 +310,12 @@ pub(super) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash
     }
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
-    conn.ends[side].gone = Gone::Silent;
+    conn.ends[side].state = SocketState::PoweredOff;
     // Half of what was on its way is lost with the sender's memory.
-    let keep = conn.rng.index(conn.ends[side].out.flight.len() + 1);
+    let keep = conn.rng.index(conn.ends[side].out.in_flight.len() + 1);
     let out = &mut conn.ends[side].out;
-    out.flight.truncate(keep);
-    out.flight_bytes = out.flight.iter().map(|(_, bytes)| bytes.len()).sum();
+    out.in_flight.truncate(keep);
+    out.in_flight_bytes = out.in_flight.iter().map(|(_, bytes)| bytes.len()).sum();
     conn.ends[1 - side].out.arrived.clear();
-    net.forget_if_gone(id);
+    net.remove_if_closed(id);
 }

@@ -76,7 +76,7 @@ fn request(env: &SimEnv, to: NodeId, path: u8, address: SocketAddr) -> ConnId {
     let wait = conn::delay(world, &mut rng);
     let mut server = End::new(to, address);
     // Until it is accepted nobody owns the far side.
-    server.gone = conn::Gone::Closed;
+    server.state = conn::SocketState::Closed;
     let conn = Conn { path, setup: Setup::Waiting, ends: [End::new(env.node(), local), server], rng };
     net.conns.insert(id, conn);
     drop(net);
@@ -99,7 +99,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     let up = known && world.nodes.borrow().get(to).alive;
     if cut || lost || !known || (!up && power_is_off) {
         drop(net);
-        return ask_again(world, id, tries);
+        return retry_connect(world, id, tries);
     }
     let listener = net.listener_at(to, address.ip(), address.port());
     let Some(listener) = listener.filter(|_| up && !refused) else {
@@ -110,14 +110,14 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     if state.backlog.len() >= faults.backlog {
         drop(net);
         world.marks.hit("net: backlog full");
-        return ask_again(world, id, tries);
+        return retry_connect(world, id, tries);
     }
     state.backlog.push(id);
     if let Some(waker) = state.waker.take() {
         waker.wake();
     }
     let conn = net.conn(id).expect("it was there a moment ago");
-    conn.ends[SERVER].gone = conn::Gone::No;
+    conn.ends[SERVER].state = conn::SocketState::Open;
     let wait = conn::delay(world, &mut conn.rng);
     drop(net);
     world.log(Kind::Accept, id, u64::from(to.0), u64::from(address.port()));
@@ -129,7 +129,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     });
 }
 
-fn ask_again(world: &Rc<World>, id: ConnId, tries: u32) {
+fn retry_connect(world: &Rc<World>, id: ConnId, tries: u32) {
     if tries + 1 == TRIES {
         return fail(world, id, "no answer");
     }

@@ -28,7 +28,7 @@ use crate::executor::Crash;
 use crate::node::NodeId;
 use crate::world::World;
 
-use conn::{Conn, Gone};
+use conn::{Conn, SocketState};
 pub(crate) use connect::connect;
 pub use listen::{SimAccepted, SimListener};
 pub use stream::SimStream;
@@ -114,8 +114,9 @@ impl NetState {
     }
 
     pub fn open_sides(&self, node: NodeId) -> usize {
-        let open =
-            |conn: &Conn| conn.ends.iter().filter(|end| end.node == node && end.gone == Gone::No).count();
+        let open = |conn: &Conn| {
+            conn.ends.iter().filter(|end| end.node == node && end.state == SocketState::Open).count()
+        };
         self.conns.values().map(open).sum()
     }
 
@@ -164,7 +165,7 @@ impl NetState {
         let mut sides = Vec::new();
         for (&id, conn) in &self.conns {
             for (side, end) in conn.ends.iter().enumerate() {
-                if end.node == node && end.gone == Gone::No {
+                if end.node == node && end.state == SocketState::Open {
                     sides.push((id, side));
                 }
             }

@@ -28,7 +28,7 @@ impl SimStream {
 
     /// Sends FIN and goes on receiving: what a host may do and our own code never does.
     pub fn finish_sending(&self) {
-        conn::finish(self.env.world(), &mut self.env.world().net.borrow_mut(), self.id, self.side);
+        conn::send_fin(self.env.world(), &mut self.env.world().net.borrow_mut(), self.id, self.side);
     }
 
     /// Breaks the connection for both sides.
@@ -37,17 +37,17 @@ impl SimStream {
     }
 
     /// Whether a poll shall say "not now" without need.
-    fn hesitates(&self, net: &mut NetState, cx: &mut Context<'_>) -> bool {
-        let rate = self.env.world().profile.net.hesitate;
-        let hesitates = net.conn(self.id).is_some_and(|conn| conn.rng.hits(rate));
-        if hesitates {
+    fn is_spuriously_pending(&self, net: &mut NetState, cx: &mut Context<'_>) -> bool {
+        let rate = self.env.world().profile.net.spurious_pending;
+        let is_spuriously_pending = net.conn(self.id).is_some_and(|conn| conn.rng.hits(rate));
+        if is_spuriously_pending {
             cx.waker().wake_by_ref();
         }
-        hesitates
+        is_spuriously_pending
     }
 
     /// How many of `most` bytes are moved at once.
-    fn portion(&self, net: &mut NetState, most: usize) -> usize {
+    fn transfer_len(&self, net: &mut NetState, most: usize) -> usize {
         let rate = self.env.world().profile.net.partial;
         let Some(conn) = net.conn(self.id) else { return most };
         if conn.rng.hits(rate) { 1 + conn.rng.index(most) } else { most }
@@ -69,11 +69,11 @@ impl Stream for SimStream {
         let Some(conn) = net.conn(self.id) else { return Poll::Ready(Err(NetError::Reset)) };
         let (near, far) = (self.side, 1 - self.side);
         let wanted: usize = bufs.iter().map(|buf| buf.len()).sum();
-        let there = conn.ends[far].out.arrived.len();
+        let available = conn.ends[far].out.arrived.len();
         if conn.ends[near].shut || wanted == 0 {
             return Poll::Ready(Ok(0));
         }
-        if there == 0 {
+        if available == 0 {
             if conn.ends[near].broken {
                 return Poll::Ready(Err(NetError::Reset));
             }
@@ -83,10 +83,10 @@ impl Stream for SimStream {
             conn.ends[near].receiver = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        if self.hesitates(&mut net, cx) {
+        if self.is_spuriously_pending(&mut net, cx) {
             return Poll::Pending;
         }
-        let count = self.portion(&mut net, wanted.min(there));
+        let count = self.transfer_len(&mut net, wanted.min(available));
         let conn = net.conn(self.id).expect("it was there a moment ago");
         let mut left = count;
         for buf in bufs {
@@ -112,22 +112,22 @@ impl Stream for SimStream {
             return Poll::Ready(Ok(0));
         }
         let room =
-            world.profile.net.window_bytes.saturating_sub(end.out.flight_bytes + end.out.arrived.len());
+            world.profile.net.window_bytes.saturating_sub(end.out.in_flight_bytes + end.out.arrived.len());
         if room == 0 {
             end.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        if self.hesitates(&mut net, cx) {
+        if self.is_spuriously_pending(&mut net, cx) {
             return Poll::Pending;
         }
-        let count = self.portion(&mut net, wanted.min(room));
+        let count = self.transfer_len(&mut net, wanted.min(room));
         let mut bytes = Vec::with_capacity(count);
         for buf in bufs {
             let take = buf.len().min(count - bytes.len());
             bytes.extend_from_slice(&buf[..take]);
         }
         world.log(Kind::Send, name(self.id, self.side), count as u64, digest(&bytes));
-        self.launch_split(&mut net, bytes);
+        self.transmit_split(&mut net, bytes);
         Poll::Ready(Ok(count))
     }
 
@@ -137,7 +137,7 @@ impl Stream for SimStream {
             return;
         }
         let mut net = world.net.borrow_mut();
-        conn::finish(world, &mut net, self.id, self.side);
+        conn::send_fin(world, &mut net, self.id, self.side);
         let Some(conn) = net.conn(self.id) else { return };
         conn.ends[self.side].shut = true;
         conn.ends[1 - self.side].out.arrived.clear();
@@ -148,7 +148,7 @@ impl Stream for SimStream {
 
 impl SimStream {
     /// Sends `bytes` in segments cut at arbitrary places.
-    fn launch_split(&self, net: &mut NetState, mut bytes: Vec<u8>) {
+    fn transmit_split(&self, net: &mut NetState, mut bytes: Vec<u8>) {
         let world = self.env.world();
         if world.planted.net_swaps_bytes && bytes.len() > 1 && net.fault(self.id, Rate(500)) {
             let at = net.conn(self.id).map_or(0, |conn| conn.rng.index(bytes.len() - 1));
@@ -161,7 +161,7 @@ impl SimStream {
                 .conn(self.id)
                 .map_or(len, |conn| if conn.rng.hits(rate) { 1 + conn.rng.index(len) } else { len });
             let rest = bytes.split_off(cut);
-            conn::launch(world, net, self.id, self.side, bytes);
+            conn::transmit(world, net, self.id, self.side, bytes);
             bytes = rest;
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_env::{Net, Rng};
 
-use super::wire::{REPLY_BYTES, Request, Verb, parse_reply};
+use super::wire::{Opcode, REPLY_BYTES, Request, parse_reply};
 use super::{Plan, Shared};
 use crate::check::ledger::{Cause, WriteEnd};
 use crate::conformance::{receive, send_all, sleep, within};
@@ -26,7 +26,7 @@ enum End {
 }
 
 /// Issues `plan.requests` requests, over as many connections as it takes.
-pub async fn run(env: SimEnv, writer: u32, plan: Plan, paths: [SocketAddr; 2], watch: Shared) {
+pub async fn run(env: SimEnv, writer: u32, plan: Plan, paths: [SocketAddr; 2], shared: Shared) {
     let mut stream = None;
     for _ in 0..plan.requests {
         let connected = match stream.take() {
@@ -35,32 +35,32 @@ pub async fn run(env: SimEnv, writer: u32, plan: Plan, paths: [SocketAddr; 2], w
         };
         let sectors = 1 + env.random_below(plan.sectors.min(8));
         let lba = env.random_below(plan.sectors - sectors + 1);
-        let verb = match env.random_below(10) {
-            0..4 => Verb::Read,
-            4..8 => Verb::Write { fua: env.random_below(3) == 0 },
-            8 => Verb::Flush,
+        let opcode = match env.random_below(10) {
+            0..4 => Opcode::Read,
+            4..8 => Opcode::Write { fua: env.random_below(3) == 0 },
+            8 => Opcode::Flush,
             _ => {
                 sleep(&env, Duration::from_micros(env.random_below(20_000))).await;
-                Verb::Read
+                Opcode::Read
             }
         };
-        let request = Request { verb, lba, sectors };
-        let unknown = !watched(&env, &connected, request, writer, &watch).await;
+        let request = Request { opcode, lba, sectors };
+        let unknown = !execute_checked(&env, &connected, request, writer, &shared).await;
         if unknown || env.random_below(50) == 0 {
             continue;
         }
         stream = Some(connected);
     }
-    watch.borrow_mut().hosts_left -= 1;
+    shared.borrow_mut().hosts_left -= 1;
 }
 
 /// Reads every sector once more.
-pub async fn audit(env: SimEnv, plan: Plan, paths: [SocketAddr; 2], watch: Shared) {
+pub async fn audit(env: SimEnv, plan: Plan, paths: [SocketAddr; 2], shared: Shared) {
     let mut lba = 0;
     let mut stream = connect(&env, paths).await;
     while lba < plan.sectors {
-        let request = Request { verb: Verb::Read, lba, sectors: 1 };
-        if watched(&env, &stream, request, 0, &watch).await {
+        let request = Request { opcode: Opcode::Read, lba, sectors: 1 };
+        if execute_checked(&env, &stream, request, 0, &shared).await {
             lba += 1;
         } else {
             stream = connect(&env, paths).await;
@@ -79,15 +79,21 @@ async fn connect(env: &SimEnv, paths: [SocketAddr; 2]) -> SimStream {
 }
 
 /// Executes a request and tells the ledger; false where the connection is of no more use.
-async fn watched(env: &SimEnv, stream: &SimStream, request: Request, writer: u32, watch: &Shared) -> bool {
-    let end = match request.verb {
-        Verb::Read => read(env, stream, request, watch).await,
-        Verb::Write { fua } => write(env, stream, request, fua, writer, watch).await,
-        Verb::Flush => {
-            let ticket = watch.borrow_mut().ledger.begin_flush();
+async fn execute_checked(
+    env: &SimEnv,
+    stream: &SimStream,
+    request: Request,
+    writer: u32,
+    shared: &Shared,
+) -> bool {
+    let end = match request.opcode {
+        Opcode::Read => read(env, stream, request, shared).await,
+        Opcode::Write { fua } => write(env, stream, request, fua, writer, shared).await,
+        Opcode::Flush => {
+            let ticket = shared.borrow_mut().ledger.begin_flush();
             let end = exchange(env, stream, request, &[]).await;
             if matches!(end, End::Done(_)) {
-                watch.borrow_mut().ledger.end_flush(ticket);
+                shared.borrow_mut().ledger.end_flush(ticket);
             }
             end
         }
@@ -95,14 +101,14 @@ async fn watched(env: &SimEnv, stream: &SimStream, request: Request, writer: u32
     end != End::Unknown
 }
 
-async fn read(env: &SimEnv, stream: &SimStream, request: Request, watch: &Shared) -> End {
-    let ticket = watch.borrow_mut().ledger.begin_read(request.lba, request.sectors);
+async fn read(env: &SimEnv, stream: &SimStream, request: Request, shared: &Shared) -> End {
+    let ticket = shared.borrow_mut().ledger.begin_read(request.lba, request.sectors);
     let end = exchange(env, stream, request, &[]).await;
-    let ledger = &mut watch.borrow_mut().ledger;
+    let ledger = &mut shared.borrow_mut().ledger;
     match &end {
         End::Done(data) => {
             if let Err(wrong) = ledger.end_read(ticket, data) {
-                let check = if matches!(wrong.cause, Cause::Damage(_)) { "stamp" } else { "register" };
+                let check = if matches!(wrong.cause, Cause::Corruption(_)) { "stamp" } else { "register" };
                 env.fail(check, wrong.to_string());
             }
         }
@@ -117,10 +123,10 @@ async fn write(
     request: Request,
     fua: bool,
     writer: u32,
-    watch: &Shared,
+    shared: &Shared,
 ) -> End {
     let mut data = vec![0; request.sectors as usize * 512];
-    let ticket = watch.borrow_mut().ledger.begin_write(writer, request.lba, &mut data, fua);
+    let ticket = shared.borrow_mut().ledger.begin_write(writer, request.lba, &mut data, fua);
     let end = exchange(env, stream, request, &data).await;
     let how = match end {
         End::Done(_) => WriteEnd::Done,
@@ -130,7 +136,7 @@ async fn write(
             WriteEnd::Unknown
         }
     };
-    if let Err(violation) = watch.borrow_mut().ledger.end_write(ticket, how) {
+    if let Err(violation) = shared.borrow_mut().ledger.end_write(ticket, how) {
         env.fail("register", violation.to_string());
     }
     end
@@ -150,7 +156,7 @@ async fn exchange(env: &SimEnv, stream: &SimStream, request: Request, data: &[u8
         if !ok {
             return Some(End::Failed);
         }
-        let len = if request.verb == Verb::Read { request.sectors as usize * 512 } else { 0 };
+        let len = if request.opcode == Opcode::Read { request.sectors as usize * 512 } else { 0 };
         let mut answer = vec![0; len];
         (receive(stream, &mut answer).await.ok()? == len).then_some(End::Done(answer))
     };

@@ -51,12 +51,12 @@ struct Plan {
 }
 
 /// What all hosts share.
-struct Watch {
+struct SharedState {
     ledger: Ledger,
     hosts_left: u64,
 }
 
-type Shared = Rc<RefCell<Watch>>;
+type Shared = Rc<RefCell<SharedState>>;
 
 const VOLUME: u64 = 0x51;
 const PORT: u16 = 4420;
@@ -80,18 +80,18 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     geometry.volatile_cache = plan.volatile_cache;
     let disk = sim.disk("disk", geometry);
     let server = sim.node("server", plan.reactors);
-    let director = sim.node("director", 1);
+    let nemesis = sim.node("director", 1);
     server::start(&sim, server, disk);
     let ledger = Ledger::new(VOLUME, 512, plan.volatile_cache);
-    let watch = Rc::new(RefCell::new(Watch { ledger, hosts_left: plan.hosts }));
+    let shared = Rc::new(RefCell::new(SharedState { ledger, hosts_left: plan.hosts }));
     for number in 0..plan.hosts {
         let node = sim.node(&format!("host {number}"), 1);
-        let watch = Rc::clone(&watch);
+        let shared = Rc::clone(&shared);
         let paths = addresses(server);
-        sim.spawn_on(node, 0, |env| host::run(env, number as u32 + 1, plan, paths, watch));
+        sim.spawn_on(node, 0, |env| host::run(env, number as u32 + 1, plan, paths, shared));
     }
     let control = sim.control();
-    sim.goal_on(director, 0, |env| direct(env, control, rng, plan, server, disk, watch));
+    sim.goal_on(nemesis, 0, |env| inject_faults(env, control, rng, plan, server, disk, shared));
     sim.run()
 }
 
@@ -101,23 +101,23 @@ fn addresses(server: NodeId) -> [SocketAddr; 2] {
 }
 
 /// Crashes, pauses and cuts the server off; when the hosts are done, heals everything and audits.
-async fn direct(
+async fn inject_faults(
     env: crate::SimEnv,
     control: Control,
     mut rng: Prng,
     plan: Plan,
     server: NodeId,
     disk: DiskId,
-    watch: Shared,
+    shared: Shared,
 ) {
     let mut crashes_left = plan.crashes;
-    while watch.borrow().hosts_left > 0 {
+    while shared.borrow().hosts_left > 0 {
         sleep(&env, Duration::from_micros(rng.tail(40_000))).await;
         match rng.below(16) {
             0..2 if crashes_left > 0 => {
                 crashes_left -= 1;
                 let how = if rng.hits(Rate::percent(60)) { Crash::Power } else { Crash::Process };
-                crash(&control, server, how, &watch);
+                crash(&control, server, how, &shared);
                 sleep(&env, Duration::from_micros(rng.tail(2_000_000))).await;
                 control.restart(server);
                 server::start(&control, server, disk);
@@ -126,34 +126,34 @@ async fn direct(
                 env.marks().hit("scenario: server paused");
                 control.pause(server, Duration::from_micros(rng.tail(500_000)));
             }
-            3 => cut_off(&env, &control, &mut rng, server).await,
+            3 => partition_host(&env, &control, &mut rng, server).await,
             _ => {}
         }
     }
     control.calm_network();
-    let audit = host::audit(env.clone(), plan, addresses(server), Rc::clone(&watch));
+    let audit = host::audit(env.clone(), plan, addresses(server), Rc::clone(&shared));
     if within(&env, Duration::from_secs(600), audit).await.is_none() {
         env.fail("liveness", "the audit did not end though the network is healed");
     }
-    let live = watch.borrow().ledger.checker().live() as u64;
+    let live = shared.borrow().ledger.checker().live() as u64;
     // A write without a reply may still happen, so it is remembered for good: up to eight sectors each.
     if live > 2 * plan.sectors + 8 * (plan.hosts + env.marks().count("scenario: unknown write")) {
         env.fail("checker memory", format!("{live} values are remembered"));
     }
 }
 
-fn crash(control: &Control, server: NodeId, how: Crash, watch: &Shared) {
+fn crash(control: &Control, server: NodeId, how: Crash, shared: &Shared) {
     let name = if how == Crash::Power { "scenario: power failure" } else { "scenario: process crash" };
     control.marks().hit(name);
     control.crash(server, how);
-    let ledger = &mut watch.borrow_mut().ledger;
+    let ledger = &mut shared.borrow_mut().ledger;
     match how {
         Crash::Process => ledger.process_died(),
         Crash::Power => ledger.power_failed(),
     }
 }
 
-async fn cut_off(env: &impl Clock, control: &Control, rng: &mut Prng, server: NodeId) {
+async fn partition_host(env: &impl Clock, control: &Control, rng: &mut Prng, server: NodeId) {
     control.marks().hit("scenario: server partitioned");
     // The hosts' numbers follow those of the server and the director.
     let (host, path) = (NodeId(2 + rng.below(6) as u16), Some(rng.below(2) as u8));

@@ -6,7 +6,7 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env, Listener, Mesh, Net, ReactorId, Spawn};
 
 use super::PORT;
-use super::wire::{REQUEST_BYTES, Request, Verb, reply};
+use super::wire::{Opcode, REQUEST_BYTES, Request, reply};
 use crate::conformance::{receive, send_all, sleep};
 use crate::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh, SimStream};
 
@@ -60,18 +60,18 @@ async fn serve(env: SimEnv, stream: SimStream, disk: SimDisk) {
         }
         let len = request.sectors as usize * 512;
         let start = request.lba.saturating_mul(512);
-        let mut data = vec![0; if matches!(request.verb, Verb::Write { .. }) { len } else { 0 }];
+        let mut data = vec![0; if matches!(request.opcode, Opcode::Write { .. }) { len } else { 0 }];
         if receive(&stream, &mut data).await != Ok(data.len()) {
             return;
         }
         let mut answer = Vec::new();
-        let done = match request.verb {
-            Verb::Flush => disk.flush().await.is_ok(),
-            Verb::Read => {
+        let done = match request.opcode {
+            Opcode::Flush => disk.flush().await.is_ok(),
+            Opcode::Read => {
                 let buf = env.buffers().alloc(len).await;
                 disk.read(start, buf).await.map(|buf| answer.extend_from_slice(&buf)).is_ok()
             }
-            Verb::Write { fua } => {
+            Opcode::Write { fua } => {
                 let durability = if fua { Durability::Fua } else { Durability::Cached };
                 let mut buf = env.buffers().alloc(len).await;
                 buf.copy_from_slice(&data);

@@ -8,7 +8,7 @@ pub const REQUEST_BYTES: usize = 32;
 pub const REPLY_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum Opcode {
     Read,
     Write { fua: bool },
     Flush,
@@ -16,7 +16,7 @@ pub enum Verb {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
-    pub verb: Verb,
+    pub opcode: Opcode,
     pub lba: u64,
     pub sectors: u64,
 }
@@ -24,16 +24,16 @@ pub struct Request {
 impl Request {
     pub fn encode(&self) -> [u8; REQUEST_BYTES] {
         let mut bytes = [0; REQUEST_BYTES];
-        bytes[0] = match self.verb {
-            Verb::Read => 1,
-            Verb::Write { fua: false } => 2,
-            Verb::Write { fua: true } => 3,
-            Verb::Flush => 4,
+        bytes[0] = match self.opcode {
+            Opcode::Read => 1,
+            Opcode::Write { fua: false } => 2,
+            Opcode::Write { fua: true } => 3,
+            Opcode::Flush => 4,
         };
         bytes[8..16].copy_from_slice(&self.lba.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.sectors.to_le_bytes());
-        let sum = digest(&bytes[..24]);
-        bytes[24..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = digest(&bytes[..24]);
+        bytes[24..].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -43,14 +43,14 @@ impl Request {
         if word(24) != digest(&bytes[..24]) {
             return None;
         }
-        let verb = match bytes[0] {
-            1 => Verb::Read,
-            2 => Verb::Write { fua: false },
-            3 => Verb::Write { fua: true },
-            4 => Verb::Flush,
+        let opcode = match bytes[0] {
+            1 => Opcode::Read,
+            2 => Opcode::Write { fua: false },
+            3 => Opcode::Write { fua: true },
+            4 => Opcode::Flush,
             _ => return None,
         };
-        Some(Self { verb, lba: word(8), sectors: word(16) })
+        Some(Self { opcode, lba: word(8), sectors: word(16) })
     }
 }
 

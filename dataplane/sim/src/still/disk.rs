@@ -13,14 +13,14 @@ use ashlar_env::units::ByteRange;
 #[derive(Clone)]
 pub struct StillDisk {
     bytes: Rc<RefCell<Vec<u8>>>,
-    late: bool,
+    yields: bool,
 }
 
 impl StillDisk {
-    /// One of `size_bytes`; with `late`, reads and writes take a turn.
+    /// One of `size_bytes`; with `yields`, reads and writes take a turn.
     #[must_use]
-    pub fn new(size_bytes: u64, late: bool) -> Self {
-        Self { bytes: Rc::new(RefCell::new(vec![0; size_bytes as usize])), late }
+    pub fn new(size_bytes: u64, yields: bool) -> Self {
+        Self { bytes: Rc::new(RefCell::new(vec![0; size_bytes as usize])), yields }
     }
 }
 
@@ -41,7 +41,7 @@ impl Disk for StillDisk {
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let this = self.clone();
         async move {
-            if this.late {
+            if this.yields {
                 yield_now().await;
             }
             let len = buf.len();
@@ -51,14 +51,14 @@ impl Disk for StillDisk {
     }
 
     fn is_memory(&self) -> bool {
-        !self.late
+        !self.yields
     }
 
     fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
-        if !self.late {
+        if !self.yields {
             out.copy_from_slice(&self.bytes.borrow()[start as usize..][..out.len()]);
         }
-        !self.late
+        !self.yields
     }
 
     fn write(
@@ -69,7 +69,7 @@ impl Disk for StillDisk {
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let this = self.clone();
         async move {
-            if this.late {
+            if this.yields {
                 yield_now().await;
             }
             this.bytes.borrow_mut()[start as usize..][..data.len()].copy_from_slice(&data);

@@ -16,7 +16,7 @@ use ashlar_env::net::NetError;
 use ashlar_env::{Clock, Env, Instant, Net, Rng, Spawn};
 
 pub use disk::StillDisk;
-pub use net::{ADDRESS, Alone, Door, Pipe, PipeEnd};
+pub use net::{ADDRESS, Pipe, PipeEnd, SingleReactorMesh, StillListener};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -118,12 +118,12 @@ impl Rng for StillEnv {
 
 impl Net for StillEnv {
     type Stream = PipeEnd;
-    type Listener = Door;
+    type Listener = StillListener;
     /// The number of the connection.
     type Accepted = usize;
 
-    fn listen(&self, _: SocketAddr) -> Result<Door, NetError> {
-        Ok(Door(self.clone()))
+    fn listen(&self, _: SocketAddr) -> Result<StillListener, NetError> {
+        Ok(StillListener(self.clone()))
     }
 
     fn adopt(&self, accepted: usize) -> Result<PipeEnd, NetError> {

@@ -15,7 +15,7 @@ use super::StillEnv;
 /// Where a server listens and hosts come from.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
 /// Bytes on the way in each direction, at most.
-const WAY_BYTES: usize = 16 << 20;
+const DIRECTION_BYTES: usize = 16 << 20;
 
 /// One connection, as its host holds it.
 pub struct Pipe {
@@ -29,15 +29,15 @@ pub struct Pipe {
 
 impl Pipe {
     pub(super) fn new() -> Self {
-        let way = || RefCell::new(Vec::with_capacity(WAY_BYTES));
-        Self { to_server: way(), taken: Cell::new(0), to_host: way() }
+        let direction = || RefCell::new(Vec::with_capacity(DIRECTION_BYTES));
+        Self { to_server: direction(), taken: Cell::new(0), to_host: direction() }
     }
 }
 
 /// The listener.
-pub struct Door(pub(super) StillEnv);
+pub struct StillListener(pub(super) StillEnv);
 
-impl Listener for Door {
+impl Listener for StillListener {
     type Accepted = usize;
 
     fn local_addr(&self) -> SocketAddr {
@@ -97,14 +97,14 @@ impl Stream for PipeEnd {
 
 /// The mesh of a node with one reactor, which never needs it.
 #[derive(Clone)]
-pub struct Alone;
+pub struct SingleReactorMesh;
 
-impl Alone {
+impl SingleReactorMesh {
     /// The only reactor.
     pub const HERE: ReactorId = ReactorId(0);
 }
 
-impl<M: Send + 'static> Mesh<M> for Alone {
+impl<M: Send + 'static> Mesh<M> for SingleReactorMesh {
     fn here(&self) -> ReactorId {
         Self::HERE
     }

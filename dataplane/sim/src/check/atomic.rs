@@ -9,7 +9,7 @@ use super::Value;
 
 /// The commands under way, and those that a crash has ended.
 #[derive(Clone, Debug, Default)]
-pub struct Wholes {
+pub struct AtomicWrites {
     commands: Vec<Command>,
     next: u64,
     /// Units that were held against another of their write.
@@ -25,53 +25,56 @@ struct Command {
     /// The units among these that it makes zero.
     holes: Range<u64>,
     /// The units that no other command may have changed after it.
-    own: Vec<u64>,
+    exclusive: Vec<u64>,
     /// Its node has died: nothing of it happens any more.
-    is_over: bool,
+    interrupted: bool,
     /// Whether it happened, once a unit has told.
-    happened: Option<bool>,
+    applied: Option<bool>,
 }
 
-impl Wholes {
+impl AtomicWrites {
     /// A command that changes `units` begins, and makes `holes` among them zero. Its number.
     pub fn begin(&mut self, units: Range<u64>, value: Option<Value>, holes: Range<u64>) -> u64 {
-        let mut own: Vec<u64> = units.clone().collect();
+        let mut exclusive: Vec<u64> = units.clone().collect();
         for other in &mut self.commands {
-            if !other.is_over {
-                own.retain(|unit| !other.units.contains(unit));
+            if !other.interrupted {
+                exclusive.retain(|unit| !other.units.contains(unit));
             }
-            other.own.retain(|unit| !units.contains(unit));
+            other.exclusive.retain(|unit| !units.contains(unit));
         }
-        self.commands.retain(|command| !command.is_over || command.own.len() > 1);
+        self.commands.retain(|command| !command.interrupted || command.exclusive.len() > 1);
         self.next += 1;
-        let (number, is_over, happened) = (self.next, false, None);
-        self.commands.push(Command { number, units, value, holes, own, is_over, happened });
+        let (number, interrupted, applied) = (self.next, false, None);
+        self.commands.push(Command { number, units, value, holes, exclusive, interrupted, applied });
         number
     }
 
     /// A command was answered, however.
     pub fn end(&mut self, number: u64) {
-        self.commands.retain(|command| command.number != number || command.is_over);
+        self.commands.retain(|command| command.number != number || command.interrupted);
     }
 
     /// The node died.
-    pub fn died(&mut self) {
-        self.commands.retain(|command| command.value.is_some() && command.own.len() > 1);
-        self.commands.iter_mut().for_each(|command| command.is_over = true);
+    pub fn node_crashed(&mut self) {
+        self.commands.retain(|command| command.value.is_some() && command.exclusive.len() > 1);
+        self.commands.iter_mut().for_each(|command| command.interrupted = true);
     }
 
     /// `unit` holds `value`. Gives the write that happened in part, if this shows one.
-    pub fn see(&mut self, unit: u64, value: Value) -> Option<Value> {
-        let over = self.commands.iter_mut().filter(|command| command.is_over && command.own.contains(&unit));
+    pub fn observe(&mut self, unit: u64, value: Value) -> Option<Value> {
+        let over = self
+            .commands
+            .iter_mut()
+            .filter(|command| command.interrupted && command.exclusive.contains(&unit));
         let mut torn = None;
         for command in over {
             if value == Value::ZERO && command.holes.contains(&unit) {
                 // That may have been there before.
                 continue;
             }
-            let happened = command.value == Some(value);
-            self.compared += u64::from(command.happened.is_some());
-            if *command.happened.get_or_insert(happened) != happened {
+            let applied = command.value == Some(value);
+            self.compared += u64::from(command.applied.is_some());
+            if *command.applied.get_or_insert(applied) != applied {
                 torn = command.value;
             }
         }
