@@ -1,66 +1,66 @@
-//! The event log: every decision, I/O and message, hashed.
+//! The event log: a running hash of every scheduling decision, I/O and message.
 //!
-//! Two runs of one seed must give the same hash. The last events are kept, to be printed with a failure.
+//! Two runs of one seed must produce the same hash. The most recent events are retained for failure reports.
 
 use std::collections::VecDeque;
 use std::fmt;
 
 use crate::rng::mix;
 
-/// How many events a failure shows.
+/// Number of events in a failure report.
 const KEPT: usize = 48;
 
-/// What an event is. The three numbers of an [`Event`] depend on it.
+/// The type of an event. Each variant lists the meaning of the [`Event`]'s numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// a task was polled: task, node, reactor
+    /// A task was polled: task, node, reactor.
     Poll = 1,
-    /// a task began: task, node, reactor
+    /// A task was spawned: task, node, reactor.
     Spawn,
-    /// a task ended: task, node, reactor
+    /// A task finished: task, node, reactor.
     End,
-    /// an event of the world fell due: number
+    /// A scheduled event fired: sequence number.
     Due,
-    /// a connection was asked for: connection, from node, port
+    /// A connection was requested: connection, source node, port.
     Connect,
-    /// a connection reached a listener: connection, node, port
+    /// A connection reached a listener: connection, node, port.
     Accept,
-    /// a connection was refused or given up: connection
+    /// A connection attempt was refused or timed out: connection.
     Refuse,
-    /// bytes were taken from a sender: connection and side, length, digest
+    /// A sender queued bytes: connection and side, length, hash.
     Send,
-    /// bytes arrived at a receiver: connection and side, length
+    /// Bytes arrived at a receiver: connection and side, length.
     Arrive,
-    /// bytes were handed to a receiver: connection and side, length
+    /// A receiver read bytes: connection and side, length.
     Receive,
-    /// a sender finished: connection and side
+    /// A sender sent FIN: connection and side.
     Fin,
-    /// a connection broke for one side: connection and side
+    /// One side saw a reset: connection and side.
     Reset,
-    /// a direction stalled: connection and side, nanoseconds
+    /// One direction stalled: connection and side, nanoseconds.
     Stall,
-    /// a message entered a link between reactors: node, from and to, number
+    /// A message entered a link between reactors: node, source and destination, sequence number.
     MeshSend,
-    /// a message left a link: node, from and to, number
+    /// A message left a link: node, source and destination, sequence number.
     MeshReceive,
-    /// a disk operation was issued: disk, operation, start
+    /// A disk operation was issued: disk, operation, start.
     DiskIssue,
-    /// a write took effect: disk, operation, digest
+    /// A write took effect: disk, operation, hash.
     DiskLand,
-    /// a disk operation completed: disk, operation, 0 or the error's code
+    /// A disk operation completed: disk, operation, 0 or the error code.
     DiskComplete,
-    /// a fault was injected: which, where, more
+    /// A fault was injected. The numbers depend on the fault.
     Fault,
-    /// a node crashed: node, incarnation
+    /// A node crashed: node, incarnation.
     Crash,
-    /// a node came back: node, incarnation
+    /// A node restarted: node, incarnation.
     Restart,
-    /// a node paused: node, nanoseconds
+    /// A node paused: node, nanoseconds.
     Pause,
-    /// a path was cut or healed: from, to, 1 for cut
+    /// A path was cut or healed: source, destination, 1 if cut.
     Path,
-    /// noted by a test: anything
+    /// A test logged numbers of its own.
     Note,
 }
 
@@ -69,9 +69,9 @@ pub enum Kind {
 pub struct Event {
     /// Virtual time in nanoseconds.
     pub at_ns: u64,
-    /// What happened.
+    /// The event's type.
     pub kind: Kind,
-    /// Its numbers; see [`Kind`].
+    /// The event's arguments; see [`Kind`].
     pub numbers: [u64; 3],
 }
 
@@ -105,19 +105,19 @@ impl EventLog {
         self.last.push_back(event);
     }
 
-    /// The hash of all events so far.
+    /// Returns the hash of all events so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         mix(self.hash ^ self.count)
     }
 
-    /// How many events there were.
+    /// Returns the number of events so far.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// The last events, oldest first.
+    /// Returns the most recent events, oldest first.
     pub fn last(&self) -> impl Iterator<Item = &Event> {
         self.last.iter()
     }

@@ -1,8 +1,8 @@
-//! The simulation: nodes, tasks, and the loop that runs them.
+//! The simulation's executor: nodes, tasks, and the loop that runs them.
 //!
-//! At each step the seed chooses among the runnable tasks and the event that is due; only when there is
-//! neither does time jump to the next event. A run ends when all goals have ended (or, without goals, when
-//! nothing is left to happen), or with a [`Failure`] that carries the line to reproduce it.
+//! At each step the seeded scheduler chooses among the runnable tasks and the next due event. Time jumps to
+//! the next event only when there is neither. A run ends when all goal tasks have finished (without goals:
+//! when nothing is left to run), or with a [`Failure`] that includes a reproduction command.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -26,51 +26,51 @@ use crate::planted::Planted;
 use crate::rng::{Prng, Rate};
 use crate::world::{Due, TaskId, World};
 
-/// One simulation. Dropping it ends everything in it.
+/// One simulation. Dropping it drops all of its tasks and events.
 pub struct Sim {
     control: Control,
     reproduce: String,
 }
 
-/// The hand that runs the world: crashes, restarts, partitions. Cloning gives the same world.
+/// A handle that builds the simulated world and injects crashes, restarts and partitions. Clones share it.
 #[derive(Clone)]
 pub struct Control {
     world: Rc<World>,
 }
 
-/// How a run ended well.
+/// The summary of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The seed.
     pub seed: u64,
-    /// Polls and events.
+    /// Number of task polls and scheduled events.
     pub steps: u64,
-    /// Virtual time since the beginning.
+    /// Elapsed virtual time.
     pub time: Duration,
-    /// Entries of the event log, and their hash: equal for two runs of one seed.
+    /// Number of entries in the event log.
     pub events: u64,
-    /// See `events`.
+    /// The hash of the event log, which is equal for two runs of one seed.
     pub event_hash: u64,
-    /// The digest of each disk's image, in the order of their making.
+    /// The hash of each disk's image, in order of creation.
     pub disk_hashes: Vec<u64>,
     /// The marks reached.
     pub marks: Marks,
 }
 
-/// How a run ended badly.
+/// The description of a failed run.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// What noticed: `panic`, `deadlock`, `livelock`, `hang`, or the name of a checker.
+    /// The failed check: `panic`, `deadlock`, `livelock`, `hang`, or the name of a checker.
     pub check: String,
-    /// What it says.
+    /// The check's message.
     pub message: String,
     /// The seed.
     pub seed: u64,
     /// Virtual time at the failure.
     pub at: Duration,
-    /// The command that shows it again.
+    /// The command that reproduces the failure.
     pub reproduce: String,
-    /// The last events, one a line.
+    /// The most recent events, one per line.
     pub events: String,
 }
 
@@ -89,12 +89,12 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// What a crash takes along.
+/// The kind of a node crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// The process dies: what disks have completed stays, sockets are closed by the kernel.
+    /// The process dies. Completed disk writes remain, and the kernel closes its sockets.
     Process,
-    /// The power fails: volatile caches go, peers hear nothing.
+    /// The power fails. Volatile caches are lost, and peers are not notified.
     Power,
 }
 
@@ -104,37 +104,38 @@ enum Step {
 }
 
 impl Sim {
-    /// A world with this seed and profile. Its reproduction line names this crate's own simulator; set another
-    /// with [`Self::reproduce_by`].
+    /// Creates a simulation. By default its failures name this crate's `sim` binary as the reproduction
+    /// command; change that with [`Self::reproduce_by`].
     #[must_use]
     pub fn new(seed: u64, profile: Profile) -> Self {
         Self::with_bugs(seed, profile, Planted::default())
     }
 
-    /// The same with bugs planted.
+    /// Creates a simulation like [`Self::new`], with the `planted` bugs enabled.
     #[must_use]
     pub fn with_bugs(seed: u64, profile: Profile, planted: Planted) -> Self {
         let reproduce = format!("cargo run --profile sim -p ashlar-sim -- --seed {seed:#x}");
         Self { control: Control { world: World::new(seed, profile, planted) }, reproduce }
     }
 
-    /// Sets the command that a failure names; `{seed}` in it becomes the seed.
+    /// Sets the reproduction command that failures report. `{seed}` in it is replaced by the seed.
     #[must_use]
     pub fn reproduce_by(mut self, command: &str) -> Self {
         self.reproduce = command.replace("{seed}", &format!("{:#x}", self.control.world.seed));
         self
     }
 
-    /// The hand that runs this world; tasks of a test may hold it.
+    /// Returns a control handle, which a test's tasks may hold.
     #[must_use]
     pub fn control(&self) -> Control {
         self.control.clone()
     }
 
-    /// Runs until all goals have ended; without goals, until nothing is left to happen.
+    /// Runs until all goal tasks have finished or, without goals, until nothing is left to run.
     ///
     /// # Errors
-    /// A [`Failure`]: a checker's report, a panic, a deadlock, a livelock, or too much virtual time.
+    /// A [`Failure`] for a failed check, a panic, a deadlock, a livelock, or exceeding the virtual time
+    /// limit.
     pub fn run(&self) -> Result<Report, Failure> {
         let world = &self.control.world;
         let limits = world.profile.schedule;
@@ -152,7 +153,9 @@ impl Sim {
                 Ok(Step::Ran) => {}
                 Ok(Step::Idle) if goals => {
                     let left = world.tasks.borrow().goals;
-                    let message = format!("{left} goals wait, nothing is runnable, nothing is due");
+                    let message = format!(
+                        "{left} goals are waiting, but no task is runnable and no event is scheduled"
+                    );
                     return Err(self.failure("deadlock", message));
                 }
                 Ok(Step::Idle) => return Ok(self.report()),
@@ -162,11 +165,12 @@ impl Sim {
             steps_here = if world.now.get() == last_time { steps_here + 1 } else { 0 };
             last_time = world.now.get();
             if steps_here > limits.steps_at_one_time_max || world.steps.get() > limits.steps_max {
-                let message = format!("{} steps, {steps_here} of them at this time", world.steps.get());
+                let message =
+                    format!("{} steps, {steps_here} of them without time advancing", world.steps.get());
                 return Err(self.failure("livelock", message));
             }
             if u128::from(last_time) > limits.time_max.as_nanos() {
-                return Err(self.failure("hang", "the goals have not ended in time".into()));
+                return Err(self.failure("hang", "the goals did not finish within the time limit".into()));
             }
         }
     }
@@ -221,7 +225,7 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "a panic without a message".to_owned())
 }
 
-/// One poll or one event, after a jump in time if there is no other way.
+/// Polls one task or fires one event, advancing time first if no task is runnable.
 fn step(world: &Rc<World>) -> Step {
     take_woken(world);
     crate::net::close_orphans(world);
@@ -266,7 +270,7 @@ fn choose(rng: &mut Prng, policy: Policy, ready: usize) -> usize {
     }
 }
 
-/// Moves what was woken to the runnable tasks, or to those held by a paused node.
+/// Moves woken tasks to the run queue, or to their node's held list if it is paused.
 fn take_woken(world: &World) {
     let woken = std::mem::take(&mut *world.inbox.woken.lock().expect("no waker panics"));
     let mut tasks = world.tasks.borrow_mut();
@@ -318,7 +322,7 @@ fn poll(world: &Rc<World>, id: TaskId) {
     match tasks.all.get_mut(&id) {
         Some(task) => task.future = Some(future),
         None => {
-            // The task crashed its own node: it goes as the others did.
+            // The task crashed its own node, so drop it like the node's other tasks.
             drop(tasks);
             drop(future);
         }
@@ -326,12 +330,12 @@ fn poll(world: &Rc<World>, id: TaskId) {
 }
 
 impl Control {
-    /// Adds a node with `reactors` reactors. It lives from the start.
+    /// Adds a running node with `reactors` reactors.
     pub fn node(&self, name: &str, reactors: u16) -> NodeId {
         self.world.nodes.borrow_mut().add(name, reactors, &self.world)
     }
 
-    /// The environment of a reactor, as the node lives now.
+    /// Returns the environment of a reactor in the node's current incarnation.
     ///
     /// # Panics
     /// If the node is down or has no such reactor.
@@ -351,7 +355,7 @@ impl Control {
         self.world.spawn(node, reactor, false, Box::pin(task(env)));
     }
 
-    /// Starts a task that the run waits for. A crash of its node ends it.
+    /// Starts a goal: a task that the run waits for. A crash of its node ends it.
     pub fn goal_on<F: Future<Output = ()> + 'static>(
         &self,
         node: NodeId,
@@ -362,7 +366,7 @@ impl Control {
         self.world.spawn(node, reactor, true, Box::pin(task(env)));
     }
 
-    /// Links between all reactors of a node: one end for each, in their order.
+    /// Creates links between all reactors of a node. Returns one end per reactor, in order.
     #[must_use]
     pub fn mesh<M: Send + 'static>(&self, node: NodeId) -> Vec<SimMesh<M>> {
         let reactors = self.world.nodes.borrow().get(node).reactors;
@@ -375,46 +379,46 @@ impl Control {
         self.world.disks.borrow_mut().add(name, geometry, self.world.seed)
     }
 
-    /// Adds a disk that begins with this image.
+    /// Adds a disk initialised from `image`.
     pub fn disk_from(&self, name: &str, geometry: DiskGeometry, image: &DiskImage) -> DiskId {
         let id = self.disk(name, geometry);
         self.world.disks.borrow_mut().load(id, image);
         id
     }
 
-    /// What the medium of `disk` holds durably now.
+    /// Returns the current durable contents of `disk`.
     #[must_use]
     pub fn image(&self, disk: DiskId) -> DiskImage {
         self.world.disks.borrow().image(disk)
     }
 
-    /// Gives `disk` faults of its own from now on; `None`: those of the profile.
+    /// Overrides the fault rates of `disk`. `None` restores those of the profile.
     pub fn set_disk_faults(&self, disk: DiskId, faults: Option<DiskFaults>) {
         self.world.disks.borrow_mut().media(disk).faults = faults;
     }
 
-    /// Ends all faults that sit in the medium of `disk`: latent errors, rot, lost and misdirected writes.
+    /// Repairs all media faults of `disk`: latent errors, bit rot, and lost and misdirected writes.
     pub fn heal_disk(&self, disk: DiskId) {
         self.world.disks.borrow_mut().heal(disk);
     }
 
-    /// Puts a blank disk of the same kind in the place of `disk`. Whoever has that open hears no more of it.
+    /// Replaces `disk` with a blank disk of the same geometry. Existing handles no longer get any response.
     pub fn replace_disk(&self, disk: DiskId) {
         self.world.log(Kind::Fault, u64::from(disk.0), 0, 0);
         self.world.disks.borrow_mut().replace(disk);
     }
 
-    /// Makes a read of any sector in `bytes` from `start` fail until it is written again.
+    /// Makes each sector in the `bytes` bytes from `start` unreadable until it is rewritten.
     pub fn break_sectors(&self, disk: DiskId, start: u64, bytes: u64) {
         self.world.disks.borrow_mut().break_sectors(disk, start, bytes);
     }
 
-    /// Lets at most `bytes` more be allocated on `disk`; `None` ends the limit.
+    /// Limits further allocation on `disk` to `bytes`. `None` removes the limit.
     pub fn limit_disk(&self, disk: DiskId, bytes: Option<u64>) {
         self.world.disks.borrow_mut().limit(disk, bytes);
     }
 
-    /// Crashes a node: its tasks vanish without clean-up, its environment is dead.
+    /// Crashes a node: its environment becomes inert, and its tasks are dropped without cleanup.
     pub fn crash(&self, node: NodeId, how: Crash) {
         let world = &self.world;
         let incarnation = world.nodes.borrow_mut().kill(node);
@@ -424,7 +428,7 @@ impl Control {
         world.drop_tasks_of(node);
     }
 
-    /// Lets a crashed node live again, with nothing but its disks. Start its tasks afterwards.
+    /// Restarts a crashed node with only its disks intact. The caller must then start its tasks.
     pub fn restart(&self, node: NodeId) {
         let incarnation = {
             let mut nodes = self.world.nodes.borrow_mut();
@@ -437,13 +441,13 @@ impl Control {
         self.world.log(Kind::Restart, u64::from(node.0), u64::from(incarnation), 0);
     }
 
-    /// Whether the node is up.
+    /// Returns true if the node is up.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.world.nodes.borrow().get(node).alive
     }
 
-    /// Stops the node's tasks for this long; its clock, its kernel and its disks go on.
+    /// Suspends the node's tasks for `time`. Its clock, kernel and disks keep running.
     pub fn pause(&self, node: NodeId, time: Duration) {
         let world = &self.world;
         let ns = time.as_nanos() as u64;
@@ -463,67 +467,67 @@ impl Control {
         });
     }
 
-    /// Puts the node's clock ahead, as where the whole machine was stopped. Timers that run go on as they were.
+    /// Advances the node's clock, as if the whole machine had been suspended. Running timers are unaffected.
     pub fn jump_clock(&self, node: NodeId, ahead: Duration) {
         let ns = ahead.as_nanos() as u64;
         self.world.log(Kind::Fault, u64::from(node.0), ns, 0);
         self.world.nodes.borrow_mut().get_mut(node).jump(ns);
     }
 
-    /// Cuts or heals the one-way path between two nodes on network `path`; all networks where `None`.
+    /// Cuts or heals the one-way path between two nodes on network `path`, or on all networks if it is
+    /// `None`.
     pub fn set_cut(&self, from: NodeId, to: NodeId, path: Option<u8>, cut: bool) {
         self.world.log(Kind::Path, u64::from(from.0), u64::from(to.0), u64::from(cut));
         self.world.net.borrow_mut().set_cut(from, to, path, cut);
     }
 
-    /// Cuts two nodes off from each other, or heals that.
+    /// Partitions two nodes from each other, or heals the partition.
     pub fn set_partition(&self, a: NodeId, b: NodeId, cut: bool) {
         self.set_cut(a, b, None, cut);
         self.set_cut(b, a, None, cut);
     }
 
-    /// Ends network faults for good: no more resets, losses, stalls, refusals and cuts. For the liveness
-    /// phase.
+    /// Permanently disables resets, losses, stalls and refusals, and heals all cuts, for a liveness phase.
     pub fn calm_network(&self) {
         self.world.net.borrow_mut().calm();
     }
 
-    /// Breaks every open connection of `node`.
+    /// Resets every open connection of `node`.
     pub fn reset_connections(&self, node: NodeId) {
         crate::net::reset_all(&self.world, node);
     }
 
-    /// True virtual time.
+    /// Returns the true virtual time.
     #[must_use]
     pub fn time(&self) -> Instant {
         Instant(self.world.now.get())
     }
 
-    /// How many tasks `node` has. Once everything is idle none should be left over.
+    /// Returns the number of tasks on `node`, for detecting leaks once it is idle.
     #[must_use]
     pub fn task_count(&self, node: NodeId) -> usize {
         self.world.tasks.borrow().all.values().filter(|task| task.node == node).count()
     }
 
-    /// How many connections `node` takes part in.
+    /// Returns the number of connection endpoints that `node` has open.
     #[must_use]
     pub fn connection_count(&self, node: NodeId) -> usize {
         self.world.net.borrow().open_sides(node)
     }
 
-    /// A generator for the test's own decisions, split from the seed.
+    /// Returns a generator for the test's own decisions, derived from the seed and `label`.
     #[must_use]
     pub fn rng(&self, label: &str) -> RefCell<Prng> {
         RefCell::new(Prng::split(self.world.seed, label, 0))
     }
 
-    /// The marks of the run.
+    /// Returns the run's coverage marks.
     #[must_use]
     pub fn marks(&self) -> &Marks {
         &self.world.marks
     }
 
-    /// Ends the run with a failure of `check`, unless another came first.
+    /// Fails the run with `check`, unless it has already failed.
     pub fn fail(&self, check: &str, message: impl Into<String>) {
         self.world.fail(check, message.into());
     }

@@ -1,7 +1,8 @@
-//! Which faults a run has, and how often.
+//! Fault profiles: the faults that a run injects, and their rates.
 //!
-//! A profile is drawn from the seed alone ([`Profile::swarm`]), so a seed says everything. In a swarm each seed
-//! draws which faults are on at all: leaving faults out finds more than having all of them in every run.
+//! A profile is derived from the seed alone ([`Profile::swarm`]), so the seed fully determines a run. In
+//! swarm testing each seed enables a random subset of the faults, which finds more bugs than enabling all of
+//! them in every run.
 
 use std::time::Duration;
 
@@ -9,27 +10,27 @@ use ashlar_env::buf::PoolPlan;
 
 use crate::rng::{Prng, Rate};
 
-/// Which runnable task comes next. All are fair: one choice in eight is uniform.
+/// The policy that picks the next runnable task. All are fair, because 1 choice in 8 is uniform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// any, each equally likely
+    /// Picks any task with equal probability.
     Uniform,
-    /// mostly the one that has waited longest, as a real executor does
+    /// Prefers the task that has waited longest, as a real executor does.
     Oldest,
-    /// mostly the one that became runnable last
+    /// Prefers the task that became runnable last.
     Newest,
 }
 
 /// Scheduling and the bounds of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// Who comes next.
+    /// The scheduling policy.
     pub policy: Policy,
-    /// How often a poll is followed by another without cause, as futures must tolerate.
+    /// Rate of spurious polls, which futures must tolerate.
     pub spurious_poll: Rate,
-    /// Polls and events after which the run counts as livelocked.
+    /// Number of polls and events after which the run counts as livelocked.
     pub steps_max: u64,
-    /// The same without any passing of virtual time.
+    /// Number of polls and events at one virtual instant after which the run counts as livelocked.
     pub steps_at_one_time_max: u64,
     /// Virtual time after which the run counts as hung.
     pub time_max: Duration,
@@ -37,65 +38,65 @@ pub struct Schedule {
     pub clock_drift_ppm_max: u32,
 }
 
-/// What the network does. Loss is a delay or a reset: TCP hides the rest.
+/// Network behaviour and faults. TCP exposes packet loss only as a delay or a reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NetFaults {
     /// Mean one-way delay of a segment.
     pub delay_mean: Duration,
-    /// Bytes that a direction of a connection holds between sender and receiver.
+    /// Bytes that one direction of a connection buffers between sender and receiver.
     pub window_bytes: usize,
-    /// How often a send or receive moves less than it could.
+    /// Rate of short sends and receives.
     pub partial: Rate,
-    /// How often a segment is cut at an arbitrary byte.
+    /// Rate at which a segment is split at an arbitrary byte.
     pub split: Rate,
-    /// How often a poll says "not now" although there is data or room.
+    /// Rate at which a poll returns `Pending` although it could make progress.
     pub spurious_pending: Rate,
-    /// How often a segment is lost and sent again: a delay of 200 ms to 1 s.
+    /// Rate at which a segment is lost and retransmitted, which delays it by 200 ms to 1 s.
     pub loss: Rate,
-    /// How often a segment breaks the connection, both ways.
+    /// Rate, per segment, of connection resets.
     pub reset: Rate,
-    /// How often a segment makes its direction stall.
+    /// Rate, per segment, of stalls in one direction.
     pub stall: Rate,
     /// The longest stall.
     pub stall_max: Duration,
-    /// How often a connection is refused.
+    /// Rate at which a connection is refused.
     pub refuse: Rate,
-    /// How many connections wait for `accept`.
+    /// Maximum number of connections waiting for `accept`.
     pub backlog: usize,
 }
 
-/// What disks do, over and above taking time. See `disk` for the model.
+/// Disk latency and faults. The `disk` module describes the model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskFaults {
-    /// Mean time of an operation.
+    /// Mean latency of an operation.
     pub latency_mean: Duration,
-    /// How often an operation takes up to `slow_max`.
+    /// Rate of slow operations, which take up to `slow_max`.
     pub slow: Rate,
-    /// The longest a slow operation takes.
+    /// Maximum latency of a slow operation.
     pub slow_max: Duration,
-    /// How often a read finds a sector that has become unreadable.
+    /// Rate at which a read hits a latent sector error.
     pub latent_read_error: Rate,
-    /// How often a write fails; the handle latches.
+    /// Rate of write errors, which latch the handle as failed.
     pub write_error: Rate,
-    /// Whether a write error stays with the medium when the disk is opened again.
+    /// Whether a write error persists when the disk is reopened.
     pub write_error_stays: bool,
-    /// How often a flush fails; the handle latches.
+    /// Rate of flush errors, which latch the handle as failed.
     pub flush_error: Rate,
-    /// How often a write is acknowledged and never happens.
+    /// Rate of lost writes, which are acknowledged but never applied.
     pub lost_write: Rate,
-    /// How often a write lands elsewhere.
+    /// Rate at which a write goes to the wrong address.
     pub misdirected_write: Rate,
-    /// How often a read gives what lies elsewhere.
+    /// Rate at which a read returns data from the wrong address.
     pub misdirected_read: Rate,
-    /// How often a sector turns a byte over while it is written.
+    /// Rate at which a byte of a sector is corrupted as it is written.
     pub bit_rot: Rate,
-    /// How often a flush and a FUA write say "durable" and are not.
+    /// Rate at which a flush or FUA write succeeds without making the data durable.
     pub lying_flush: Rate,
-    /// How often a sector that is pending at a crash is not kept whole; else it is kept.
+    /// Rate at which a sector that is pending at a crash does not survive intact.
     pub drop_at_crash: Rate,
 }
 
-/// All of it.
+/// The complete configuration of a run's scheduling, faults and resource limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Profile {
     /// Scheduling and bounds.
@@ -106,15 +107,15 @@ pub struct Profile {
     pub disk: DiskFaults,
     /// Mean delay of a message between reactors.
     pub mesh_delay_mean: Duration,
-    /// Messages that a link between reactors holds.
+    /// Capacity of a link between reactors, in messages.
     pub mesh_capacity: usize,
-    /// The buffers of a reactor.
+    /// The buffer pool of each reactor.
     pub pool: PoolPlan,
 }
 
 impl Profile {
-    /// No faults: small delays, seeded order. Operations are still cut into pieces and reordered as the
-    /// interfaces allow.
+    /// Returns a profile without faults, with small delays and a seeded order. Operations are still split and
+    /// reordered as far as the interfaces allow.
     #[must_use]
     pub fn calm() -> Self {
         Self {
@@ -156,13 +157,13 @@ impl Profile {
             },
             mesh_delay_mean: Duration::from_micros(2),
             mesh_capacity: 64,
-            // Of the large ones, four for one host and one that it leaves.
+            // Of the largest class, one host may hold 4 buffers and must leave 1.
             pool: PoolPlan { limits: [64, 32, 16, 8, 5] },
         }
     }
 
-    /// The swarm profile of `seed`: network trouble, slow disks, clock drift and tiny sizes, each on or off by
-    /// draw. Everything a correct system must survive without losing anything: disks keep their promises.
+    /// Returns the swarm profile of `seed`, which randomly enables network faults, slow disks, clock drift
+    /// and tiny limits. Disks keep their guarantees, so a correct system must lose nothing.
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let mut rng = Prng::split(seed, "profile", 0);
@@ -185,7 +186,7 @@ impl Profile {
         it
     }
 
-    /// [`Self::swarm`] with disks that err openly: unreadable sectors, failing writes and flushes.
+    /// Returns [`Self::swarm`] plus reported disk errors: unreadable sectors, and failed writes and flushes.
     #[must_use]
     pub fn swarm_with_disk_errors(seed: u64) -> Self {
         let mut it = Self::swarm(seed);
@@ -197,7 +198,8 @@ impl Profile {
         it
     }
 
-    /// Small windows, queues and pools: corners are reached fast. Every buffer class keeps one at least.
+    /// Shrinks windows, queues and pools to reach edge cases quickly. Every buffer class keeps at least 1
+    /// buffer.
     fn tiny(&mut self, rng: &mut Prng) {
         self.net.window_bytes = rng.between(1, 8192) as usize;
         self.net.backlog = rng.between(1, 4) as usize;
@@ -221,7 +223,7 @@ impl NetFaults {
     }
 }
 
-/// Off in half of the cases, else up to `percent_max`.
+/// Returns a rate that is zero with probability 50 %, and otherwise uniform up to `percent_max`.
 fn random_rate(rng: &mut Prng, percent_max: u32) -> Rate {
     let on = rng.hits(Rate::percent(50));
     let rate = rng.below(u64::from(percent_max) * 10_000 + 1) as u32;

@@ -1,8 +1,8 @@
-//! The environment as a deterministic simulator.
+//! A deterministic simulator that implements the environment.
 //!
-//! One thread, one seed. [`Sim`] runs nodes with reactors, links between them, a model of TCP and a model of
-//! disks in virtual time; [`SimEnv`] is what a task is handed and implements the traits of `ashlar-env`. Two
-//! runs of one seed do exactly the same.
+//! [`Sim`] runs nodes, their reactors and the links between them, a TCP model and a disk model in virtual
+//! time, on one thread and from one seed. Each task receives a [`SimEnv`], which implements the traits of
+//! `ashlar-env`. Two runs of one seed are identical.
 //!
 //! ```
 //! use ashlar_env::{Clock, Instant, Listener, Net};
@@ -25,8 +25,8 @@
 //! assert!(report.steps > 0);
 //! ```
 //!
-//! **Architecture invariant:** nothing here reads a clock, a random device, the environment or the network of
-//! the machine, and no order depends on addresses or on hashing.
+//! **Architecture invariant:** this crate never uses the machine's clock, random device, environment
+//! variables or network, and no ordering depends on addresses or hashing.
 
 pub mod check;
 pub mod conformance;

@@ -1,19 +1,19 @@
-//! `sometimes!` marks: states that a night of seeds must reach.
+//! Coverage marks (`sometimes!`): states that a range of seeds must reach.
 //!
-//! An assertion says what must not be; a mark proves that the test went where it matters. Marks are kept per
-//! run, not in statics, because many nodes share the process.
+//! An assertion rules out a bad state; a mark proves that the test reached an interesting one. Marks are
+//! stored per run, not in statics, because many nodes share the process.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// How often each mark was reached.
+/// The hit count of each mark.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     counts: RefCell<BTreeMap<String, u64>>,
 }
 
 impl Marks {
-    /// Counts the mark `name` once.
+    /// Increments the count of the mark `name`.
     pub fn hit(&self, name: &str) {
         let mut counts = self.counts.borrow_mut();
         if let Some(count) = counts.get_mut(name) {
@@ -23,7 +23,7 @@ impl Marks {
         }
     }
 
-    /// How often `name` was reached.
+    /// Returns the hit count of `name`.
     #[must_use]
     pub fn count(&self, name: &str) -> u64 {
         self.counts.borrow().get(name).copied().unwrap_or(0)
@@ -37,21 +37,21 @@ impl Marks {
         }
     }
 
-    /// Those of `wanted` that were never reached.
+    /// Returns the marks in `wanted` that were never reached.
     #[must_use]
     pub fn missing<'a>(&self, wanted: &[&'a str]) -> Vec<&'a str> {
         wanted.iter().copied().filter(|name| self.count(name) == 0).collect()
     }
 
-    /// All marks with their counts, by name.
+    /// Returns all marks with their counts, sorted by name.
     #[must_use]
     pub fn all(&self) -> Vec<(String, u64)> {
         self.counts.borrow().iter().map(|(name, count)| (name.clone(), *count)).collect()
     }
 }
 
-/// Counts the mark `$name` in `$marks` (a [`Marks`](crate::marks::Marks)) where `$condition` holds; without a
-/// condition, always.
+/// Increments the mark `$name` in `$marks` (a [`Marks`](crate::marks::Marks)) if `$condition` holds or is
+/// omitted.
 #[macro_export]
 macro_rules! sometimes {
     ($marks:expr, $name:expr) => {

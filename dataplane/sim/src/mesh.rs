@@ -1,4 +1,4 @@
-//! Links between the reactors of a node: bounded, first-in first-out, each message with a delay of its own.
+//! Links between the reactors of a node: bounded FIFO queues with a random delay per message.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -25,7 +25,7 @@ impl<M> Clone for SimMesh<M> {
 
 struct Links<M> {
     reactors: u16,
-    /// By sender times `reactors` plus receiver.
+    /// Indexed by `sender * reactors + receiver`.
     all: Vec<Link<M>>,
     receivers: Vec<Option<Waker>>,
     rng: Prng,
@@ -33,9 +33,9 @@ struct Links<M> {
 
 struct Link<M> {
     queue: VecDeque<M>,
-    /// How many of the queue have arrived.
+    /// Number of queued messages that have arrived.
     arrived: usize,
-    /// When the last one arrives, in nanoseconds.
+    /// The arrival time of the last message, in nanoseconds.
     last_ns: u64,
     sent: u64,
     received: u64,
@@ -64,7 +64,7 @@ impl<M: Send + 'static> SimMesh<M> {
         envs.into_iter().map(|env| Self { env, links: Rc::clone(&links) }).collect()
     }
 
-    /// The index of the link between two reactors, and how the log names it.
+    /// Returns the index of the link between two reactors, and its ID in the event log.
     fn link(&self, from: u16, to: u16) -> (usize, u64) {
         let reactors = self.links.borrow().reactors;
         assert!(to < reactors, "the node has {reactors} reactors");
@@ -101,7 +101,7 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
         drop(links);
         world.log(Kind::MeshSend, u64::from(self.env.node().0), name, sent);
         let shared = Rc::clone(&self.links);
-        // All of one link that fall due at one time arrive together, so their order does not matter here.
+        // Each event only increments the arrival count, so the order of simultaneous events is irrelevant.
         world.after(due - world.now.get(), move |_| {
             let waker = {
                 let mut links = shared.borrow_mut();
@@ -141,7 +141,7 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
         let link = &mut links.all[index(from)];
         link.arrived -= 1;
         link.received += 1;
-        let message = link.queue.pop_front().expect("what has arrived is in the queue");
+        let message = link.queue.pop_front().expect("an arrived message is queued");
         let (received, senders) = (link.received, std::mem::take(&mut link.senders));
         drop(links);
         for waker in senders {

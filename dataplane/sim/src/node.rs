@@ -1,4 +1,4 @@
-//! Nodes, their reactors, and the environment a task on a reactor is handed.
+//! Nodes, their reactors, and the environment that each reactor's tasks receive.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -16,22 +16,22 @@ use crate::net::{SimAccepted, SimListener, SimStream};
 use crate::rng::Prng;
 use crate::world::{Due, DueKey, TaskId, World};
 
-/// Milliseconds since 1970 at which every simulation begins: 2026-01-01 00:00 UTC.
+/// The wall-clock time at which every simulation begins, in milliseconds since 1970: 2026-01-01 00:00 UTC.
 const WALL_START_MS: u64 = 1_767_225_600_000;
 
-/// The number of a node of the simulation, from 0.
+/// The zero-based index of a simulated node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u16);
 
 impl NodeId {
-    /// The node's address on network `path`: a node has one on each of 256 networks.
+    /// Returns the node's address on network `path`. A node has one on each of 256 networks.
     #[must_use]
     pub fn ip(self, path: u8) -> IpAddr {
         let [high, low] = self.0.to_be_bytes();
         IpAddr::V4(Ipv4Addr::new(10, path, high, low))
     }
 
-    /// The node that has `ip`, and on which network; `here` for loopback.
+    /// Returns the node and network that `ip` belongs to. A loopback address belongs to `here`.
     pub(crate) fn of(ip: IpAddr, here: Self) -> Option<(Self, u8)> {
         match ip {
             IpAddr::V4(v4) if v4.is_loopback() => Some((here, 0)),
@@ -48,13 +48,13 @@ pub(crate) struct Node {
     pub name: String,
     pub reactors: u16,
     pub alive: bool,
-    /// Raised by every crash; what belongs to an earlier one is dead.
+    /// Incremented by every crash, which invalidates everything from earlier incarnations.
     pub incarnation: u32,
-    /// Until when no task of it runs, in nanoseconds.
+    /// The end of the current pause, in nanoseconds.
     pub paused_until: u64,
-    /// Its tasks that became runnable meanwhile.
+    /// Tasks that became runnable during the pause.
     pub held: Vec<TaskId>,
-    /// What its clock shows when the simulation begins, in nanoseconds, and how fast it runs.
+    /// The node's clock at the start of the simulation, in nanoseconds. `clock_ppm` is its drift.
     clock_start: u64,
     clock_ppm: i64,
     envs: Vec<SimEnv>,
@@ -114,25 +114,25 @@ impl Nodes {
 }
 
 impl Node {
-    /// Puts the clock ahead.
+    /// Advances the clock by `ns` nanoseconds.
     pub fn jump(&mut self, ns: u64) {
         self.clock_start = self.clock_start.saturating_add(ns);
     }
 
-    /// What the node's clock shows at the true time `ns`.
+    /// Returns the node's clock reading at true time `ns`.
     fn clock_at(&self, ns: u64) -> u64 {
         let gained = i128::from(ns) * i128::from(self.clock_ppm) / 1_000_000;
         self.clock_start.saturating_add((i128::from(ns) + gained) as u64)
     }
 
-    /// The true time at which the node's clock surely shows `clock` or later.
+    /// Returns a true time at which the node's clock reads at least `clock`.
     fn true_time_of(&self, clock: u64) -> u64 {
         let passed = i128::from(clock.saturating_sub(self.clock_start));
         (passed * 1_000_000 / (1_000_000 + i128::from(self.clock_ppm)) + 2) as u64
     }
 }
 
-/// The environment of one reactor of a node, in one of the node's lives. Cloning shares it.
+/// The environment of one reactor in one incarnation of a node. Clones share it.
 #[derive(Clone)]
 pub struct SimEnv {
     inner: Rc<EnvInner>,
@@ -148,7 +148,7 @@ struct EnvInner {
 }
 
 impl SimEnv {
-    /// The environment of `reactor` of `node` as it lives now; the same one each time.
+    /// Returns the shared environment of `reactor` in the current incarnation of `node`.
     pub(crate) fn of(world: &Rc<World>, node: NodeId, reactor: u16) -> Self {
         let mut nodes = world.nodes.borrow_mut();
         let it = nodes.get_mut(node);
@@ -177,13 +177,13 @@ impl SimEnv {
         &self.inner.world
     }
 
-    /// The node.
+    /// Returns the node's ID.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.inner.node
     }
 
-    /// The reactor's number within the node.
+    /// Returns the reactor's index within the node.
     #[must_use]
     pub fn reactor(&self) -> u16 {
         self.inner.reactor
@@ -193,38 +193,37 @@ impl SimEnv {
         self.inner.incarnation
     }
 
-    /// Whether the node still lives the life this environment belongs to.
+    /// Returns true if the node has not crashed since this environment was created.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.inner.world.nodes.borrow().is_alive(self.inner.node, self.inner.incarnation)
     }
 
-    /// The marks of the run, for [`sometimes!`](crate::sometimes).
+    /// Returns the run's coverage marks, for [`sometimes!`](crate::sometimes).
     #[must_use]
     pub fn marks(&self) -> &Marks {
         &self.inner.world.marks
     }
 
-    /// Ends the run with a failure of `check`, unless another came first. Returns; the task goes on until its
-    /// next await.
+    /// Fails the run with `check`, unless it has already failed. The task continues until its next await.
     pub fn fail(&self, check: &str, message: impl Into<String>) {
         self.inner.world.fail(check, message.into());
     }
 
-    /// Puts three numbers of the test's own into the event log.
+    /// Records three test-defined numbers in the event log.
     pub fn note(&self, a: u64, b: u64, c: u64) {
         self.inner.world.log(Kind::Note, a, b, c);
     }
 
-    /// True virtual time, the same on all nodes, whatever their clocks show. For checkers and test harnesses,
-    /// never for the code under test.
+    /// Returns the true virtual time, which is the same on all nodes regardless of their clocks. For checkers
+    /// and test harnesses only, never for the code under test.
     #[must_use]
     pub fn true_time(&self) -> Instant {
         Instant(self.inner.world.now.get())
     }
 
-    /// Opens a disk for this node. The latch of an earlier handle is gone, except where the medium itself is
-    /// broken.
+    /// Opens a disk on this node. A failure latched by an earlier handle is cleared, unless the medium itself
+    /// has failed.
     #[must_use]
     pub fn open_disk(&self, disk: DiskId) -> SimDisk {
         SimDisk::open(self, disk)
@@ -273,7 +272,7 @@ impl Future for Sleep {
         }
         let world = Rc::clone(&self.env.inner.world);
         let at = world.nodes.borrow().get(self.env.inner.node).true_time_of(self.deadline.0);
-        // A timer is never exact; up to 60 us late, as measured on Linux.
+        // Timers fire up to 60 us late, as measured on Linux.
         let late = self.env.inner.rng.borrow_mut().below(60_000);
         self.armed = Some(world.at(at.saturating_add(late), Due::Wake(cx.waker().clone())));
         Poll::Pending

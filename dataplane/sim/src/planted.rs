@@ -1,19 +1,19 @@
-//! Bugs planted on purpose: the simulator is tested, too.
+//! Deliberate bugs that test the simulator and its checkers.
 //!
-//! Each must be found by the checkers within a stated number of seeds (`tests/planted.rs`). They are switches
-//! of the simulated world, so no production code carries them.
+//! The checkers must detect each within a stated number of seeds (`tests/planted.rs`). The bugs are switches
+//! in the simulated world, so production code does not contain them.
 
-/// Which bugs the world has.
+/// The set of enabled bugs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Planted {
-    /// A FUA write is completed while it rests in the volatile cache.
+    /// A FUA write completes while it is still in the volatile cache.
     pub fua_stays_cached: bool,
-    /// A flush completes without having moved anything.
+    /// A flush completes without making anything durable.
     pub flush_does_nothing: bool,
-    /// Now and then two neighbouring bytes of a stream change places.
+    /// Two adjacent bytes of a stream are occasionally swapped.
     pub net_swaps_bytes: bool,
-    /// Now and then a sector reads as it was before its last write.
+    /// A read occasionally returns a sector's contents from before its last write.
     pub disk_reads_stale: bool,
-    /// Now and then a write takes effect once more later.
+    /// A write is occasionally applied a second time later.
     pub disk_repeats_write: bool,
 }

@@ -1,9 +1,9 @@
 //! Randomness that depends on the seed alone.
 //!
-//! Each component has a generator of its own, split from the seed by the component's name and number and not
-//! by drawing, so that a change in one component leaves the draws of the others alone. The generators are
-//! xoshiro256++ seeded by SplitMix64 (Blackman and Vigna, public domain algorithms), written out here because
-//! a seed must mean the same in every version of every dependency.
+//! Each component has its own generator, derived from the seed and the component's name and number instead of
+//! from another generator's output. A change in one component therefore does not affect the random sequences
+//! of the others. The generators are xoshiro256++ seeded by SplitMix64 (Blackman and Vigna, public domain
+//! algorithms). They are implemented here so that no dependency update can change the meaning of a seed.
 
 /// A deterministic generator of random numbers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,7 +11,7 @@ pub struct Prng {
     state: [u64; 4],
 }
 
-/// A seed as people and failures write it: decimal, or `0x1f`.
+/// Parses a seed in decimal or, with a `0x` prefix, in hexadecimal.
 #[must_use]
 pub fn parse_seed(text: &str) -> Option<u64> {
     match text.strip_prefix("0x") {
@@ -20,13 +20,13 @@ pub fn parse_seed(text: &str) -> Option<u64> {
     }
 }
 
-/// One step of SplitMix64: advances `state`, returns 64 mixed bits.
+/// Advances the SplitMix64 `state` and returns the next 64 bits.
 fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     mix(*state)
 }
 
-/// Mixes 64 bits so that each bit of the input touches each of the output (the finalizer of SplitMix64).
+/// Mixes 64 bits so that each input bit affects every output bit (the finalizer of SplitMix64).
 #[must_use]
 pub(crate) const fn mix(value: u64) -> u64 {
     let mut z = value;
@@ -35,7 +35,7 @@ pub(crate) const fn mix(value: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// A 64-bit digest of bytes; not cryptographic.
+/// Returns a non-cryptographic 64-bit hash of `bytes`.
 #[must_use]
 pub fn digest(bytes: &[u8]) -> u64 {
     let mut hash = 0xA076_1D64_78BD_642F_u64 ^ bytes.len() as u64;
@@ -51,20 +51,20 @@ pub fn digest(bytes: &[u8]) -> u64 {
 }
 
 impl Prng {
-    /// The generator of `seed` itself.
+    /// Creates a generator seeded directly with `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut s = seed;
         Self { state: [split_mix(&mut s), split_mix(&mut s), split_mix(&mut s), split_mix(&mut s)] }
     }
 
-    /// The generator of the component `label`, number `number`, under `seed`.
+    /// Derives the generator for instance `number` of the component `label` from `seed`.
     #[must_use]
     pub fn split(seed: u64, label: &str, number: u64) -> Self {
         Self::new(mix(seed ^ digest(label.as_bytes())).wrapping_add(mix(number.wrapping_add(1))))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.state;
         let out = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);
@@ -78,17 +78,17 @@ impl Prng {
         out
     }
 
-    /// A number below `bound`; 0 where `bound` is 0.
+    /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// An index below `bound`; 0 where `bound` is 0.
+    /// Returns an index below `bound`, or 0 if `bound` is 0.
     pub fn index(&mut self, bound: usize) -> usize {
         self.below(bound as u64) as usize
     }
 
-    /// A number from `low` to `high`, both included; `low` where `high` is lower.
+    /// Returns a number from `low` to `high` inclusive, or `low` if `high` is smaller.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         if high <= low {
             self.next_u64();
@@ -97,21 +97,21 @@ impl Prng {
         low + self.below((high - low).saturating_add(1))
     }
 
-    /// Whether an event of this rate happens now. Draws once, whatever the rate.
+    /// Returns true with probability `rate`. Always consumes exactly one random number.
     pub fn hits(&mut self, rate: Rate) -> bool {
         self.below(1_000_000) < u64::from(rate.0)
     }
 
-    /// An exponentially distributed number with this mean, at most 16 times the mean: a long tail.
+    /// Returns a long-tailed, exponentially distributed number with this mean, at most 16x the mean.
     pub fn tail(&mut self, mean: u64) -> u64 {
-        // Sixteenths of the mean per halving: 11/16 is ln 2 to 1 %.
+        // Each halving of the probability adds ln 2 times the mean; 11/16 approximates ln 2 within 1 %.
         let bits = self.next_u64();
         let halvings = u64::from(bits.leading_zeros().min(20));
         let fraction = self.below(mean.saturating_mul(11) / 16 + 1);
         (halvings.saturating_mul(mean.saturating_mul(11) / 16)).saturating_add(fraction)
     }
 
-    /// Fills `bytes` with random ones.
+    /// Fills `bytes` with random data.
     pub fn fill(&mut self, bytes: &mut [u8]) {
         for chunk in bytes.chunks_mut(8) {
             let word = self.next_u64().to_le_bytes();
@@ -120,17 +120,17 @@ impl Prng {
     }
 }
 
-/// How often something happens, in parts per million of the occasions.
+/// A probability in parts per million.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rate(pub u32);
 
 impl Rate {
     /// Never.
     pub const NEVER: Self = Self(0);
-    /// On every occasion.
+    /// Always.
     pub const ALWAYS: Self = Self(1_000_000);
 
-    /// `percent` in a hundred.
+    /// Returns a rate of `percent` percent.
     #[must_use]
     pub const fn percent(percent: u32) -> Self {
         Self(percent * 10_000)
@@ -141,7 +141,7 @@ impl Rate {
 mod tests {
     use super::*;
 
-    /// Old seeds must keep their meaning: these values may change only with a line in the changelog.
+    /// Old seeds must keep their meaning. Any change to these values needs a changelog entry.
     #[test]
     fn the_stream_of_a_seed_never_changes() {
         let mut a = Prng::new(0);

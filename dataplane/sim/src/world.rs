@@ -1,7 +1,7 @@
-//! What the parts of the simulator share: tasks, time, the log.
+//! The state shared by all parts of the simulator: tasks, time and the event log.
 //!
-//! One thread owns all of it. No borrow is held while a task is polled, dropped or woken, or while a due
-//! event runs.
+//! One thread owns all of it. No borrow is held while a task is polled, dropped or woken, or while a
+//! scheduled event runs.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,20 +21,20 @@ use crate::node::{NodeId, Nodes};
 use crate::planted::Planted;
 use crate::rng::Prng;
 
-/// The number of a task; never used twice.
+/// A task ID, never reused.
 pub(crate) type TaskId = u64;
 
-/// Where a due event stands in the order of time: nanoseconds, a seeded tie-break, a sequence number.
+/// The sort key of a scheduled event: time in nanoseconds, a seeded tie-break, and a sequence number.
 pub(crate) type DueKey = (u64, u64, u64);
 
-/// What the world does by itself.
+/// A callback that the simulator runs at a scheduled time.
 type Action = Box<dyn FnOnce(&Rc<World>)>;
 
-/// What happens when its time has come.
+/// A scheduled event.
 pub(crate) enum Due {
-    /// somebody is woken
+    /// Wakes a task.
     Wake(Waker),
-    /// the world acts
+    /// Runs a callback.
     Act(Action),
 }
 
@@ -43,19 +43,19 @@ pub(crate) struct Task {
     pub future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     pub node: NodeId,
     pub reactor: u16,
-    /// Whether the run waits for it.
+    /// Whether the run waits for this task.
     pub goal: bool,
     pub wake: Arc<TaskWake>,
 }
 
-/// A task's waker: it puts the task into the inbox, once.
+/// A task's waker, which adds the task to the inbox unless it is already queued.
 pub(crate) struct TaskWake {
     id: TaskId,
     inbox: Arc<Inbox>,
     pub queued: AtomicBool,
 }
 
-/// Where wakers put what became runnable. The only state behind a lock, because a waker must be `Send`.
+/// The queue of woken tasks. It needs a lock because a waker must be `Send`.
 #[derive(Default)]
 pub(crate) struct Inbox {
     pub woken: Mutex<Vec<TaskId>>,
@@ -140,7 +140,7 @@ impl World {
         self.failed.borrow_mut().get_or_insert((check.to_owned(), message));
     }
 
-    /// Lets `due` happen at `at_ns`, or now where that has passed.
+    /// Schedules `due` for `at_ns`, or for now if that time has passed.
     pub fn at(&self, at_ns: u64, due: Due) -> DueKey {
         let mut tasks = self.tasks.borrow_mut();
         let tie = tasks.tie.next_u64();
@@ -150,7 +150,7 @@ impl World {
         key
     }
 
-    /// Lets the world act `delay_ns` from now.
+    /// Schedules `act` to run `delay_ns` from now.
     pub fn after(&self, delay_ns: u64, act: impl FnOnce(&Rc<Self>) + 'static) {
         self.at(self.now.get().saturating_add(delay_ns), Due::Act(Box::new(act)));
     }
@@ -172,7 +172,7 @@ impl World {
         self.log(Kind::Spawn, id, u64::from(node.0), u64::from(reactor));
     }
 
-    /// Removes all tasks of `node`; they do nothing any more, since their environment is dead already.
+    /// Drops all tasks of `node`. Their destructors have no effect, because the environment is already inert.
     pub fn drop_tasks_of(&self, node: NodeId) {
         let gone: Vec<Task> = {
             let mut tasks = self.tasks.borrow_mut();
@@ -183,7 +183,7 @@ impl World {
         drop(gone);
     }
 
-    /// Drops all tasks and events, so that the world's reference cycles end.
+    /// Drops all tasks and events to break the world's reference cycles.
     pub fn tear_down(&self) {
         self.nodes.borrow_mut().kill_all();
         loop {

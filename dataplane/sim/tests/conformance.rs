@@ -5,7 +5,7 @@ use std::time::Duration;
 use ashlar_sim::conformance::{buffers, clock, disk, mesh, net, spawn};
 use ashlar_sim::{DiskGeometry, Prng, Profile, Rate, Sim};
 
-/// A swarm without what the suite must not meet: failures.
+/// Returns a swarm profile without injected failures, which the suite does not tolerate.
 fn without_failures(seed: u64) -> Profile {
     let mut profile = Profile::swarm(seed);
     profile.net.reset = Rate::NEVER;
@@ -48,7 +48,7 @@ fn network() {
         let address = if seed % 2 == 0 { ([127, 0, 0, 1], 0).into() } else { (node.ip(3), 0).into() };
         sim.goal_on(node, 0, move |env| net::all(env, address));
         run(&sim);
-        assert_eq!(sim.connection_count(node), 0, "seed {seed}: connections were left over");
+        assert_eq!(sim.connection_count(node), 0, "seed {seed}: connections leaked");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The disk model does what it says.
+//! Tests of the disk model's documented behaviour.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +35,7 @@ async fn read(env: &SimEnv, disk: &SimDisk, start: u64, len: usize) -> Result<Ve
     disk.read(start, buf).await.map(|buf| buf.to_vec())
 }
 
-/// Runs `life` on a node with the disk; gives the simulation to look at afterwards.
+/// Runs `life` on a node with the disk. Returns the simulation for inspection.
 fn live<F: Future<Output = ()> + 'static>(
     seed: u64,
     geometry: DiskGeometry,
@@ -59,7 +59,7 @@ fn geometry() -> DiskGeometry {
     DiskGeometry::of_bytes(SIZE)
 }
 
-/// What the first four sectors hold after a power failure, over many seeds.
+/// Returns the distinct contents of the first 4 sectors after a crash, over many seeds.
 fn states<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     how: Crash,
@@ -90,7 +90,7 @@ fn durable_writes_survive_a_crash_and_cached_ones_may_not() {
     let cached = states(geometry(), Crash::Power, |env, disk| async move {
         write(&env, &disk, 0, 1, 2048, Durability::Cached).await;
     });
-    assert_eq!(cached.len(), 16, "each of four sectors is kept or lost by itself: {cached:?}");
+    assert_eq!(cached.len(), 16, "each of 4 sectors survives or is lost independently: {cached:?}");
     let process = states(geometry(), Crash::Process, |env, disk| async move {
         write(&env, &disk, 0, 1, 2048, Durability::Fua).await;
     });
@@ -215,8 +215,8 @@ fn a_failed_write_or_flush_latches() {
                 assert!(matches!(latched, Err(DiskError::Latched(_))), "{latched:?}");
                 assert!(matches!(disk.flush().await, Err(DiskError::Latched(_))));
             }
-            assert!(read(&env, &disk, 0, 512).await.is_ok(), "reads go on");
-            assert!(env.open_disk(DiskId(0)).flush().await.is_ok(), "the medium is not to blame");
+            assert!(read(&env, &disk, 0, 512).await.is_ok(), "reads still succeed");
+            assert!(env.open_disk(DiskId(0)).flush().await.is_ok(), "the medium itself has not failed");
         },
     );
     let stays = |p: &mut Profile| {
@@ -317,7 +317,7 @@ fn a_replacement_disk_is_blank() {
     );
 }
 
-/// A write that a dead process had under way may be there and go with the power, until somebody flushes.
+/// A write in flight at a process crash may be visible and yet be lost on power failure, until a flush.
 #[test]
 fn a_fua_write_of_a_crashed_process_is_durable_after_the_next_flush() {
     let mut lost = [0; 2];

@@ -1,4 +1,4 @@
-//! The executor: time, order, crashes, and the ways a run ends.
+//! Tests of the executor: time, ordering, crashes, and the ways in which a run ends.
 
 use std::cell::{Cell, RefCell};
 use std::future::pending;
@@ -108,14 +108,14 @@ fn a_failure_reports_its_cause_and_a_reproduction_command() {
     assert_eq!((reported.check.as_str(), reported.message.as_str()), ("register", "first"));
 }
 
-/// Tries to work when it is dropped, as a destructor might.
+/// Tries to use its environment in its destructor.
 struct Busy<E: Env>(E, Rc<Cell<u32>>);
 
 impl<E: Env> Drop for Busy<E> {
     fn drop(&mut self) {
         let count = Rc::clone(&self.1);
         self.0.spawn(async move { count.set(count.get() + 1) });
-        assert!(self.0.listen(([127, 0, 0, 1], 0).into()).is_err(), "a dead node listens");
+        assert!(self.0.listen(([127, 0, 0, 1], 0).into()).is_err(), "a crashed node bound a port");
     }
 }
 
@@ -142,9 +142,9 @@ fn a_crash_drops_the_tasks_and_invalidates_the_environment() {
         control.crash(node, Crash::Process);
         assert!(!control.is_up(node) && control.task_count(node) == 0);
         sleep(&env, Duration::from_millis(50)).await;
-        assert_eq!(seen.get(), before, "a crashed node went on");
+        assert_eq!(seen.get(), before, "a crashed node kept running");
         control.restart(node);
-        assert!(!old.is_alive(), "an old environment lives again");
+        assert!(!old.is_alive(), "an old environment became valid again");
         let done = Signal::default();
         let signal = done.clone();
         control.spawn_on(node, 0, |_| async move { signal.set() });
@@ -170,7 +170,7 @@ fn a_paused_node_misses_time() {
             sleep(&env, Duration::from_millis(1)).await;
             longest = longest.max(env.now().since(before));
         }
-        assert!(longest >= Duration::from_secs(4), "the pause was not felt: {longest:?}");
+        assert!(longest >= Duration::from_secs(4), "the node did not observe the pause: {longest:?}");
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -1,4 +1,4 @@
-//! The same seed twice, in two processes: every event and the final disk images must be equal.
+//! Runs each seed in two processes. Every event and the final disk images must be equal.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! The network model does what it says: each fault happens, and only where it is asked for.
+//! Tests of the network model: each fault occurs, and only when it is enabled.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -18,7 +18,7 @@ fn address(node: NodeId) -> SocketAddr {
     SocketAddr::new(node.ip(0), PORT)
 }
 
-/// Accepts one connection after the other; each is given to `serve`.
+/// Accepts connections in a loop and spawns `serve` for each.
 async fn serve_each<F: Future<Output = ()> + 'static>(env: SimEnv, serve: impl Fn(SimEnv, SimStream) -> F) {
     let listener = env.listen(([0, 0, 0, 0], PORT).into()).expect("the port is free");
     loop {
@@ -29,7 +29,7 @@ async fn serve_each<F: Future<Output = ()> + 'static>(env: SimEnv, serve: impl F
     }
 }
 
-/// Receives until the end and throws it away.
+/// Receives and discards data until the stream ends.
 async fn drain(_: SimEnv, stream: SimStream) {
     let mut buf = [0; 4096];
     while let Ok(1..) = receive(&stream, &mut buf).await {}
@@ -63,7 +63,7 @@ fn run(sim: &Sim) {
     }
 }
 
-/// Sends until the stream fails; gives the error and how many bytes were taken.
+/// Sends until the stream fails. Returns the error and the number of bytes accepted.
 async fn send_until_error(stream: &SimStream) -> (NetError, usize) {
     let mut sent = 0;
     loop {
@@ -155,7 +155,7 @@ fn a_partition_blocks_all_traffic_until_a_timeout() {
         let start = env.true_time();
         let refused = env.connect(to).await;
         assert!(matches!(refused, Err(NetError::Unreachable(why)) if why.contains("no answer")));
-        send_all(&stream, b"into the void").await.expect("the window takes it");
+        send_all(&stream, b"into the void").await.expect("the data fits in the window");
         let mut byte = [0];
         assert_eq!(receive(&stream, &mut byte).await, Err(NetError::Reset));
         assert!(env.true_time().since(start) > Duration::from_secs(60));
@@ -191,7 +191,7 @@ fn a_healed_partition_loses_nothing() {
         control.set_cut(host, server, Some(0), true);
         send_all(&stream, &bytes[400..]).await.expect("a send");
         sleep(&env, Duration::from_secs(20)).await;
-        assert_eq!(got.get(), 0, "bytes crossed a cut");
+        assert_eq!(got.get(), 0, "bytes crossed a partition");
         control.set_cut(host, server, Some(0), false);
         sleep(&env, Duration::from_secs(20)).await;
         assert_eq!(got.get(), 1);
@@ -215,10 +215,10 @@ fn a_host_without_power_is_silent_until_it_is_back() {
             control.restart(server);
             if silent {
                 let (error, _) = send_until_error(&stream).await;
-                assert_eq!(error, NetError::Reset, "a node that is back knows no old connections");
+                assert_eq!(error, NetError::Reset, "a restarted node resets old connections");
             }
             let refused = env.connect(to).await;
-            assert!(refused.is_err(), "nobody listens after a restart");
+            assert!(refused.is_err(), "no listener exists after a restart");
         });
         run(&it.sim);
         assert_eq!(it.sim.connection_count(it.server), 0);

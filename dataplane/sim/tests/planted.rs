@@ -1,14 +1,14 @@
-//! The simulator is tested, too: each planted bug is found within a stated number of seeds, by the checker that
-//! should find it; and without a bug nothing is found.
+//! Tests of the simulator itself: the expected checker detects each planted bug within a stated number of
+//! seeds, and no checker fails without a bug.
 
 use ashlar_sim::{Marks, Planted, scenario};
 
-/// The first seed below `within` that finds the bug, and what it says.
+/// Returns the first seed below `within` that detects the bug, and the name of the failed check.
 fn hunt(planted: Planted, within: u64) -> (u64, String) {
     for seed in 0..within {
         if let Err(failure) = scenario::run(seed, planted) {
             let text = failure.to_string();
-            assert!(text.contains(&format!("--seed {seed:#x}")), "no line to reproduce: {text}");
+            assert!(text.contains(&format!("--seed {seed:#x}")), "no reproduction command: {text}");
 
             return (seed, failure.check);
         }

@@ -1,7 +1,8 @@
-//! Runs the simulator's own scenario for one seed or many.
+//! Runs the simulator's self-test scenario for one seed or a range.
 //!
-//! `sim --seed 0x1f2e` prints one line about the run: equal lines are equal runs. `sim --seeds 0..1000` runs
-//! them all, prints each failure with its reproduction line, and the marks that none of them reached.
+//! `sim --seed 0x1f2e` prints a one-line summary, which is identical for identical runs. `sim --seeds
+//! 0..1000` runs the range, and prints each failure with its reproduction command and the marks that no seed
+//! reached.
 
 use std::process::ExitCode;
 

@@ -1,18 +1,18 @@
-//! Writes of several blocks that happen as a whole or not at all, where a volume promises that.
+//! Checks that multi-block writes are atomic, for volumes that guarantee it.
 //!
-//! Whether one happened that was under way when its node died shows in all of its blocks alike, but for those that another
-//! command touched meanwhile or since.
+//! A write in flight at a crash must be visible in all of its blocks or in none. Blocks that another command
+//! modified concurrently or later are excluded.
 
 use std::ops::Range;
 
 use super::Value;
 
-/// The commands under way, and those that a crash has ended.
+/// The commands in flight and those interrupted by a crash.
 #[derive(Clone, Debug, Default)]
 pub struct AtomicWrites {
     commands: Vec<Command>,
     next: u64,
-    /// Units that were held against another of their write.
+    /// Number of units compared with another unit of the same write.
     compared: u64,
 }
 
@@ -20,20 +20,20 @@ pub struct AtomicWrites {
 struct Command {
     number: u64,
     units: Range<u64>,
-    /// What it writes, if that is the same stamp everywhere but for holes, and nobody else's.
+    /// The value written to every unit outside `holes`, if it is unique to this command.
     value: Option<Value>,
-    /// The units among these that it makes zero.
+    /// The units that the command zeroes.
     holes: Range<u64>,
-    /// The units that no other command may have changed after it.
+    /// The units that no other command can have overwritten.
     exclusive: Vec<u64>,
-    /// Its node has died: nothing of it happens any more.
+    /// The node crashed, so the command can have no further effect.
     interrupted: bool,
-    /// Whether it happened, once a unit has told.
+    /// Whether the command was applied, once a read has revealed it.
     applied: Option<bool>,
 }
 
 impl AtomicWrites {
-    /// A command that changes `units` begins, and makes `holes` among them zero. Its number.
+    /// Begins a command that modifies `units` and zeroes `holes` among them. Returns its number.
     pub fn begin(&mut self, units: Range<u64>, value: Option<Value>, holes: Range<u64>) -> u64 {
         let mut exclusive: Vec<u64> = units.clone().collect();
         for other in &mut self.commands {
@@ -49,18 +49,18 @@ impl AtomicWrites {
         number
     }
 
-    /// A command was answered, however.
+    /// Records that a command was answered, successfully or not.
     pub fn end(&mut self, number: u64) {
         self.commands.retain(|command| command.number != number || command.interrupted);
     }
 
-    /// The node died.
+    /// Records a crash, which interrupts all commands in flight.
     pub fn node_crashed(&mut self) {
         self.commands.retain(|command| command.value.is_some() && command.exclusive.len() > 1);
         self.commands.iter_mut().for_each(|command| command.interrupted = true);
     }
 
-    /// `unit` holds `value`. Gives the write that happened in part, if this shows one.
+    /// Records that `unit` holds `value`. Returns the value of a torn write, if this reveals one.
     pub fn observe(&mut self, unit: u64, value: Value) -> Option<Value> {
         let over = self
             .commands
@@ -69,7 +69,7 @@ impl AtomicWrites {
         let mut torn = None;
         for command in over {
             if value == Value::ZERO && command.holes.contains(&unit) {
-                // That may have been there before.
+                // The zeros may predate the command.
                 continue;
             }
             let applied = command.value == Some(value);
@@ -81,7 +81,7 @@ impl AtomicWrites {
         torn
     }
 
-    /// How many units were held against another of their write.
+    /// Returns the number of units compared with another unit of the same write.
     #[must_use]
     pub const fn compared(&self) -> u64 {
         self.compared

@@ -1,21 +1,23 @@
-//! What a unit may hold after a power failure.
+//! The crash oracle: the values that a unit may legally hold after a power failure.
 //!
-//! A write is *covered* when it is durable for certain: completed with FUA, completed on a volume without a
-//! volatile cache, or completed before a flush was submitted that then succeeded. After a power failure a unit may hold
-//! any value that no covered write has surely overwritten: the last covered one, any completed since, any that
-//! was under way. Without a volatile cache this is {last acknowledged} and {unacknowledged}. The first
-//! observation settles the unit for ever. The death of a process alone takes nothing back: what had completed
-//! rests in the device's cache still, to be lost by a later power failure perhaps.
+//! A write is *covered* when it is guaranteed to be durable: it completed with FUA, completed on a volume
+//! without a volatile cache, or completed before the submission of a flush that then succeeded. After a power
+//! failure a unit may hold any value that no covered write has definitely overwritten: the last covered
+//! write, any write completed since, or any write in flight. Without a volatile cache that leaves the last
+//! acknowledged write and the unacknowledged ones. The first observation fixes the unit's value permanently.
+//!
+//! A process crash alone loses nothing. Completed writes remain in the device's cache, although a later power
+//! failure may still lose them.
 
 use std::collections::BTreeMap;
 
 use super::{Time, Value, Violation};
 
-/// Names a write of an [`Oracle`] until the next crash.
+/// Identifies a write in an [`Oracle`] until the next crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(u64);
 
-/// What a flush will cover if it succeeds.
+/// Identifies the writes that a flush covers if it succeeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlushId(u64);
 
@@ -24,34 +26,34 @@ struct Write {
     id: WriteId,
     value: Value,
     began: Time,
-    /// `Time::MAX` while it is under way.
+    /// `Time::MAX` while the write is in flight.
     ended: Time,
-    /// Its place in the order of completions.
+    /// The write's position in completion order.
     completion: Option<u64>,
     covered: bool,
-    /// One of those that may have survived the last crash; exactly one of them did.
+    /// Whether this is a candidate to have survived the last crash. Exactly one candidate did.
     survivor: bool,
 }
 
-/// The oracle of one volume.
+/// The crash oracle of one volume.
 #[derive(Clone, Debug)]
 pub struct Oracle {
     volatile_cache: bool,
     units: BTreeMap<u64, Vec<Write>>,
-    /// The units of the writes under way.
+    /// The unit of each write in flight.
     open: BTreeMap<WriteId, u64>,
     next: u64,
     completions: u64,
 }
 
 impl Oracle {
-    /// A volume of zeros. `volatile_cache` as the volume reports it.
+    /// Creates the oracle for a zeroed volume. `volatile_cache` is the value that the volume reports.
     #[must_use]
     pub fn new(volatile_cache: bool) -> Self {
         Self { volatile_cache, units: BTreeMap::new(), open: BTreeMap::new(), next: 0, completions: 0 }
     }
 
-    /// A write of `value` to `unit` has been submitted.
+    /// Records the submission of a write of `value` to `unit`.
     pub fn begin_write(&mut self, unit: u64, value: Value, at: Time) -> WriteId {
         self.next += 1;
         let id = WriteId(self.next);
@@ -69,7 +71,7 @@ impl Oracle {
         id
     }
 
-    /// A write was acknowledged; `fua` if it was sent with force unit access.
+    /// Records the acknowledgement of a write. `fua` is true if it was sent with force unit access.
     pub fn end_write(&mut self, id: WriteId, fua: bool, at: Time) {
         let Some(unit) = self.open.remove(&id) else { return };
         self.completions += 1;
@@ -83,7 +85,7 @@ impl Oracle {
         prune(writes);
     }
 
-    /// A write was reported failed or aborted: it has taken effect by now or never will.
+    /// Records that a write failed or was aborted: it has taken effect by now or never will.
     pub fn fence_write(&mut self, id: WriteId, at: Time) {
         let Some(unit) = self.open.remove(&id) else { return };
         if let Some(write) = self.unit(unit).iter_mut().find(|write| write.id == id) {
@@ -91,20 +93,20 @@ impl Oracle {
         }
     }
 
-    /// A write was refused: it never took effect and never will.
+    /// Records that a write was refused: it never took effect and never will.
     pub fn refuse_write(&mut self, id: WriteId) {
         if let Some(unit) = self.open.remove(&id) {
             self.unit(unit).retain(|write| write.id != id);
         }
     }
 
-    /// A flush has been submitted.
+    /// Records the submission of a flush.
     #[must_use]
     pub fn begin_flush(&self) -> FlushId {
         FlushId(self.completions)
     }
 
-    /// That flush was acknowledged.
+    /// Records the acknowledgement of `flush`.
     pub fn end_flush(&mut self, flush: FlushId) {
         for writes in self.units.values_mut() {
             for write in writes.iter_mut().filter(|w| w.completion.is_some_and(|c| c <= flush.0)) {
@@ -114,20 +116,20 @@ impl Oracle {
         }
     }
 
-    /// The process died, the device did not: nothing that completed is lost, and what was under way has happened
-    /// by now or never will. See [`Checker::fence_all`](super::register::Checker::fence_all).
+    /// Records a process crash. No completed write is lost, and each write in flight has taken effect by now
+    /// or never will. See [`Checker::fence_all`](super::register::Checker::fence_all).
     pub fn process_died(&mut self, at: Time) {
         for id in self.open.keys().copied().collect::<Vec<_>>() {
             self.fence_write(id, at);
         }
     }
 
-    /// The power failed: what each unit that was ever written may hold now. Give it to
+    /// Records a power failure. Returns the legal values of each unit that was ever written, to be passed to
     /// [`Checker::restart`](super::register::Checker::restart).
     pub fn power_failed(&mut self, at: Time) -> Vec<(u64, Vec<Value>)> {
         self.open.clear();
         for write in self.units.values_mut().flatten() {
-            // Which one survived is unknown, so none of them counts as later than another any more.
+            // The survivor is unknown, so the candidates are no longer ordered among themselves.
             *write = Write {
                 began: 0,
                 ended: write.ended.min(at),
@@ -141,10 +143,10 @@ impl Oracle {
         self.units.iter().map(|(&unit, writes)| (unit, allowed(writes))).collect()
     }
 
-    /// After a crash, before any new write to the unit: `unit` was found to hold `value`, and does so for ever.
+    /// Checks and fixes the value of `unit` after a crash. Call it before any new write to the unit.
     ///
     /// # Errors
-    /// [`Violation::NotAllowedAfterCrash`].
+    /// [`Violation::NotAllowedAfterCrash`] if `unit` cannot legally hold `value`.
     pub fn observe(&mut self, unit: u64, value: Value) -> Result<(), Violation> {
         let writes = self.unit(unit);
         if writes.iter().all(|write| write.value != value) {
@@ -155,12 +157,13 @@ impl Oracle {
         Ok(())
     }
 
-    /// A read of `unit` that was submitted after the last crash returned `value`: if that is one of those that
-    /// may have survived, no other did. Whether the read was right is for the register checker to say.
+    /// Records that a read of `unit` submitted after the last crash returned `value`. If `value` is a
+    /// surviving candidate, the other candidates are eliminated. The register checker validates the read
+    /// itself.
     pub fn settle(&mut self, unit: u64, value: Value) {
         let writes = self.unit(unit);
         let mut of_value = writes.iter().filter(|write| write.value == value).peekable();
-        // Zeros may have been written again since, and then tell nothing.
+        // Zeros that were written again since the crash do not identify the survivor.
         if of_value.peek().is_some() && of_value.all(|write| write.survivor) {
             writes.retain(|write| !write.survivor || write.value == value);
         }
@@ -175,7 +178,7 @@ impl Oracle {
     }
 }
 
-/// Removes what a covered write has surely overwritten.
+/// Removes the writes that a covered write has definitely overwritten.
 fn prune(writes: &mut Vec<Write>) {
     let last = writes.iter().filter(|write| write.covered).map(|write| write.began).max();
     if let Some(last) = last {
@@ -206,7 +209,7 @@ mod tests {
         assert_eq!(allowed(&mut it, 6), [B, C]);
         assert!(it.clone().observe(0, A).is_err());
         assert_eq!(it.observe(0, C), Ok(()));
-        assert!(it.observe(0, B).is_err(), "the first observation settles it");
+        assert!(it.observe(0, B).is_err(), "the first observation fixes the value");
         assert_eq!(allowed(&mut it, 9), [C], "a second crash changes nothing");
     }
 
@@ -273,6 +276,6 @@ mod tests {
         let zero = it.begin_write(0, Value::ZERO, 4);
         it.end_write(zero, false, 5);
         it.settle(0, Value::ZERO);
-        assert_eq!(allowed(&mut it, 6), [Value::ZERO, A, Value::ZERO], "A may be what the cache hides");
+        assert_eq!(allowed(&mut it, 6), [Value::ZERO, A, Value::ZERO], "the cached zeros may be hiding A");
     }
 }

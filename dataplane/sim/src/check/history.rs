@@ -1,29 +1,29 @@
-//! Whole histories of one register, judged three ways that must agree: by the rule, by the streaming checker,
-//! and by trying every order (Wing and Gong).
+//! Offline linearizability checks for the complete history of one register. Three methods must agree: the
+//! rule of [`super::register`], the streaming checker, and an exhaustive search (Wing and Gong).
 
 use super::register::{Checker, OperationId};
 use super::{Time, Value};
 
-/// What an operation did.
+/// The effect of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// wrote this value and was acknowledged
+    /// An acknowledged write of this value.
     Write(Value),
-    /// may have written this value: there was no reply. It is fenced where `ended` is a time, else it may still
-    /// take effect.
+    /// An unanswered write of this value. It is fenced if `ended` is set, and may otherwise still take
+    /// effect.
     Lost(Value),
-    /// returned this value
+    /// A read that returned this value.
     Read(Value),
 }
 
 /// An operation on the register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// when it was submitted, at least 1
+    /// The submission time; at least 1.
     pub began: Time,
-    /// when it was acknowledged, or fenced off; `None` only for [`Action::Lost`]
+    /// The time of acknowledgement or fencing. `None` only for [`Action::Lost`].
     pub ended: Option<Time>,
-    /// what it did
+    /// The operation's effect.
     pub action: Action,
 }
 
@@ -33,7 +33,7 @@ impl Operation {
     }
 }
 
-/// Whether the history is linearizable, by the rule of [`super::register`], all at once. Values must be unique.
+/// Returns true if the history is linearizable by the rule of [`super::register`]. Values must be unique.
 #[must_use]
 pub fn obeys_rule(history: &[Operation]) -> bool {
     let mut spans: Vec<(Time, Time)> = Vec::new();
@@ -71,14 +71,13 @@ pub fn obeys_rule(history: &[Operation]) -> bool {
     !spans.iter().enumerate().any(|(i, a)| spans[..i].iter().any(|b| contradict(a, b)))
 }
 
-/// Whether some order of the operations explains the history: every order is tried. For up to 64 operations,
-/// in time that grows with their factorial.
+/// Returns true if some order of the operations explains the history. Tries every order, in factorial time.
 ///
 /// # Panics
-/// If there are more.
+/// If the history has more than 64 operations.
 #[must_use]
 pub fn has_linearization(history: &[Operation]) -> bool {
-    assert!(history.len() <= 64, "the search is for small histories");
+    assert!(history.len() <= 64, "the exhaustive search supports at most 64 operations");
     search(history, all_of(history), Value::ZERO)
 }
 
@@ -86,7 +85,7 @@ fn all_of(history: &[Operation]) -> u64 {
     if history.len() == 64 { u64::MAX } else { (1 << history.len()) - 1 }
 }
 
-/// Whether the operations in `left` can follow, when the register holds `value`.
+/// Returns true if the operations in the bit set `left` can be linearized after the register holds `value`.
 fn search(history: &[Operation], left: u64, value: Value) -> bool {
     let remaining = || (0..history.len()).filter(move |i| left & (1 << i) != 0);
     let optional = |i: usize| matches!(history[i].action, Action::Lost(_));
@@ -100,7 +99,7 @@ fn search(history: &[Operation], left: u64, value: Value) -> bool {
             if !optional(other) {
                 return false;
             }
-            // What was fenced off before this began never happened.
+            // A write that was fenced before this operation began, and is not yet ordered, never happened.
             rest &= !(1 << other);
         }
         match chosen.action {
@@ -110,7 +109,7 @@ fn search(history: &[Operation], left: u64, value: Value) -> bool {
     })
 }
 
-/// Whether the streaming checker finds nothing when it is fed the history event by event.
+/// Returns true if the streaming checker accepts the history when fed one event at a time.
 #[must_use]
 pub fn passes_checker(history: &[Operation]) -> bool {
     let mut events: Vec<(Time, bool, usize)> = Vec::new();
@@ -144,7 +143,7 @@ mod tests {
     use super::*;
     use crate::rng::Prng;
 
-    /// Up to seven operations at random, distinct times; reads return what might have been there.
+    /// Generates up to 7 operations at distinct random times. Each read returns zero or a written value.
     fn random_history(rng: &mut Prng) -> Vec<Operation> {
         let count = 1 + rng.index(7);
         let mut times: Vec<Time> = (1..=2 * count as Time).collect();
@@ -183,10 +182,11 @@ mod tests {
                 bad += 1;
             }
         }
-        assert!(good > 5_000 && bad > 5_000, "{good} good and {bad} bad histories are a poor mixture");
+        assert!(good > 5_000 && bad > 5_000, "unbalanced sample: {good} valid and {bad} invalid histories");
     }
 
-    /// With zeros written often the streaming checker may miss, but never accuses wrongly.
+    /// With repeated writes of zeros the streaming checker may miss violations, but never reports a false
+    /// one.
     #[test]
     fn repeated_zeros_cause_no_false_positives() {
         let mut rng = Prng::new(0x0A51_1A13);
@@ -201,7 +201,7 @@ mod tests {
                 }
             }
             match (has_linearization(&history), passes_checker(&history)) {
-                (true, passes) => assert!(passes, "wrongly accused: {history:#?}"),
+                (true, passes) => assert!(passes, "false positive: {history:#?}"),
                 (false, true) => missed += 1,
                 (false, false) => found += 1,
             }

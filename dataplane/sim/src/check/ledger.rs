@@ -1,10 +1,10 @@
-//! The books of one volume, kept by whoever plays its hosts: registers, crash oracle and stamps together, in
-//! commands over runs of blocks.
+//! The ledger of one volume: combines the register checker, crash oracle and stamps behind an interface of
+//! multi-block commands, for use by host models.
 //!
-//! A host asks the ledger to begin a command, issues it, and tells how it ended. A command covering several
-//! blocks is a set of independent register operations with the interval of the command. Retries of one command
-//! are one command from the first submission to the final reply. One ledger serves all hosts and paths of a
-//! volume; its calls must be made in the order of the events.
+//! A host begins a command in the ledger, issues it, and reports its outcome. A multi-block command is a set
+//! of independent register operations that share the command's interval. Retries count as one command, from
+//! the first submission to the final reply. One ledger serves all hosts and paths of a volume, and its
+//! methods must be called in event order.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -19,98 +19,98 @@ use super::{Time, Value, Violation};
 #[derive(Clone, Debug)]
 pub struct Ledger {
     volume: u64,
-    /// Sectors of 512 bytes in a block.
+    /// Number of 512-byte sectors per block.
     block_sectors: u64,
     checker: Checker,
     oracle: Oracle,
     now: Time,
     sequence: u64,
-    /// Power failures so far.
+    /// Number of power failures so far.
     power_failures: u64,
-    /// Copies: where a value was copied to, where it is stamped for, and which.
+    /// Copied blocks, as (destination, source named in the stamp, value).
     copies: BTreeSet<(u64, u64, Value)>,
-    /// Where writes happen as a whole.
+    /// The atomicity checker, if the volume guarantees atomic writes.
     atomic_writes: Option<AtomicWrites>,
 }
 
-/// A write, write-zeroes, deallocate or copy under way.
+/// A write, write-zeroes, deallocate or copy in flight.
 #[derive(Debug)]
-#[must_use = "tell the ledger how the write ended"]
+#[must_use = "report the write's outcome to the ledger"]
 pub struct WriteTicket {
     fua: bool,
     ids: Vec<(OperationId, WriteId)>,
-    /// Its number in the books of whole writes.
+    /// The write's number in the atomicity checker.
     atomic: Option<u64>,
 }
 
-/// A read or compare under way.
+/// A read or compare in flight.
 #[derive(Debug)]
-#[must_use = "tell the ledger how the read ended"]
+#[must_use = "report the read's outcome to the ledger"]
 pub struct ReadTicket {
     lba: u64,
     power_failures: u64,
     ids: Vec<OperationId>,
 }
 
-/// A flush under way.
+/// A flush in flight.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "tell the ledger how the flush ended"]
+#[must_use = "report the flush's outcome to the ledger"]
 pub struct FlushTicket {
     flush: FlushId,
     power_failures: u64,
 }
 
-/// How a write ended, as far as its host knows.
+/// The outcome of a write, as far as its host knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteEnd {
     /// Acknowledged.
     Done,
-    /// Reported failed or aborted, or its controller is known to be gone: it happened by now or never will.
+    /// Failed, aborted, or its controller is known to be gone: it has taken effect by now or never will.
     Fenced,
-    /// Refused before anything was written: a conflict, a miscompare, a range beyond the end.
+    /// Rejected before anything was written, such as for a conflict, a miscompare or an invalid range.
     Refused,
-    /// No reply, and nobody will say that it is over. Where somebody will, keep the ticket until then.
+    /// Unanswered, and never to be fenced. If a fence will follow, keep the ticket until then instead.
     Unknown,
 }
 
-/// What is wrong, and where.
+/// A read that returned invalid data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("lba={lba}: {cause}")]
 pub struct ReadError {
-    /// The block.
+    /// The first invalid block.
     pub lba: u64,
-    /// What is wrong with it.
+    /// The reason the block is invalid.
     pub cause: Cause,
 }
 
-/// See [`ReadError`].
+/// The cause of a [`ReadError`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
-    /// the block is not what was written by anybody
+    /// The block does not hold data that any write put there.
     #[error("{0}")]
     Corruption(#[from] Corruption),
-    /// the block is not what it may be now
+    /// The block holds a value that is not legal at this point in the history.
     #[error("{0}")]
     Violation(#[from] Violation),
-    /// a write happened to this block and not to another, or the other way round
-    #[error("the write of {0:?}, under way at the crash, happened in part")]
+    /// An atomic write was applied to only some of its blocks.
+    #[error("the write of {0:?}, in flight at the crash, was torn")]
     Torn(Value),
-    /// the read gave another number of bytes
-    #[error("a read of {wanted_bytes} bytes gave {got_bytes}")]
+    /// The read returned the wrong number of bytes.
+    #[error("a read of {wanted_bytes} bytes returned {got_bytes}")]
     Length {
-        /// asked for
+        /// Bytes requested.
         wanted_bytes: usize,
-        /// given
+        /// Bytes returned.
         got_bytes: usize,
     },
 }
 
 impl Ledger {
-    /// A volume of zeros with blocks of `block_bytes`. `volume` marks its sectors; `volatile_cache` is what it
-    /// reports to its hosts.
+    /// Creates the ledger for a zeroed volume with blocks of `block_bytes`. `volume` is the ID stamped into
+    /// its sectors, and `volatile_cache` is the value that it reports to hosts.
     ///
     /// # Panics
-    /// If a block is not made of sectors of 512 bytes.
+    /// If `block_bytes` is not a positive multiple of 512.
     #[must_use]
     pub fn new(volume: u64, block_bytes: u32, volatile_cache: bool) -> Self {
         let block_sectors = u64::from(block_bytes) / SECTOR_BYTES as u64;
@@ -128,7 +128,7 @@ impl Ledger {
         }
     }
 
-    /// The volume promises that a write of several blocks happens as a whole or not at all, whatever becomes of its node.
+    /// Also checks that a multi-block write is applied entirely or not at all, even across a crash.
     #[must_use]
     pub fn with_atomic_writes(self) -> Self {
         Self { atomic_writes: Some(AtomicWrites::default()), ..self }
@@ -143,13 +143,14 @@ impl Ledger {
         self.block_sectors as usize * SECTOR_BYTES
     }
 
-    /// Begins a write by `writer` (below 2^16) to the blocks from `lba`, as many as `data` holds, and fills
-    /// `data` with what to write.
+    /// Begins a write by `writer` (below 2^16) of `data.len()` bytes at block `lba`, and fills `data` with
+    /// the stamped payload.
     pub fn begin_write(&mut self, writer: u32, lba: u64, data: &mut [u8], fua: bool) -> WriteTicket {
         self.begin_sparse_write(writer, lba, data, 0..0, fua)
     }
 
-    /// The same with zeros in the blocks `holes`, which are not all.
+    /// Begins a write like [`Self::begin_write`], but with zeros in the blocks `holes`, which must not cover
+    /// the whole write.
     pub fn begin_sparse_write(
         &mut self,
         writer: u32,
@@ -158,7 +159,7 @@ impl Ledger {
         holes: Range<u64>,
         fua: bool,
     ) -> WriteTicket {
-        assert!(data.len().is_multiple_of(self.block_bytes()), "a write is made of blocks");
+        assert!(data.len().is_multiple_of(self.block_bytes()), "a write must consist of whole blocks");
         self.sequence += 1;
         let stamp = Stamp {
             volume: self.volume,
@@ -179,20 +180,21 @@ impl Ledger {
         self.begin(fua, lba, values.into_iter(), Some(stamp.value()), holes)
     }
 
-    /// Begins write-zeroes or deallocate of `blocks` blocks from `lba`.
+    /// Begins a write-zeroes or deallocate of `blocks` blocks starting at `lba`.
     pub fn begin_zeroes(&mut self, lba: u64, blocks: u64, fua: bool) -> WriteTicket {
         self.begin(fua, lba, std::iter::repeat_n(Value::ZERO, blocks as usize), None, 0..0)
     }
 
-    /// Begins a copy to the blocks from `to`. `values` are what the sources hold, each with its block: the
-    /// caller must know them, because nobody else writes there meanwhile. A copy of a copy is not followed.
+    /// Begins a copy to the blocks starting at `to`. `values` lists each source block with its value, so the
+    /// sources must not be written concurrently. Copies of copies are not tracked.
     pub fn begin_copy(&mut self, values: &[(u64, Value)], to: u64, fua: bool) -> WriteTicket {
         let placed = (to..).zip(values).filter(|(_, (_, value))| *value != Value::ZERO);
         self.copies.extend(placed.map(|(unit, &(from, value))| (unit, from, value)));
         self.begin(fua, to, values.iter().map(|&(_, value)| value), None, 0..0)
     }
 
-    /// Begins a change of the units from `first` on. `stamp`: what all of them but `holes` get, and nothing else does.
+    /// Begins a modification of the units starting at `first`. `stamp` is the value, unique to this command,
+    /// that all units outside `holes` receive.
     fn begin(
         &mut self,
         fua: bool,
@@ -214,10 +216,10 @@ impl Ledger {
         WriteTicket { fua, ids, atomic }
     }
 
-    /// A write ended.
+    /// Records the outcome of a write.
     ///
     /// # Errors
-    /// Where a refused write has been seen.
+    /// If the write was refused but a read has already returned its data.
     pub fn end_write(&mut self, ticket: WriteTicket, end: WriteEnd) -> Result<(), Violation> {
         let at = self.tick();
         if let (Some(atomic_writes), Some(atomic)) = (&mut self.atomic_writes, ticket.atomic)
@@ -246,17 +248,17 @@ impl Ledger {
         result
     }
 
-    /// Begins a read or compare of `blocks` blocks from `lba`.
+    /// Begins a read or compare of `blocks` blocks starting at `lba`.
     pub fn begin_read(&mut self, lba: u64, blocks: u64) -> ReadTicket {
         let at = self.tick();
         let ids = (lba..lba + blocks).map(|unit| self.checker.begin_read(unit, at)).collect();
         ReadTicket { lba, power_failures: self.power_failures, ids }
     }
 
-    /// A read ended with `data`, or a compare found the blocks equal to `data`. Gives the blocks' values.
+    /// Checks a read that returned `data`, or a compare that matched `data`. Returns each block's value.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first invalid block.
     pub fn end_read(&mut self, ticket: ReadTicket, data: &[u8]) -> Result<Vec<Value>, ReadError> {
         let at = self.tick();
         let wanted_bytes = ticket.ids.len() * self.block_bytes();
@@ -294,7 +296,7 @@ impl Ledger {
         result
     }
 
-    /// A read ended without data.
+    /// Records that a read ended without data.
     pub fn drop_read(&mut self, ticket: ReadTicket) {
         let at = self.tick();
         ticket.ids.into_iter().for_each(|id| self.checker.drop_read(id, at));
@@ -305,14 +307,14 @@ impl Ledger {
         FlushTicket { flush: self.oracle.begin_flush(), power_failures: self.power_failures }
     }
 
-    /// A flush was acknowledged. One that failed covers nothing: do not tell.
+    /// Records a successful flush. Do not call this for a failed flush, which covers nothing.
     pub fn end_flush(&mut self, ticket: FlushTicket) {
         if ticket.power_failures == self.power_failures {
             self.oracle.end_flush(ticket.flush);
         }
     }
 
-    /// The process that executes commands died, and the device did not.
+    /// Records a crash of the process that executes commands. The device keeps its cache.
     pub fn process_died(&mut self) {
         let at = self.tick();
         self.atomic_writes.iter_mut().for_each(AtomicWrites::node_crashed);
@@ -320,7 +322,7 @@ impl Ledger {
         self.checker.fence_all(at);
     }
 
-    /// The power failed under the device.
+    /// Records a power failure of the device.
     pub fn power_failed(&mut self) {
         let at = self.tick();
         self.power_failures += 1;
@@ -331,13 +333,14 @@ impl Ledger {
         }
     }
 
-    /// How many blocks of writes under way at a crash were held against others of the same write.
+    /// Returns how many blocks of writes interrupted by a crash were compared with another block of the same
+    /// write.
     #[must_use]
     pub fn atomicity_checks(&self) -> u64 {
         self.atomic_writes.as_ref().map_or(0, AtomicWrites::compared)
     }
 
-    /// The registers, for their counters.
+    /// Returns the register checker, for its counters.
     #[must_use]
     pub fn checker(&self) -> &Checker {
         &self.checker
@@ -356,7 +359,7 @@ mod tests {
     fn write(it: &mut Ledger, lba: u64, blocks: usize, end: WriteEnd) -> Vec<u8> {
         let mut data = vec![0; blocks * 4096];
         let ticket = it.begin_write(1, lba, &mut data, false);
-        it.end_write(ticket, end).expect("nobody has read it");
+        it.end_write(ticket, end).expect("no read has returned it");
         data
     }
 
@@ -388,14 +391,14 @@ mod tests {
         let half = [&new[..4096], &old[4096..3 * 4096]].concat();
         let error = read(&mut it.clone(), 0, &half).expect_err("half a write");
         assert!(matches!(error, ReadError { lba: 1, cause: Cause::Torn(_) }), "{error}");
-        // What is written over it since tells nothing of it.
+        // A block overwritten since the crash reveals nothing about the interrupted write.
         let later = write(&mut it, 0, 1, WriteEnd::Done);
         assert!(read(&mut it, 0, &[&later[..], &old[4096..3 * 4096]].concat()).is_ok());
         let mut parts = Ledger::new(7, 4096, false);
         write(&mut parts, 0, 4, WriteEnd::Done);
         write(&mut parts, 0, 4, WriteEnd::Unknown);
         parts.power_failed();
-        assert!(read(&mut parts, 0, &half).is_ok(), "where nothing is promised");
+        assert!(read(&mut parts, 0, &half).is_ok(), "without an atomicity guarantee");
     }
 
     #[test]
@@ -416,7 +419,7 @@ mod tests {
         let mut it = Ledger::new(7, 4096, true);
         let data = write(&mut it, 0, 1, WriteEnd::Done);
         let values = read(&mut it, 0, &data).expect("a read");
-        assert!(read(&mut it.clone(), 5, &data).is_err(), "nobody copied it");
+        assert!(read(&mut it.clone(), 5, &data).is_err(), "the block was never copied");
         let ticket = it.begin_copy(&[(0, values[0])], 5, false);
         it.end_write(ticket, WriteEnd::Done).expect("a copy");
         assert_eq!(read(&mut it, 5, &data), Ok(values));
@@ -432,13 +435,13 @@ mod tests {
         let second = write(&mut it, 0, 1, WriteEnd::Done);
         let mut died = it.clone();
         died.process_died();
-        assert!(read(&mut died.clone(), 0, &first).is_err(), "a process takes nothing back");
+        assert!(read(&mut died.clone(), 0, &first).is_err(), "a process crash loses no completed write");
         it.power_failed();
-        assert!(read(&mut it.clone(), 0, &[0; 4096]).is_err(), "the flush was a promise");
+        assert!(read(&mut it.clone(), 0, &[0; 4096]).is_err(), "the first write was flushed");
         assert!(read(&mut it.clone(), 0, &second).is_ok());
         assert!(read(&mut it, 0, &first).is_ok());
-        assert!(read(&mut it.clone(), 0, &second).is_err(), "the first read settles it");
+        assert!(read(&mut it.clone(), 0, &second).is_err(), "the first read fixes the value");
         it.power_failed();
-        assert!(read(&mut it, 0, &second).is_err(), "for ever");
+        assert!(read(&mut it, 0, &second).is_err(), "also across a later crash");
     }
 }

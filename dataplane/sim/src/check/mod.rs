@@ -1,15 +1,15 @@
-//! Checking histories.
+//! History checkers.
 //!
-//! A library apart from the executor: pure code without I/O, so that the simulator, load generators against
-//! real processes and property tests feed the very same checkers.
+//! The checkers are pure code, independent of the executor, so the simulator, load generators for real
+//! processes and property tests all share them.
 //!
-//! * [`register`]: each unit is one linearizable register; the streaming form, for runs of any length.
-//! * [`history`]: whole histories of one register, the same rule off-line, and an exhaustive search for small
-//!   ones, against which both forms of the rule are tested.
+//! * [`register`]: checks each unit as a linearizable register. Streaming, for runs of any length.
+//! * [`history`]: the same rule applied offline to one register, and an exhaustive search for small histories
+//!   against which both forms of the rule are tested.
 //! * [`stamp`]: self-describing sectors.
-//! * [`crash`]: what a unit may hold after a crash.
-//! * [`atomic`]: writes that may not happen in part.
-//! * [`ledger`]: all of them together, in commands over runs of blocks: what a host model or load generator uses.
+//! * [`crash`]: the values that a unit may hold after a crash.
+//! * [`atomic`]: atomicity of multi-block writes.
+//! * [`ledger`]: all of the above for multi-block commands. Host models and load generators use this.
 
 pub mod atomic;
 pub mod crash;
@@ -18,8 +18,8 @@ pub mod ledger;
 pub mod register;
 pub mod stamp;
 
-/// A point in the order of events. Any clock does that never runs back and that all who feed one checker
-/// share; a counter raised with each event is the sharpest. Starts at 1: 0 is before everything.
+/// A logical timestamp. Any monotonic clock shared by all users of a checker works; a counter incremented for
+/// each event is the most precise. Starts at 1, because 0 precedes everything.
 pub type Time = u64;
 
 /// The value of a unit, unique per register among all writes of a run. See [`stamp::Stamp::value`].
@@ -27,40 +27,40 @@ pub type Time = u64;
 pub struct Value(pub u64);
 
 impl Value {
-    /// All zeros: the initial value, and what write-zeroes and deallocate write. The only value that may be
-    /// written more than once.
+    /// All zeros: the initial value, and the value of write-zeroes and deallocate. It is the only value that
+    /// may be written more than once.
     pub const ZERO: Self = Self(0);
 }
 
-/// A unit did what no correct disk does.
+/// A behaviour that no correct disk shows.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
-    /// A read returned a value that was never written to this unit, or whose writing has not begun.
-    #[error("read {value:?}, which nobody has written here")]
+    /// A read returned a value that was never written to this unit, or whose write had not begun.
+    #[error("read {value:?}, which was never written here")]
     Phantom {
-        /// what was read
+        /// The value read.
         value: Value,
     },
     /// A read returned a value that was overwritten, or fenced off, before the read began.
     #[error("read {value:?}, which was overwritten or fenced off before the read began")]
     Stale {
-        /// what was read
+        /// The value read.
         value: Value,
     },
-    /// Two values cannot be put into any order.
-    #[error("{value:?} and {other:?} were each seen after the other was")]
+    /// No order of two values is consistent with the history.
+    #[error("{value:?} and {other:?} were each observed after the other")]
     NoOrder {
-        /// what was read last
+        /// The value just read.
         value: Value,
-        /// what contradicts it
+        /// The conflicting value.
         other: Value,
     },
-    /// A value survived a crash that may not have.
-    #[error("found {value:?} after the crash, allowed were {allowed:?}")]
+    /// A unit holds an illegal value after a crash.
+    #[error("found {value:?} after the crash, expected one of {allowed:?}")]
     NotAllowedAfterCrash {
-        /// what was read
+        /// The value read.
         value: Value,
-        /// what would have been right
+        /// The legal values.
         allowed: Vec<Value>,
     },
 }

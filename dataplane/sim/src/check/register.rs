@@ -1,36 +1,37 @@
-//! Linearizable registers, checked while the history goes on.
+//! A streaming linearizability checker for registers.
 //!
 //! **The rule.** For a value v take its write and all reads that returned it: `f(v)` is their earliest finish,
 //! `s(v)` their latest start. The history of a unit is linearizable exactly when every read returned a value
 //! whose write had begun before the read ended, and no two values u, v have both `f(u) < s(v)` and
 //! `f(v) < s(u)`. (Gibbons and Korach 1997, for unique values.)
 //!
-//! **Unknown outcomes.** A write without a reply has no finish, so it contradicts nothing until a read returns
-//! it; then the read gives it one. A write *fenced* at T (abort confirmed, controller gone, error reported,
-//! recovery finished) finishes at T where a read returns it at all. So a ghost violates the rule by itself.
+//! **Unknown outcomes.** An unanswered write has no finish, so it contradicts nothing until a read returns it
+//! and thereby gives it one. A write *fenced* at T (abort confirmed, controller gone, error reported,
+//! recovery finished) finishes at T if any read returns it. A write that takes effect after its fence
+//! therefore violates the rule.
 //!
-//! **Forgetting.** Let L be the earliest start of the unit's outstanding reads, or now. A value *falls* when
+//! **Pruning.** Let L be the earliest start of the unit's outstanding reads, or now. A value *retires* when
 //! `f(v) < L` and some other u has `f(u) < L` and `s(u) > f(v)`: no read that ends from now on may return it.
-//! A fenced write that was never read falls when some u has `f(u) < L` and `s(u) > T`. A late reply to a
-//! fallen write is no violation.
+//! A fenced write that was never read retires when some u has `f(u) < L` and `s(u) > T`. A late reply to a
+//! retired write is not a violation.
 //!
-//! **Zeros** may be written many times. A read of zeros is a violation where no write of zeros could have given
-//! it; where several could, it is believed and teaches nothing.
+//! **Zeros** may be written many times. A read of zeros is a violation if no write of zeros can explain it.
+//! If several can, the read is accepted and adds no constraint.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{Time, Value, Violation};
 
-/// Names an operation of a [`Checker`] until it has ended.
+/// Identifies an operation in a [`Checker`] until it has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OperationId(u64);
 
-/// The registers of a volume.
+/// The linearizability checker of one volume, with one register per unit.
 #[derive(Clone, Debug, Default)]
 pub struct Checker {
     registers: BTreeMap<u64, Register>,
     next: u64,
-    /// Operations under way: their units.
+    /// The unit of each operation in flight.
     units: BTreeMap<OperationId, u64>,
     checked: u64,
 }
@@ -41,7 +42,7 @@ struct Register {
     live: Vec<Entry>,
     /// Outstanding reads and when they began.
     reads: Vec<(OperationId, Time)>,
-    /// The values that fell last, to tell a stale read from a phantom in messages.
+    /// The most recently retired values, so that messages can distinguish a stale read from a phantom.
     retired: VecDeque<Value>,
 }
 
@@ -60,17 +61,17 @@ struct Entry {
     read: bool,
 }
 
-/// How many fallen values a register remembers.
+/// Number of retired values that a register remembers.
 const RETIRED_MAX: usize = 16;
 
 impl Checker {
-    /// A volume whose units are all zeros.
+    /// Creates a checker for a zeroed volume.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A write of `value` to `unit` has been submitted.
+    /// Records the submission of a write of `value` to `unit`.
     pub fn begin_write(&mut self, unit: u64, value: Value, at: Time) -> OperationId {
         let id = self.begin(unit);
         self.register(unit).live.push(Entry {
@@ -85,14 +86,14 @@ impl Checker {
         id
     }
 
-    /// A read of `unit` has been submitted.
+    /// Records the submission of a read of `unit`.
     pub fn begin_read(&mut self, unit: u64, at: Time) -> OperationId {
         let id = self.begin(unit);
         self.register(unit).reads.push((id, at));
         id
     }
 
-    /// A write was acknowledged.
+    /// Records the acknowledgement of a write.
     pub fn end_write(&mut self, id: OperationId, at: Time) {
         let Some(register) = self.end(id) else { return };
         if let Some(entry) = register.live.iter_mut().find(|e| e.write == Some(id)) {
@@ -102,8 +103,9 @@ impl Checker {
         register.prune(at);
     }
 
-    /// A write can take effect no more from now on, and whether it did is unknown: it was reported failed or
-    /// aborted, or its controller is known to be gone. Other writes may go on without a reply for ever.
+    /// Records that a write with an unknown outcome can no longer take effect, because it failed, was
+    /// aborted, or its controller is known to be gone. Unanswered writes that are not fenced may take effect
+    /// at any time.
     pub fn fence_write(&mut self, id: OperationId, at: Time) {
         let Some(register) = self.end(id) else { return };
         if let Some(entry) = register.live.iter_mut().find(|e| e.write == Some(id)) {
@@ -116,7 +118,7 @@ impl Checker {
         register.prune(at);
     }
 
-    /// Fences all writes under way: whoever could have executed them is gone.
+    /// Fences all writes in flight, because the process that could execute them is gone.
     pub fn fence_all(&mut self, at: Time) {
         for id in self.units.keys().copied().collect::<Vec<_>>() {
             let unit = self.units[&id];
@@ -126,10 +128,10 @@ impl Checker {
         }
     }
 
-    /// A write was refused: it never took effect and never will.
+    /// Records that a write was refused: it never took effect and never will.
     ///
     /// # Errors
-    /// Where a read has seen it.
+    /// [`Violation::Phantom`] if a read has already returned its value.
     pub fn refuse_write(&mut self, id: OperationId, at: Time) -> Result<(), Violation> {
         let Some(register) = self.end(id) else { return Ok(()) };
         let Some(index) = register.live.iter().position(|e| e.write == Some(id)) else { return Ok(()) };
@@ -138,10 +140,10 @@ impl Checker {
         if entry.read { Err(Violation::Phantom { value: entry.value }) } else { Ok(()) }
     }
 
-    /// A read returned `value`.
+    /// Checks and records a read that returned `value`.
     ///
     /// # Errors
-    /// The violation.
+    /// A [`Violation`] if the read makes the history non-linearizable.
     pub fn end_read(&mut self, id: OperationId, value: Value, at: Time) -> Result<(), Violation> {
         let Some(register) = self.end(id) else { return Ok(()) };
         let Some(index) = register.reads.iter().position(|&(read, _)| read == id) else { return Ok(()) };
@@ -152,15 +154,15 @@ impl Checker {
         result
     }
 
-    /// A read ended without data.
+    /// Records that a read ended without data.
     pub fn drop_read(&mut self, id: OperationId, at: Time) {
         let Some(register) = self.end(id) else { return };
         register.reads.retain(|&(read, _)| read != id);
         register.prune(at);
     }
 
-    /// After a power failure that may have taken writes back, `unit` holds one of `allowed`; the first read settles it.
-    /// All operations under way on the unit are forgotten. See [`super::crash`].
+    /// Restarts `unit` after a power failure: it holds one of `allowed`, and the first read decides which.
+    /// All operations in flight on the unit are dropped. See [`super::crash`].
     pub fn restart(&mut self, unit: u64, allowed: &[Value], at: Time) {
         self.units.retain(|_, of| *of != unit);
         let entry = |&value: &Value| Entry {
@@ -176,24 +178,24 @@ impl Checker {
         self.registers.insert(unit, Register { live, reads: Vec::new(), retired: VecDeque::new() });
     }
 
-    /// The units that were ever touched, ascending.
+    /// Returns all units that were ever accessed, in ascending order.
     pub fn units(&self) -> impl Iterator<Item = u64> {
         self.registers.keys().copied()
     }
 
-    /// How many reads have been checked.
+    /// Returns the number of reads checked.
     #[must_use]
     pub fn checked(&self) -> u64 {
         self.checked
     }
 
-    /// How many operations are under way.
+    /// Returns the number of operations in flight.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.units.len()
     }
 
-    /// How many values are remembered, over all units: what the checker's memory grows with.
+    /// Returns the number of live values over all units, which determines the checker's memory use.
     #[must_use]
     pub fn live(&self) -> usize {
         self.registers.values().map(|register| register.live.len()).sum()
@@ -229,7 +231,7 @@ impl Checker {
 }
 
 impl Entry {
-    /// What becomes of it when a read from `began` to `ended` returned it.
+    /// Returns this entry as updated by a read from `began` to `ended` that returned its value.
     fn after_read(mut self, began: Time, ended: Time) -> Self {
         self.read = true;
         self.latest_start = self.latest_start.max(began);
@@ -267,12 +269,12 @@ impl Register {
                 self.live[index] = after;
                 Ok(())
             }
-            // Several writes of zeros: any of them may have been meant.
+            // Several writes of zeros can explain the read, so it adds no constraint.
             _ => Ok(()),
         }
     }
 
-    /// Removes what has fallen.
+    /// Removes the values that have retired.
     fn prune(&mut self, now: Time) {
         let floor = self.reads.iter().map(|&(_, began)| began).min().unwrap_or(now);
         // The latest and the second latest start among the values that finished below the floor.
@@ -354,7 +356,7 @@ mod tests {
         fenced.fence_write(lost, 6);
         assert_eq!(read(&mut fenced.clone(), 7, 8, A), Ok(()), "it took effect before the fence");
         assert_eq!(read(&mut fenced, 7, 8, B), Ok(()));
-        assert!(read(&mut fenced, 9, 10, A).is_err(), "a ghost");
+        assert!(read(&mut fenced, 9, 10, A).is_err(), "the write took effect after its fence");
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! Self-describing sectors.
 //!
-//! Every 512-byte sector of a test write says which write it belongs to and where it should lie, and carries a
-//! hash over all of it. So one read tells corruption (hash), misdirection (address), a leak from another volume,
-//! and tearing (two writes in one block); the register checker tells staleness, loss and phantoms.
+//! Every 512-byte sector of a test write records its write and its intended address, and carries a hash of
+//! its contents. A single read therefore detects corruption (hash), misdirection (address), a leak from
+//! another volume, and tearing (two writes in one block). The register checker detects stale, lost and
+//! phantom values.
 //!
 //! Layout, little-endian:
 //!
@@ -11,8 +12,8 @@
 //!        magic  volume   lba  writer   attempt  sequence   epoch   filler ...     hash
 //! ```
 //!
-//! `lba` counts sectors of 512 bytes, whatever the volume's block size. The filler is random by sequence and
-//! address, so that it does not compress and every byte counts.
+//! `lba` counts 512-byte sectors, regardless of the volume's block size. The filler is pseudo-random, seeded
+//! by sequence and address, so that it is incompressible and every byte is significant.
 
 use super::Value;
 use crate::rng::{Prng, digest};
@@ -23,74 +24,74 @@ pub const SECTOR_BYTES: usize = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"\x89ashstmp");
 const FILLER: std::ops::Range<usize> = 48..504;
 
-/// Which write a sector belongs to.
+/// The identity of the write that produced a sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     /// The volume.
     pub volume: u64,
-    /// Who writes; below 2^16.
+    /// The writer's ID; below 2^16.
     pub writer: u32,
-    /// The number of the write among those of its writer, from 1; below 2^48.
+    /// The write's sequence number for its writer, from 1; below 2^48.
     pub sequence: u64,
-    /// The attempt: a retry of one command keeps its sequence.
+    /// The attempt number. A retried command keeps its sequence number.
     pub attempt: u32,
     /// The host's epoch at submission.
     pub epoch: u64,
 }
 
-/// What is wrong with a block.
+/// A block whose contents are invalid regardless of the history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Corruption {
-    /// the bytes are neither zeros nor a whole stamped sector
+    /// The sector is neither zeros nor an intact stamped sector.
     #[error("sector {lba} is corrupt")]
     Corrupt {
-        /// where, in sectors
+        /// The sector's address.
         lba: u64,
     },
-    /// the sector belongs elsewhere
-    #[error("sector {lba} holds what was written to sector {of} by {stamp:?}")]
+    /// The sector was written for another address.
+    #[error("sector {lba} holds data written to sector {of} by {stamp:?}")]
     Misdirected {
-        /// where, in sectors
+        /// The sector's address.
         lba: u64,
-        /// where it belongs
+        /// The address in its stamp.
         of: u64,
-        /// whose it is
+        /// Its stamp.
         stamp: Stamp,
     },
-    /// the sector belongs to another volume
+    /// The sector belongs to another volume.
     #[error("sector {lba} holds data of another volume: {stamp:?}")]
     Leak {
-        /// where, in sectors
+        /// The sector's address.
         lba: u64,
-        /// whose it is
+        /// Its stamp.
         stamp: Stamp,
     },
-    /// parts of two writes in what must be all or nothing
-    #[error("sector {lba} is of {other:?}, what lies before it of {first:?}")]
+    /// An atomic unit holds parts of two writes.
+    #[error("sector {lba} is from {other:?}, but the sectors before it are from {first:?}")]
     Torn {
-        /// where, in sectors
+        /// The first sector that differs.
         lba: u64,
-        /// the write seen first; `None` is zeros
+        /// The value of the preceding sectors; `None` is zeros.
         first: Option<Value>,
-        /// the other
+        /// The value of this sector; `None` is zeros.
         other: Option<Value>,
     },
 }
 
 impl Stamp {
-    /// The value that a register holds when this write is in it.
+    /// Returns the register value that represents this write.
     #[must_use]
     pub const fn value(&self) -> Value {
         Value((self.writer as u64) << 48 | self.sequence)
     }
 
-    /// Fills `data`, which goes to sector `lba` (in units of 512 bytes) of the volume and on.
+    /// Fills `data` with stamped sectors for a write starting at `lba` (in 512-byte sectors).
     ///
     /// # Panics
-    /// If `data` is not made of sectors, or the stamp's numbers are too large.
+    /// If `data` is not a whole number of sectors, or `writer` or `sequence` is out of range.
     pub fn fill(&self, lba: u64, data: &mut [u8]) {
-        assert!(data.len().is_multiple_of(SECTOR_BYTES), "a write is made of sectors");
-        assert!(self.writer < 1 << 16 && (1..1 << 48).contains(&self.sequence), "a stamp's numbers");
+        assert!(data.len().is_multiple_of(SECTOR_BYTES), "a write must consist of whole sectors");
+        assert!(self.writer < 1 << 16 && (1..1 << 48).contains(&self.sequence), "stamp field out of range");
         for (lba, sector) in (lba..).zip(data.chunks_mut(SECTOR_BYTES)) {
             self.fill_sector(lba, sector);
         }
@@ -109,7 +110,7 @@ impl Stamp {
         sector[FILLER.end..].copy_from_slice(&hash.to_le_bytes());
     }
 
-    /// The stamp of a whole sector and the address it names; `None` where it is damaged.
+    /// Returns a sector's stamp and the address in it, or `None` if the sector is not an intact stamped one.
     #[must_use]
     pub fn parse(sector: &[u8]) -> Option<(Self, u64)> {
         let word =
@@ -132,11 +133,11 @@ impl Stamp {
     }
 }
 
-/// The value of the unit at sector `lba` of `volume`, whose bytes are `unit`: one block, or as many as are
-/// written all or nothing.
+/// Returns the value of the unit at sector `lba` of `volume`. `unit` holds its bytes: one block, or as many
+/// as are written atomically.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A [`Corruption`] if the unit is corrupt, misdirected, leaked from another volume or torn.
 pub fn value_of(volume: u64, lba: u64, unit: &[u8]) -> Result<Value, Corruption> {
     let mut first = None;
     for (lba, sector) in (lba..).zip(unit.chunks(SECTOR_BYTES)) {

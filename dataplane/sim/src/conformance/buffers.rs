@@ -1,4 +1,4 @@
-//! Promises of a reactor's buffer pool.
+//! Conformance checks for a reactor's buffer pool.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use ashlar_env::buf::{ALIGN_BYTES, BufPool, CLASS_BYTES, MAX_BYTES, PoolPlan};
 
 use super::{sleep, within};
 
-/// All of them. Nobody else may use the reactor's buffers meanwhile.
+/// Runs all buffer pool checks. No other task may use the reactor's buffers meanwhile.
 pub async fn all<E: Env>(env: E) {
     every_class_is_aligned(&env);
     an_exhausted_pool_makes_callers_wait(&env).await;
@@ -21,7 +21,7 @@ fn every_class_is_aligned<E: Env>(env: &E) {
         assert!(buf.as_ptr().addr().is_multiple_of(ALIGN_BYTES));
         assert!(buf.len() == len && buf.iter().all(|&byte| byte == 0));
     }
-    assert!(env.buffers().try_alloc(MAX_BYTES + 1).is_none(), "a buffer above the largest");
+    assert!(env.buffers().try_alloc(MAX_BYTES + 1).is_none(), "an oversized allocation succeeded");
 }
 
 async fn an_exhausted_pool_makes_callers_wait<E: Env>(env: &E) {
@@ -30,7 +30,7 @@ async fn an_exhausted_pool_makes_callers_wait<E: Env>(env: &E) {
     assert!(!held.is_empty(), "no buffer of the largest class");
     let waiting = env.buffers().alloc(MAX_BYTES);
     let early = within(env, Duration::from_millis(20), env.buffers().alloc(MAX_BYTES)).await;
-    assert!(early.is_none(), "an exhausted pool gave a buffer");
+    assert!(early.is_none(), "an exhausted pool returned a buffer");
     let last = held.pop();
     let clock = env.clone();
     env.spawn(async move {
@@ -38,9 +38,9 @@ async fn an_exhausted_pool_makes_callers_wait<E: Env>(env: &E) {
         drop(last);
     });
     let late = within(env, Duration::from_secs(10), waiting).await;
-    assert!(late.is_some(), "a buffer came back and the waiter was not woken");
+    assert!(late.is_some(), "a buffer was freed and the waiter was not woken");
     drop((held, late));
-    assert_eq!(env.buffers().free_count(), free, "buffers were lost");
+    assert_eq!(env.buffers().free_count(), free, "buffers leaked");
 }
 
 async fn a_dropped_waiter_takes_nothing<E: Env>(env: &E) {
@@ -49,18 +49,22 @@ async fn a_dropped_waiter_takes_nothing<E: Env>(env: &E) {
     let waited = within(env, Duration::from_millis(5), env.buffers().alloc(MAX_BYTES)).await;
     assert!(waited.is_none());
     drop(held);
-    assert_eq!(env.buffers().free_count(), free, "a waiter that gave up kept a buffer");
+    assert_eq!(env.buffers().free_count(), free, "a cancelled waiter kept a buffer");
 }
 
 fn pools_are_bounded_and_independent<E: Env>(env: &E) {
     let all = |pool: &BufPool| std::iter::from_fn(|| pool.try_alloc(MAX_BYTES)).collect::<Vec<_>>();
     let host_buffers = all(env.buffers());
-    // Together they may have more than there are for hosts.
+    // Together the extra pools may hold more buffers than the host I/O pool.
     let pools = [1, host_buffers.len() + 1].map(|limit| env.pool(PoolPlan { limits: [2, 0, 0, 0, limit] }));
     for _ in 0..2 {
         let held = pools.each_ref().map(all);
-        assert_eq!(held.each_ref().map(Vec::len), [1, host_buffers.len() + 1], "one waits for another's");
+        assert_eq!(
+            held.each_ref().map(Vec::len),
+            [1, host_buffers.len() + 1],
+            "the pools are not independent"
+        );
         assert!(pools.iter().all(|pool| pool.free_count() == 2 && pool.try_alloc(1).is_some()));
     }
-    assert_eq!(pools.map(|pool| pool.free_count()), [3, host_buffers.len() + 3], "buffers were lost");
+    assert_eq!(pools.map(|pool| pool.free_count()), [3, host_buffers.len() + 3], "buffers leaked");
 }

@@ -1,4 +1,4 @@
-//! Promises of `Clock`.
+//! Conformance checks for `Clock`.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use ashlar_env::{Clock, Instant};
 
 use super::{join_all, sleep, within};
 
-/// All of them.
+/// Runs all clock checks.
 pub async fn all<C: Clock>(clock: C) {
     time_never_goes_back(&clock).await;
     a_sleep_lasts_until_its_deadline(&clock).await;
@@ -54,6 +54,6 @@ async fn sleeps_end_in_the_order_of_their_deadlines(clock: &impl Clock) {
 
 async fn a_dropped_sleep_affects_no_other_timer(clock: &impl Clock) {
     let dropped = within(clock, Duration::from_millis(5), clock.sleep_until(Instant::FAR_FUTURE)).await;
-    assert!(dropped.is_none(), "the far future came");
+    assert!(dropped.is_none(), "a sleep until FAR_FUTURE ended");
     sleep(clock, Duration::from_millis(5)).await;
 }

@@ -1,4 +1,4 @@
-//! Promises of `Disk`.
+//! Conformance checks for `Disk`.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -16,11 +16,11 @@ pub const BYTES_MIN: u64 = 4 << 20;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// All of them; the contents of the disk are destroyed.
+/// Runs all disk checks. Destroys the contents of the disk.
 pub async fn all<E: Env, D: Disk>(env: E, disk: D) {
     let info = disk.info();
     assert!(info.size_bytes >= BYTES_MIN, "the suite needs a disk of {BYTES_MIN} bytes");
-    assert!(!info.read_only, "the suite needs a disk that can be written");
+    assert!(!info.read_only, "the suite needs a writable disk");
     assert!(info.block_bytes.is_power_of_two() && info.block_bytes <= 4096);
     let free = env.buffers().free_count();
     writes_read_back(&env, &disk).await;
@@ -39,14 +39,14 @@ pub async fn all<E: Env, D: Disk>(env: E, disk: D) {
         }
     })
     .await
-    .expect("an operation kept its buffer");
+    .expect("an operation leaked its buffer");
 }
 
 fn block<D: Disk>(disk: &D) -> usize {
     disk.info().block_bytes as usize
 }
 
-/// A buffer with the pattern of `salt` for the disk's bytes from `start`.
+/// Returns a buffer filled with the pattern of `salt` for the disk's bytes from `start`.
 async fn patterned<E: Env>(env: &E, salt: u64, start: u64, len: usize) -> Buf {
     let mut buf = env.buffers().alloc(len).await;
     fill(salt, start, &mut buf);
@@ -103,7 +103,7 @@ async fn a_write_leaves_its_neighbours_alone<E: Env, D: Disk>(env: &E, disk: &D)
     expect(env, disk, 20, start + 8 * block as u64, 8 * block).await;
 }
 
-/// Data that came from a network lie anywhere in a buffer.
+/// Data received from the network can start at any offset in a buffer.
 async fn any_window_of_a_buffer_can_be_written<E: Env, D: Disk>(env: &E, disk: &D) {
     let block = block(disk);
     let mut buf = env.buffers().alloc(65_536).await;
@@ -155,13 +155,13 @@ async fn many_operations_run_at_once<E: Env, D: Disk>(env: &E, disk: &D) {
     let places: Vec<u64> = (0..12).map(|n| n * 64 * 1024).collect();
     join_all(places.iter().map(|&start| write(env, disk, 40, start, 4096))).await;
     join_all(places.iter().map(|&start| expect(env, disk, 40, start, 4096))).await;
-    // Overlapping writes end as one of them, block by block.
+    // After overlapping writes, each block holds the data of exactly one of them.
     let block = block(disk);
     join_all([41, 42].map(|salt| write(env, disk, salt, 0, 2 * block))).await;
     for at in [0, block as u64] {
         let got = read(env, disk, at, block).await;
         let is = |salt| first_difference(salt, at, &got).is_none();
-        assert!(is(41) || is(42), "two writes left a mixture in one block");
+        assert!(is(41) || is(42), "two writes tore a block");
     }
 }
 
@@ -188,17 +188,17 @@ async fn a_dropped_write_still_happens<E: Env, D: Disk>(env: &E, disk: &D) {
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    within(env, TIMEOUT, lands).await.expect("a write went with its future");
+    within(env, TIMEOUT, lands).await.expect("a write was cancelled by dropping its future");
 }
 
 async fn a_dropped_read_is_harmless<E: Env, D: Disk>(env: &E, disk: &D) {
     for _ in 0..20 {
         let buf = env.buffers().alloc(4096).await;
         poll_once(disk.read(0, buf)).await;
-        // If the read wrote into memory that is no longer its own, this buffer would show it.
+        // If the dropped read wrote to memory that it no longer owns, this buffer would show it.
         let other = patterned(env, 52, 0, 4096).await;
         sleep(env, Duration::from_micros(200)).await;
-        assert_eq!(first_difference(52, 0, &other), None, "a dropped read wrote into another's buffer");
+        assert_eq!(first_difference(52, 0, &other), None, "a dropped read wrote to a reused buffer");
     }
 }
 
@@ -242,8 +242,8 @@ async fn flushes_succeed<E: Env, D: Disk>(env: &E, disk: &D) {
     expect(env, disk, 80, 0, 4096).await;
 }
 
-/// A disk that can change its size does so: new space reads as zeros, what is cut off is out of range. For
-/// files and memory.
+/// Checks a resizable disk (a file or memory): added space reads as zeros, and truncated space is out of
+/// range.
 pub async fn resizes<E: Env, D: Disk>(env: E, disk: D) {
     let size = disk.info().size_bytes;
     write(&env, &disk, 90, size - 4096, 4096).await;

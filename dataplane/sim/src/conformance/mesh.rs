@@ -1,4 +1,4 @@
-//! Promises of `Mesh`.
+//! Conformance checks for `Mesh`.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -8,12 +8,13 @@ use ashlar_env::{Env, Mesh, ReactorId};
 
 use super::{Signal, join_all, within};
 
-/// Messages that each reactor sends to each.
+/// Number of messages that each reactor sends to each reactor.
 pub const MESSAGES: u64 = 1000;
 
-/// All of them: to be run on every reactor of a node at once, each with its own end.
+/// Runs the message exchange check. Call it concurrently on every reactor of a node, each with its own end.
 ///
-/// Each reactor sends [`MESSAGES`] to each, itself included, and receives as many from each, in order.
+/// Each reactor sends [`MESSAGES`] to every reactor, including itself, and must receive as many from each, in
+/// order.
 pub async fn participate<E: Env, M: Mesh<u64>>(env: E, mesh: M) {
     let done = Signal::default();
     let sends: Vec<_> = (0..mesh.reactors()).map(|to| send(mesh.clone(), ReactorId(to))).collect();
@@ -23,14 +24,16 @@ pub async fn participate<E: Env, M: Mesh<u64>>(env: E, mesh: M) {
         signal.set();
     });
     within(&env, Duration::from_secs(60), receive(&mesh)).await.expect("messages were lost");
-    within(&env, Duration::from_secs(60), done.wait()).await.expect("a full link was never announced empty");
+    within(&env, Duration::from_secs(60), done.wait())
+        .await
+        .expect("a sender blocked on a full link was not woken");
 }
 
 async fn send<M: Mesh<u64>>(mesh: M, to: ReactorId) {
     for number in 0..MESSAGES {
         let mut message = number;
         while let Err(back) = mesh.try_send(to, message) {
-            assert_eq!(back, message, "a full link gave another message back");
+            assert_eq!(back, message, "a full link returned a different message");
             message = back;
             poll_fn(|cx| mesh.poll_room(cx, to)).await;
         }
@@ -52,12 +55,13 @@ async fn receive<M: Mesh<u64>>(mesh: &M) {
     }
 }
 
-/// A link whose receiver does not receive is bounded. Uses the reactor's link to itself and leaves it empty.
+/// Checks that a link is bounded when its receiver does not receive. Uses the reactor's link to itself and
+/// leaves it empty.
 pub async fn links_are_bounded<M: Mesh<u64>>(mesh: M) {
     let here = mesh.here();
     let held = (0..1_000_000).take_while(|&number| mesh.try_send(here, number).is_ok()).count() as u64;
-    assert!(held > 0, "an empty link has room");
-    assert!(held < 1_000_000, "a link took a million messages that nobody received");
+    assert!(held > 0, "an empty link rejected a message");
+    assert!(held < 1_000_000, "a link queued 1,000,000 unreceived messages");
     for number in 0..held {
         assert_eq!(poll_fn(|cx| mesh.poll_recv(cx)).await, (here, number));
     }

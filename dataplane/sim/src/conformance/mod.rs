@@ -1,8 +1,8 @@
-//! What every environment must do: one suite for the simulator and for Linux.
+//! The conformance suite that both the simulator and the Linux environment must pass.
 //!
-//! So the model cannot drift from the kernel. Each function is given an environment (and a disk or mesh) and
-//! panics where a promise of `ashlar-env` is broken. All of them expect an environment without injected
-//! failures, and finish within seconds.
+//! Sharing one suite keeps the model from drifting away from the kernel. Each function takes an environment
+//! (and a disk or mesh) and panics if a guarantee of `ashlar-env` is violated. All of them expect an
+//! environment without injected failures, and finish within seconds.
 //!
 //! * [`clock`], [`spawn`], [`buffers`]: one reactor.
 //! * [`net`]: one reactor and a loopback address.
@@ -32,7 +32,7 @@ pub async fn sleep(clock: &impl Clock, time: Duration) {
     clock.sleep_until(clock.now().plus(time)).await;
 }
 
-/// Runs all `futures` at once and gives their results in order.
+/// Runs all `futures` concurrently and returns their results in order.
 pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut running: Vec<Pin<Box<F>>> = futures.into_iter().map(Box::pin).collect();
     let mut results: Vec<Option<F::Output>> = running.iter().map(|_| None).collect();
@@ -52,7 +52,7 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
     .await
 }
 
-/// `future`'s result, or `None` where it takes longer than `time`.
+/// Returns the result of `future`, or `None` if it takes longer than `time`.
 pub async fn within<F: Future>(clock: &impl Clock, time: Duration, future: F) -> Option<F::Output> {
     let mut future = Box::pin(future);
     let mut late = clock.sleep_until(clock.now().plus(time));
@@ -68,7 +68,7 @@ pub async fn within<F: Future>(clock: &impl Clock, time: Duration, future: F) ->
 /// Sends all of `bytes`.
 ///
 /// # Errors
-/// What the stream says.
+/// Returns the stream's error.
 pub async fn send_all(stream: &impl Stream, mut bytes: &[u8]) -> Result<(), NetError> {
     while !bytes.is_empty() {
         let sent = poll_fn(|cx| stream.poll_send(cx, &[IoSlice::new(bytes)])).await?;
@@ -78,10 +78,10 @@ pub async fn send_all(stream: &impl Stream, mut bytes: &[u8]) -> Result<(), NetE
     Ok(())
 }
 
-/// Receives until `bytes` is full or the peer has finished; gives the number of bytes.
+/// Receives until `bytes` is full or the stream ends. Returns the number of bytes received.
 ///
 /// # Errors
-/// What the stream says.
+/// Returns the stream's error.
 pub async fn receive(stream: &impl Stream, bytes: &mut [u8]) -> Result<usize, NetError> {
     let mut full = 0;
     while full < bytes.len() {
@@ -95,7 +95,7 @@ pub async fn receive(stream: &impl Stream, bytes: &mut [u8]) -> Result<usize, Ne
     Ok(full)
 }
 
-/// A switch that one task throws and another waits for, on one reactor.
+/// A one-shot event that one task sets and another task on the same reactor awaits.
 #[derive(Clone, Default)]
 pub struct Signal {
     inner: Rc<SignalInner>,
@@ -108,7 +108,7 @@ struct SignalInner {
 }
 
 impl Signal {
-    /// Throws the switch.
+    /// Sets the signal and wakes the waiter.
     pub fn set(&self) {
         self.inner.set.set(true);
         if let Some(waker) = self.inner.waker.take() {
@@ -116,13 +116,13 @@ impl Signal {
         }
     }
 
-    /// Whether it was thrown.
+    /// Returns true if the signal is set.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.inner.set.get()
     }
 
-    /// Waits until it is thrown. One task waits.
+    /// Waits until the signal is set. Only one task may wait.
     pub async fn wait(&self) {
         poll_fn(|cx| {
             if self.inner.set.get() {
@@ -135,21 +135,21 @@ impl Signal {
     }
 }
 
-/// Bytes that differ from place to place: what byte `at` of stream or disk region `salt` holds.
+/// Returns the test pattern byte at offset `at` of the stream or disk region identified by `salt`.
 #[must_use]
 pub fn pattern(salt: u64, at: u64) -> u8 {
     let mixed = (at ^ salt.rotate_left(17)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed >> 56) as u8
 }
 
-/// Fills `bytes` with the [`pattern`] of `salt` from `start`.
+/// Fills `bytes` with the [`pattern`] of `salt`, starting at offset `start`.
 pub fn fill(salt: u64, start: u64, bytes: &mut [u8]) {
     for (at, byte) in (start..).zip(bytes) {
         *byte = pattern(salt, at);
     }
 }
 
-/// Where `bytes` first differs from the [`pattern`] of `salt` from `start`.
+/// Returns the first offset at which `bytes` differs from the [`pattern`] of `salt` starting at `start`.
 #[must_use]
 pub fn first_difference(salt: u64, start: u64, bytes: &[u8]) -> Option<u64> {
     (start..).zip(bytes).find(|&(at, &byte)| byte != pattern(salt, at)).map(|(at, _)| at)

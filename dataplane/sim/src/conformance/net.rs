@@ -1,4 +1,4 @@
-//! Promises of `Net`, `Listener` and `Stream`.
+//! Conformance checks for `Net`, `Listener` and `Stream`.
 
 use std::future::poll_fn;
 use std::io::{IoSlice, IoSliceMut};
@@ -13,7 +13,7 @@ use super::{Signal, fill, first_difference, join_all, receive, send_all, sleep, 
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// All of them, on `address` with port 0, which must be of this machine.
+/// Runs all network checks on `address`, which must be a local address with port 0.
 pub async fn all<E: Env>(env: E, address: SocketAddr) {
     assert_eq!(address.port(), 0, "the suite picks free ports");
     addresses_are_reported(&env, address).await;
@@ -33,7 +33,7 @@ fn must_be_send<T: Send>(value: T) -> T {
     value
 }
 
-/// A connection to ourselves: the connecting side and the accepting side.
+/// Returns both ends of a local connection: the connecting side and the accepting side.
 async fn pair<E: Env>(env: &E, address: SocketAddr) -> (E::Stream, E::Stream) {
     let listener = env.listen(address).expect("a free port");
     let to = listener.local_addr();
@@ -42,7 +42,7 @@ async fn pair<E: Env>(env: &E, address: SocketAddr) -> (E::Stream, E::Stream) {
     let (accepted, peer) = accepted.expect("a connection");
     let client = client.expect("a connection");
     let server = env.adopt(must_be_send(accepted)).expect("a reactor adopts what it accepted");
-    assert_eq!(peer, server.peer_addr(), "accept told another peer than the stream");
+    assert_eq!(peer, server.peer_addr(), "accept and the stream report different peers");
     (client, server)
 }
 
@@ -73,7 +73,7 @@ async fn join_two<A: Future, B: Future>(a: A, b: B) -> (A::Output, B::Output) {
 
 async fn addresses_are_reported<E: Env>(env: &E, address: SocketAddr) {
     let listener = env.listen(address).expect("a free port");
-    assert_ne!(listener.local_addr().port(), 0, "port 0 is not a port");
+    assert_ne!(listener.local_addr().port(), 0, "binding port 0 must assign a port");
     drop(listener);
     let (client, server) = pair(env, address).await;
     assert_eq!(client.peer_addr(), server.local_addr());
@@ -94,7 +94,7 @@ async fn connecting_without_a_listener_is_refused<E: Env>(env: &E, address: Sock
     let gone = listener.local_addr();
     drop(listener);
     let refused = within(env, TIMEOUT, env.connect(gone)).await.expect("a refusal in time");
-    assert!(matches!(refused, Err(NetError::Unreachable(_))), "connected to nobody");
+    assert!(matches!(refused, Err(NetError::Unreachable(_))), "connected without a listener");
 }
 
 async fn bytes_arrive_unchanged_both_ways<E: Env>(env: &E, address: SocketAddr) {
@@ -108,8 +108,8 @@ async fn bytes_arrive_unchanged_both_ways<E: Env>(env: &E, address: SocketAddr) 
     let receives = join_two(receive(&server, &mut up_got), receive(&client, &mut down_got));
     let all = within(env, TIMEOUT, join_two(sends, receives)).await.expect("both streams in time");
     assert_eq!(all, ((Ok(()), Ok(())), (Ok(BYTES), Ok(BYTES))));
-    assert_eq!(first_difference(1, 0, &up_got), None, "a byte changed on its way");
-    assert_eq!(first_difference(2, 0, &down_got), None, "a byte changed on its way");
+    assert_eq!(first_difference(1, 0, &up_got), None, "a byte changed in transit");
+    assert_eq!(first_difference(2, 0, &down_got), None, "a byte changed in transit");
 }
 
 async fn many_slices_are_one_stream<E: Env>(env: &E, address: SocketAddr) {
@@ -137,7 +137,7 @@ async fn many_slices_are_one_stream<E: Env>(env: &E, address: SocketAddr) {
             })
             .await
             .expect("a receive");
-            assert!(count > 0, "the end came too early");
+            assert!(count > 0, "premature end of stream");
             got.extend_from_slice(&a[..count.min(7)]);
             got.extend_from_slice(&b[..count.saturating_sub(7)]);
         }
@@ -156,7 +156,7 @@ async fn shutdown_delivers_pending_data_then_eof<E: Env>(env: &E, address: Socke
     client.shutdown();
     let mut got = [0; 64];
     let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
-    assert_eq!(count, Ok(8), "what was sent before a shutdown arrives, then the end");
+    assert_eq!(count, Ok(8), "data sent before a shutdown must arrive before EOF");
     assert_eq!(&got[..8], b"the rest");
     let after = within(env, TIMEOUT, send_all(&client, b"more")).await.expect("an answer");
     assert!(after.is_err(), "a send after a shutdown");
@@ -171,14 +171,14 @@ async fn drop_delivers_pending_data_then_eof<E: Env>(env: &E, address: SocketAdd
     drop(client);
     let mut got = [0; 64];
     let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
-    assert_eq!(count, Ok(8), "what was sent before a close arrives, then the end");
+    assert_eq!(count, Ok(8), "data sent before a close must arrive before EOF");
 }
 
 async fn a_writer_waits_for_a_reader_that_stops<E: Env>(env: &E, address: SocketAddr) {
     let (client, server) = pair(env, address).await;
     let chunk = vec![5; 65_536];
     let mut sent = 0_usize;
-    // Kernels hold some megabytes at most.
+    // Kernels buffer a few MiB at most.
     while sent < 64 << 20 {
         let more = within(
             env,
@@ -190,7 +190,7 @@ async fn a_writer_waits_for_a_reader_that_stops<E: Env>(env: &E, address: Socket
             None => break,
         }
     }
-    assert!(sent < 64 << 20, "64 MiB were taken though nobody reads");
+    assert!(sent < 64 << 20, "64 MiB were accepted although the peer does not read");
     let mut got = vec![0; sent];
     let drained = join_two(receive(&server, &mut got), send_all(&client, b"x"));
     let (count, more) = within(env, TIMEOUT, drained).await.expect("the writer is woken");
@@ -208,7 +208,7 @@ async fn a_writer_learns_that_the_reader_is_gone<E: Env>(env: &E, address: Socke
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    let error = within(env, TIMEOUT, write).await.expect("the writer learns it in time");
+    let error = within(env, TIMEOUT, write).await.expect("the writer gets an error in time");
     assert_eq!(error, NetError::Reset);
 }
 
@@ -228,7 +228,7 @@ async fn a_dropped_accept_loses_no_connection<E: Env>(env: &E, address: SocketAd
     let listener = env.listen(address).expect("a free port");
     let to = listener.local_addr();
     let early = within(env, Duration::from_millis(5), listener.accept()).await;
-    assert!(early.is_none(), "a connection from nowhere");
+    assert!(early.is_none(), "accept returned without a connection attempt");
     let connected = Signal::default();
     let connect = async {
         let streams = join_all((0..3).map(|_| env.connect(to))).await;

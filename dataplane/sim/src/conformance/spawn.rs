@@ -1,4 +1,4 @@
-//! Promises of `Spawn`.
+//! Conformance checks for `Spawn`.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,7 +9,7 @@ use ashlar_env::spawn::yield_now;
 
 use super::{Signal, within};
 
-/// All of them.
+/// Runs all task spawning checks.
 pub async fn all<E: Env>(env: E) {
     a_task_runs_on_its_own(&env).await;
     tasks_spawn_tasks(&env).await;

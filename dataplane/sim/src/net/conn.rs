@@ -1,4 +1,4 @@
-//! A connection: two pipes, and all that can happen to them.
+//! A connection: two one-way pipes, with delivery, retransmission, reset and close.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -12,21 +12,21 @@ use crate::node::NodeId;
 use crate::rng::{Prng, Rate};
 use crate::world::World;
 
-/// How long retransmission goes on before the sender gives the connection up, in nanoseconds.
+/// How long a sender retransmits before it aborts the connection, in nanoseconds.
 const RETRANSMIT_TIMEOUT_NS: u64 = 60_000_000_000;
 
-/// Whether a side still has its owner.
+/// The state of one side's socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SocketState {
-    /// yes
+    /// The socket is open.
     Open,
-    /// closed: its kernel answers with a reset
+    /// The socket is closed, and its kernel answers with a reset.
     Closed,
-    /// without power: nothing answers until the node is back
+    /// The node lost power, and nothing answers until it restarts.
     PoweredOff,
 }
 
-/// How far the set-up is, as the connecting side sees it.
+/// The state of the handshake, as seen by the connecting side.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Setup {
     Waiting,
@@ -35,7 +35,7 @@ pub(super) enum Setup {
 }
 
 pub(crate) struct Conn {
-    /// Which of the networks it uses.
+    /// The network that the connection uses.
     pub path: u8,
     pub(super) setup: Setup,
     pub ends: [End; 2],
@@ -46,11 +46,11 @@ pub(crate) struct End {
     pub node: NodeId,
     pub addr: SocketAddr,
     pub state: SocketState,
-    /// This side has learned that the connection broke.
+    /// This side has seen a reset.
     pub broken: bool,
     /// This side shut the connection down.
     pub shut: bool,
-    /// What this side sends.
+    /// The outgoing direction.
     pub out: Pipe,
     pub receiver: Option<Waker>,
     pub sender: Option<Waker>,
@@ -59,14 +59,14 @@ pub(crate) struct End {
 /// One direction.
 #[derive(Default)]
 pub(crate) struct Pipe {
-    /// On the way, each with the time it arrives, ascending; an empty one is the FIN.
+    /// Segments in flight with their arrival times, in ascending order. An empty segment is the FIN.
     pub in_flight: VecDeque<(u64, Vec<u8>)>,
     pub in_flight_bytes: usize,
-    /// Arrived and not read yet.
+    /// Bytes that have arrived but are unread.
     pub arrived: VecDeque<u8>,
     pub last_due: u64,
     pub stalled_until: u64,
-    /// Since when nothing gets through.
+    /// The time at which delivery started to fail.
     pub stuck_since: Option<u64>,
     pub fin_sent: bool,
     pub fin_arrived: bool,
@@ -109,7 +109,7 @@ impl NetState {
         self.conns.get_mut(&id)
     }
 
-    /// Forgets a connection that neither side has any more.
+    /// Removes a connection that neither side has open.
     fn remove_if_closed(&mut self, id: ConnId) {
         if self.conns.get(&id).is_some_and(|conn| conn.ends.iter().all(|end| end.state != SocketState::Open))
         {
@@ -117,19 +117,19 @@ impl NetState {
         }
     }
 
-    /// Whether this occasion is hit by a fault of `rate`.
+    /// Returns true if a fault with probability `rate` occurs now.
     pub(super) fn fault(&mut self, id: ConnId, rate: Rate) -> bool {
         let calm = self.calm;
         self.conn(id).is_some_and(|conn| conn.rng.hits(rate) && !calm)
     }
 }
 
-/// A one-way delay.
+/// Returns a random one-way delay in nanoseconds.
 pub(super) fn delay(world: &World, rng: &mut Prng) -> u64 {
     rng.tail(world.profile.net.delay_mean.as_nanos() as u64)
 }
 
-/// Puts a segment (or, if empty, the FIN) on its way from `side`.
+/// Transmits a segment from `side`, or the FIN if `bytes` is empty.
 pub(super) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: Side, bytes: Vec<u8>) {
     let faults = world.profile.net;
     let (lost, broken, stalled) =
@@ -158,14 +158,14 @@ pub(super) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: 
     }
 }
 
-/// Lets arrive what `side` sent and is due.
+/// Delivers the segments from `side` that are due.
 fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     let now = world.now.get();
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conns.get(&id) else { return };
     let (from, to, path) = (conn.ends[side].node, conn.ends[1 - side].node, conn.path);
     let cut = net.is_cut(from, to, path);
-    let conn = net.conn(id).expect("it was there a moment ago");
+    let conn = net.conn(id).expect("the connection was just looked up");
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
         let pipe = &conn.ends[near].out;
@@ -188,7 +188,7 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
         }
         let pipe = &mut conn.ends[near].out;
         pipe.stuck_since = None;
-        let (_, bytes) = pipe.in_flight.pop_front().expect("there is one");
+        let (_, bytes) = pipe.in_flight.pop_front().expect("the front segment was just checked");
         pipe.in_flight_bytes -= bytes.len();
         world.log(Kind::Arrive, name(id, far), bytes.len() as u64, 0);
         if bytes.is_empty() {
@@ -214,7 +214,7 @@ fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) 
     world.after(wait, move |world| deliver(world, id, side));
 }
 
-/// The far side has been closed: what `side` sent is thrown away and a reset comes back.
+/// Discards the segments that `side` sent to a closed socket, and schedules the reset in response.
 fn answer_with_reset(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {
     let pipe = &mut conn.ends[side].out;
     let only_fin = pipe.in_flight.iter().all(|(_, bytes)| bytes.is_empty());
@@ -226,7 +226,7 @@ fn answer_with_reset(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side)
     }
 }
 
-/// Lets `side` learn that the connection broke; what it has not read may be gone.
+/// Resets the connection for `side`, which may lose its unread data.
 fn break_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
     if conn.ends[side].broken {
         return;
@@ -248,7 +248,7 @@ pub(super) fn break_one(world: &Rc<World>, id: ConnId, side: Side) {
     }
 }
 
-/// Breaks the connection for both sides, for the second one a little later.
+/// Resets the connection for both sides, the second one after a delay.
 pub(super) fn break_both(world: &Rc<World>, id: ConnId) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
@@ -270,7 +270,7 @@ pub(super) fn send_fin(world: &Rc<World>, net: &mut NetState, id: ConnId, side: 
     transmit(world, net, id, side, Vec::new());
 }
 
-/// The owner of `side` lets go: FIN, or a reset where it left something unread.
+/// Closes the socket of `side`. Sends a FIN, or a reset if unread data remains.
 pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
@@ -282,7 +282,7 @@ pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     conn.ends[side].sender = None;
     let unread = !conn.ends[1 - side].out.arrived.is_empty();
     conn.ends[1 - side].out.arrived.clear();
-    // The peer's writer may have waited for room.
+    // The peer may be blocked on a full window.
     conn.ends[1 - side].wake_sender();
     if unread && !conn.ends[side].broken {
         conn.ends[side].out.in_flight.clear();
@@ -295,7 +295,7 @@ pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
     net.remove_if_closed(id);
 }
 
-/// The node of `side` crashed.
+/// Handles a crash of the node of `side`.
 pub(super) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash) {
     if how == Crash::Process {
         let reset = {
@@ -311,7 +311,7 @@ pub(super) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
     conn.ends[side].state = SocketState::PoweredOff;
-    // Half of what was on its way is lost with the sender's memory.
+    // A random suffix of the segments in flight is lost with the sender's memory.
     let keep = conn.rng.index(conn.ends[side].out.in_flight.len() + 1);
     let out = &mut conn.ends[side].out;
     out.in_flight.truncate(keep);

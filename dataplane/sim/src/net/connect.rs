@@ -1,4 +1,4 @@
-//! Setting a connection up.
+//! Connection establishment.
 
 use std::future::Future;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use crate::node::{NodeId, SimEnv};
 use crate::rng::{Prng, Rate};
 use crate::world::World;
 
-/// How often a connection request is sent before it counts as unanswered; the waits double from one second.
+/// Number of connection requests sent before the attempt times out. The backoff doubles from 1 s.
 const TRIES: u32 = 5;
 
 /// Connects to `address` from the node of `env`.
@@ -38,7 +38,7 @@ impl Future for Attempt {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let world = Rc::clone(self.env.world());
-        let id = self.id.expect("an attempt is not polled after its end");
+        let id = self.id.expect("an attempt is not polled after it completes");
         let mut net = world.net.borrow_mut();
         let Some(conn) = net.conn(id) else { return Poll::Ready(Err(NetError::Reset)) };
         match conn.setup {
@@ -75,7 +75,7 @@ fn request(env: &SimEnv, to: NodeId, path: u8, address: SocketAddr) -> ConnId {
     let mut rng = Prng::split(net.seed, "connection", id);
     let wait = conn::delay(world, &mut rng);
     let mut server = End::new(to, address);
-    // Until it is accepted nobody owns the far side.
+    // The server side does not exist until the request reaches a listener.
     server.state = conn::SocketState::Closed;
     let conn = Conn { path, setup: Setup::Waiting, ends: [End::new(env.node(), local), server], rng };
     net.conns.insert(id, conn);
@@ -85,7 +85,7 @@ fn request(env: &SimEnv, to: NodeId, path: u8, address: SocketAddr) -> ConnId {
     id
 }
 
-/// The connection request reaches the far node, or does not.
+/// Delivers a connection request, which is accepted, refused, or dropped and retried.
 fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     let faults = world.profile.net;
     let mut net = world.net.borrow_mut();
@@ -106,7 +106,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
         drop(net);
         return fail(world, id, "connection refused");
     };
-    let state = net.listeners.get_mut(&listener).expect("it was found a moment ago");
+    let state = net.listeners.get_mut(&listener).expect("the listener was just looked up");
     if state.backlog.len() >= faults.backlog {
         drop(net);
         world.marks.hit("net: backlog full");
@@ -116,7 +116,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     if let Some(waker) = state.waker.take() {
         waker.wake();
     }
-    let conn = net.conn(id).expect("it was there a moment ago");
+    let conn = net.conn(id).expect("the connection was just looked up");
     conn.ends[SERVER].state = conn::SocketState::Open;
     let wait = conn::delay(world, &mut conn.rng);
     drop(net);

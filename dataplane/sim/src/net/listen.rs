@@ -1,4 +1,4 @@
-//! Listening sockets and connections that nobody owns yet.
+//! Listening sockets, and accepted connections that no reactor has adopted yet.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ pub struct SimListener {
     address: SocketAddr,
 }
 
-/// An accepted connection: a number that any reactor of the node can turn into a stream.
+/// An accepted connection, which any reactor of the node can adopt as a stream.
 pub struct SimAccepted {
     id: ConnId,
     node: NodeId,

@@ -1,17 +1,19 @@
 //! A model of TCP.
 //!
-//! What it does to its users, all of it legal for TCP:
+//! The model exposes its users to the following behaviour, all of it legal for TCP:
 //!
-//! * a connection takes time to set up, is refused, or times out where a path is cut or a node has no power;
-//! * each direction holds a bounded number of bytes; a reader that stops makes the writer wait;
-//! * sends and receives move fewer bytes than they could, cut at arbitrary bytes;
-//! * segments are delayed with a long tail, and stay in order; loss is a longer delay;
-//! * a direction stalls for seconds; a connection breaks in the middle of anything, and the two sides learn
-//!   of it at different times, with or without the bytes that were on their way;
-//! * after a power failure the peer hears nothing, until its retransmissions give up or the node is back and
-//!   answers with a reset; after the death of a process the kernel closes its sockets.
+//! * a connection takes time to establish, is refused, or times out if a path is cut or a node has no power;
+//! * each direction buffers a bounded number of bytes, so a stalled reader blocks the writer;
+//! * sends and receives are short, and split at arbitrary bytes;
+//! * segments are delayed with a long tail but stay in order, and loss appears as a longer delay;
+//! * a direction stalls for seconds;
+//! * a connection is reset at any point, and the two sides notice at different times, with or without the
+//!   bytes that were in flight;
+//! * after a power failure the peer gets no response until its retransmissions time out or the node restarts
+//!   and answers with a reset; after a process crash the kernel closes the sockets.
 //!
-//! Every byte that is delivered is right and in order: what TCP's own checksum misses is `Planted`, not a fault.
+//! Delivered bytes are always correct and in order. Corruption that TCP's checksum misses is modelled as a
+//! `Planted` bug, not as a fault.
 
 mod conn;
 mod connect;
@@ -33,16 +35,16 @@ pub(crate) use connect::connect;
 pub use listen::{SimAccepted, SimListener};
 pub use stream::SimStream;
 
-/// The number of a connection; never used twice.
+/// A connection ID, never reused.
 pub(crate) type ConnId = u64;
 
-/// One side of a connection: 0 connected, 1 accepted.
+/// One side of a connection: 0 is the client and 1 the server.
 pub(crate) type Side = usize;
 
 pub(crate) const CLIENT: Side = 0;
 pub(crate) const SERVER: Side = 1;
 
-/// How the log names a side of a connection.
+/// Returns the ID of one side of a connection in the event log.
 pub(crate) fn name(id: ConnId, side: Side) -> u64 {
     id << 1 | side as u64
 }
@@ -56,7 +58,7 @@ pub(crate) struct NetState {
     calm: bool,
     next_id: u64,
     next_port: u16,
-    /// Accepted connections that were dropped before a reactor made them its own.
+    /// Accepted connections that were dropped before a reactor adopted them.
     orphans: Arc<Mutex<Vec<ConnId>>>,
 }
 
@@ -87,7 +89,7 @@ impl NetState {
         self.next_id
     }
 
-    /// A port from the dynamic range; wraps, so that only 16 384 can be in use.
+    /// Returns the next port of the dynamic range. The range wraps, so at most 16,384 ports can be in use.
     fn fresh_port(&mut self) -> u16 {
         let port = self.next_port;
         self.next_port = if port == u16::MAX { 49_152 } else { port + 1 };
@@ -128,11 +130,11 @@ impl NetState {
     }
 }
 
-/// Closes accepted connections that nobody wanted.
+/// Closes accepted connections that were dropped without being adopted.
 pub(crate) fn close_orphans(world: &Rc<World>) {
     let orphans = {
         let net = world.net.borrow();
-        let mut orphans = net.orphans.lock().expect("no owner of an accepted connection panics in its drop");
+        let mut orphans = net.orphans.lock().expect("the orphan list is not poisoned");
         std::mem::take(&mut *orphans)
     };
     for id in orphans {
@@ -140,7 +142,7 @@ pub(crate) fn close_orphans(world: &Rc<World>) {
     }
 }
 
-/// What a node's crash does to its sockets.
+/// Applies a node's crash to its sockets.
 pub(crate) fn crash(world: &Rc<World>, node: NodeId, how: Crash) {
     let sides: Vec<(ConnId, Side)> = {
         let mut net = world.net.borrow_mut();
@@ -152,7 +154,7 @@ pub(crate) fn crash(world: &Rc<World>, node: NodeId, how: Crash) {
     }
 }
 
-/// Breaks every connection of `node`.
+/// Resets every connection of `node`.
 pub(crate) fn reset_all(world: &Rc<World>, node: NodeId) {
     let sides = world.net.borrow().sides_of(node);
     for (id, _) in sides {

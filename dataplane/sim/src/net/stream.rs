@@ -26,17 +26,17 @@ impl SimStream {
         Self { env, id, side, local, peer }
     }
 
-    /// Sends FIN and goes on receiving: what a host may do and our own code never does.
+    /// Half-closes the stream: sends FIN and keeps receiving. Hosts may do this; the targets never do.
     pub fn finish_sending(&self) {
         conn::send_fin(self.env.world(), &mut self.env.world().net.borrow_mut(), self.id, self.side);
     }
 
-    /// Breaks the connection for both sides.
+    /// Resets the connection for both sides.
     pub fn reset(&self) {
         conn::break_both(self.env.world(), self.id);
     }
 
-    /// Whether a poll shall say "not now" without need.
+    /// Returns true, after waking the task, if this poll should return a spurious `Pending`.
     fn is_spuriously_pending(&self, net: &mut NetState, cx: &mut Context<'_>) -> bool {
         let rate = self.env.world().profile.net.spurious_pending;
         let is_spuriously_pending = net.conn(self.id).is_some_and(|conn| conn.rng.hits(rate));
@@ -46,7 +46,7 @@ impl SimStream {
         is_spuriously_pending
     }
 
-    /// How many of `most` bytes are moved at once.
+    /// Returns how many bytes to transfer in this call, from 1 to `most`.
     fn transfer_len(&self, net: &mut NetState, most: usize) -> usize {
         let rate = self.env.world().profile.net.partial;
         let Some(conn) = net.conn(self.id) else { return most };
@@ -87,12 +87,12 @@ impl Stream for SimStream {
             return Poll::Pending;
         }
         let count = self.transfer_len(&mut net, wanted.min(available));
-        let conn = net.conn(self.id).expect("it was there a moment ago");
+        let conn = net.conn(self.id).expect("the connection was just looked up");
         let mut left = count;
         for buf in bufs {
             let take = buf.len().min(left);
             left -= take;
-            conn.ends[far].out.arrived.read_exact(&mut buf[..take]).expect("as much as has arrived");
+            conn.ends[far].out.arrived.read_exact(&mut buf[..take]).expect("enough bytes have arrived");
         }
         conn.ends[far].wake_sender();
         world.log(Kind::Receive, name(self.id, near), count as u64, 0);
@@ -147,7 +147,7 @@ impl Stream for SimStream {
 }
 
 impl SimStream {
-    /// Sends `bytes` in segments cut at arbitrary places.
+    /// Transmits `bytes` in segments split at arbitrary offsets.
     fn transmit_split(&self, net: &mut NetState, mut bytes: Vec<u8>) {
         let world = self.env.world();
         if world.planted.net_swaps_bytes && bytes.len() > 1 && net.fault(self.id, Rate(500)) {

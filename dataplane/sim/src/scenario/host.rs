@@ -11,21 +11,21 @@ use crate::check::ledger::{Cause, WriteEnd};
 use crate::conformance::{receive, send_all, sleep, within};
 use crate::{SimEnv, SimStream};
 
-/// How long a host waits for a reply before it gives the connection up.
+/// How long a host waits for a reply before it abandons the connection.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How a request ended, as the host knows it.
+/// The outcome of a request, as far as the host knows.
 #[derive(PartialEq)]
 enum End {
-    /// acknowledged, with the data of a read
+    /// Acknowledged, with the data of a read.
     Done(Vec<u8>),
-    /// reported failed
+    /// Reported as failed.
     Failed,
-    /// no reply
+    /// Unanswered.
     Unknown,
 }
 
-/// Issues `plan.requests` requests, over as many connections as it takes.
+/// Issues `plan.requests` requests, reconnecting as often as necessary.
 pub async fn run(env: SimEnv, writer: u32, plan: Plan, paths: [SocketAddr; 2], shared: Shared) {
     let mut stream = None;
     for _ in 0..plan.requests {
@@ -54,7 +54,7 @@ pub async fn run(env: SimEnv, writer: u32, plan: Plan, paths: [SocketAddr; 2], s
     shared.borrow_mut().hosts_left -= 1;
 }
 
-/// Reads every sector once more.
+/// Reads and checks every sector.
 pub async fn audit(env: SimEnv, plan: Plan, paths: [SocketAddr; 2], shared: Shared) {
     let mut lba = 0;
     let mut stream = connect(&env, paths).await;
@@ -78,7 +78,7 @@ async fn connect(env: &SimEnv, paths: [SocketAddr; 2]) -> SimStream {
     }
 }
 
-/// Executes a request and tells the ledger; false where the connection is of no more use.
+/// Executes a request and records it in the ledger. Returns false if the connection is no longer usable.
 async fn execute_checked(
     env: &SimEnv,
     stream: &SimStream,
@@ -150,7 +150,7 @@ async fn exchange(env: &SimEnv, stream: &SimStream, request: Request, data: &[u8
         let mut header = [0; REPLY_BYTES];
         (receive(stream, &mut header).await.ok()? == REPLY_BYTES).then_some(())?;
         let Some(ok) = parse_reply(&header) else {
-            env.fail("wire", "a reply is damaged");
+            env.fail("wire", "a reply is corrupt");
             return None;
         };
         if !ok {

@@ -1,8 +1,9 @@
-//! A small store of its own, to test the simulator itself.
+//! A minimal block store that tests the simulator itself.
 //!
-//! Hosts read, write and flush sectors over the network model; a server with several reactors executes that on
-//! the disk model, crashes and comes back. The checkers watch. It needs no crate under test, so a failure here
-//! is one of the simulator or the checkers; and it shows how a simulation of a real target is put together.
+//! Hosts read, write and flush sectors over the network model. A server with several reactors executes the
+//! requests on the disk model, crashes and restarts, while the checkers validate the history. The scenario
+//! uses no production target, so a failure here is a bug in the simulator or the checkers. It also serves as
+//! an example of how to simulate a real target.
 
 mod host;
 mod server;
@@ -20,7 +21,7 @@ use crate::conformance::{sleep, within};
 use crate::rng::{Prng, Rate};
 use crate::{Control, Crash, DiskGeometry, DiskId, Failure, NodeId, Planted, Profile, Report, Sim};
 
-/// The states that the seeds of a night must reach.
+/// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
     "disk: write in flight lost at a crash",
     "disk: write in flight kept at a crash",
@@ -39,7 +40,7 @@ pub const MARKS: &[&str] = &[
     "scenario: server partitioned",
 ];
 
-/// How large a run is; drawn from the seed.
+/// The size of a run, derived from the seed.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     hosts: u64,
@@ -50,7 +51,7 @@ struct Plan {
     volatile_cache: bool,
 }
 
-/// What all hosts share.
+/// The state shared by all hosts.
 struct SharedState {
     ledger: Ledger,
     hosts_left: u64,
@@ -64,7 +65,7 @@ const PORT: u16 = 4420;
 /// Runs the scenario for `seed`.
 ///
 /// # Errors
-/// What the checkers found.
+/// Returns the first checker failure.
 pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
     let plan = Plan {
@@ -80,7 +81,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     geometry.volatile_cache = plan.volatile_cache;
     let disk = sim.disk("disk", geometry);
     let server = sim.node("server", plan.reactors);
-    let nemesis = sim.node("director", 1);
+    let nemesis = sim.node("nemesis", 1);
     server::start(&sim, server, disk);
     let ledger = Ledger::new(VOLUME, 512, plan.volatile_cache);
     let shared = Rc::new(RefCell::new(SharedState { ledger, hosts_left: plan.hosts }));
@@ -95,12 +96,12 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     sim.run()
 }
 
-/// The server's addresses on two networks.
+/// Returns the server's addresses on two networks.
 fn addresses(server: NodeId) -> [SocketAddr; 2] {
     [0, 1].map(|path| SocketAddr::new(server.ip(path), PORT))
 }
 
-/// Crashes, pauses and cuts the server off; when the hosts are done, heals everything and audits.
+/// Crashes, pauses and partitions the server until the hosts finish, then heals the network and audits.
 async fn inject_faults(
     env: crate::SimEnv,
     control: Control,
@@ -133,10 +134,10 @@ async fn inject_faults(
     control.calm_network();
     let audit = host::audit(env.clone(), plan, addresses(server), Rc::clone(&shared));
     if within(&env, Duration::from_secs(600), audit).await.is_none() {
-        env.fail("liveness", "the audit did not end though the network is healed");
+        env.fail("liveness", "the audit did not finish after the network was healed");
     }
     let live = shared.borrow().ledger.checker().live() as u64;
-    // A write without a reply may still happen, so it is remembered for good: up to eight sectors each.
+    // An unanswered write may still take effect, so the checker retains it: up to 8 sectors each.
     if live > 2 * plan.sectors + 8 * (plan.hosts + env.marks().count("scenario: unknown write")) {
         env.fail("checker memory", format!("{live} values are remembered"));
     }
@@ -155,7 +156,7 @@ fn crash(control: &Control, server: NodeId, how: Crash, shared: &Shared) {
 
 async fn partition_host(env: &impl Clock, control: &Control, rng: &mut Prng, server: NodeId) {
     control.marks().hit("scenario: server partitioned");
-    // The hosts' numbers follow those of the server and the director.
+    // Host node IDs follow those of the server and the nemesis.
     let (host, path) = (NodeId(2 + rng.below(6) as u16), Some(rng.below(2) as u8));
     let both = rng.hits(Rate::percent(50));
     control.set_cut(host, server, path, true);

@@ -1,4 +1,4 @@
-//! The scenario's server: reactor 0 accepts and hands connections round, each reactor serves its own.
+//! The scenario's server. Reactor 0 accepts connections and distributes them round-robin to all reactors.
 
 use std::future::poll_fn;
 
@@ -48,7 +48,7 @@ async fn take(env: SimEnv, mesh: SimMesh<SimAccepted>, disk: DiskId) {
     }
 }
 
-/// Serves one connection, one request at a time, until it ends or breaks.
+/// Serves one connection, one request at a time, until it is closed or reset.
 async fn serve(env: SimEnv, stream: SimStream, disk: SimDisk) {
     let started = env.now();
     let mut header = [0; REQUEST_BYTES];

@@ -2,9 +2,9 @@
 
 use crate::rng::digest;
 
-/// Bytes of a request's header; the data of a write follow.
+/// Size of a request header in bytes. A write's data follows it.
 pub const REQUEST_BYTES: usize = 32;
-/// Bytes of a reply's header; the data of a read follow.
+/// Size of a reply header in bytes. A read's data follows it.
 pub const REPLY_BYTES: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub fn reply(ok: bool) -> [u8; REPLY_BYTES] {
     bytes
 }
 
-/// Whether a reply says success; `None` where it is none.
+/// Returns whether a reply reports success, or `None` if it is malformed.
 pub fn parse_reply(bytes: &[u8; REPLY_BYTES]) -> Option<bool> {
     (*bytes == reply(true)).then_some(true).or_else(|| (*bytes == reply(false)).then_some(false))
 }

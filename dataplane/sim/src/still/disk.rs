@@ -1,4 +1,4 @@
-//! A disk in memory that allocates nothing.
+//! An in-memory disk whose I/O does not allocate.
 
 use std::cell::RefCell;
 use std::future::{Future, ready};
@@ -9,7 +9,7 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::spawn::yield_now;
 use ashlar_env::units::ByteRange;
 
-/// A disk of zeros that answers at once, or after one turn. Cloning shares it.
+/// An initially zeroed disk that completes I/O immediately or after one yield. Clones share it.
 #[derive(Clone)]
 pub struct StillDisk {
     bytes: Rc<RefCell<Vec<u8>>>,
@@ -17,7 +17,7 @@ pub struct StillDisk {
 }
 
 impl StillDisk {
-    /// One of `size_bytes`; with `yields`, reads and writes take a turn.
+    /// Creates a disk of `size_bytes`. If `yields` is true, reads and writes yield once before completing.
     #[must_use]
     pub fn new(size_bytes: u64, yields: bool) -> Self {
         Self { bytes: Rc::new(RefCell::new(vec![0; size_bytes as usize])), yields }

@@ -1,5 +1,5 @@
-//! An environment of one reactor and one thread in which nothing happens by itself and nothing allocates: what tests need
-//! that count the allocations of the code they run. Tasks are polled in turn, time stands still.
+//! A single-reactor environment that does no background work and does not allocate, for tests that count the
+//! allocations of the code under test. Tasks are polled round-robin, and the clock never advances.
 
 mod disk;
 mod net;
@@ -28,12 +28,12 @@ struct World {
     accepted: Cell<usize>,
 }
 
-/// The environment. Cloning shares it.
+/// The allocation-free environment. Clones share it.
 #[derive(Clone)]
 pub struct StillEnv(Rc<World>);
 
 impl StillEnv {
-    /// An empty one, with buffers for some hundred operations at once.
+    /// Creates an environment without tasks, with buffers for a few hundred concurrent operations.
     #[must_use]
     pub fn new() -> Self {
         Self(Rc::new(World {
@@ -45,7 +45,7 @@ impl StillEnv {
         }))
     }
 
-    /// A new connection, as its host holds it.
+    /// Opens a connection and returns the host's end.
     #[must_use]
     pub fn dial(&self) -> Rc<Pipe> {
         let pipe = Rc::new(Pipe::new());
@@ -53,7 +53,7 @@ impl StillEnv {
         pipe
     }
 
-    /// The number of the next connection that nobody has accepted.
+    /// Accepts the next pending connection and returns its index.
     fn accept(&self) -> Option<usize> {
         let next = self.0.accepted.get();
         if next == self.0.pipes.borrow().len() {
@@ -71,7 +71,7 @@ impl StillEnv {
         tasks.retain_mut(|task| task.as_mut().poll(&mut cx).is_pending());
     }
 
-    /// Takes turns until `future` has ended.
+    /// Polls `future` and all tasks until `future` completes.
     pub fn run<F: Future>(&self, future: F) -> F::Output {
         let mut future = pin!(future);
         let mut cx = Context::from_waker(Waker::noop());
@@ -119,7 +119,7 @@ impl Rng for StillEnv {
 impl Net for StillEnv {
     type Stream = PipeEnd;
     type Listener = StillListener;
-    /// The number of the connection.
+    /// The index of the connection.
     type Accepted = usize;
 
     fn listen(&self, _: SocketAddr) -> Result<StillListener, NetError> {

@@ -1,4 +1,4 @@
-//! Connections that are two vectors each, made large enough beforehand, and the mesh of a node with one reactor.
+//! Connections backed by two preallocated vectors each, and the mesh of a single-reactor node.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -12,18 +12,18 @@ use ashlar_env::{Listener, Mesh, ReactorId, Stream};
 
 use super::StillEnv;
 
-/// Where a server listens and hosts come from.
+/// The address of both the server and its hosts.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
-/// Bytes on the way in each direction, at most.
+/// Maximum number of bytes buffered in each direction.
 const DIRECTION_BYTES: usize = 16 << 20;
 
-/// One connection, as its host holds it.
+/// The host's end of a connection.
 pub struct Pipe {
-    /// What the host has sent and the server has not received.
+    /// Bytes that the host has sent.
     pub to_server: RefCell<Vec<u8>>,
-    /// How much of it the server has received already.
+    /// Length of the prefix of `to_server` that the server has received.
     taken: Cell<usize>,
-    /// What the server has sent.
+    /// Bytes that the server has sent.
     pub to_host: RefCell<Vec<u8>>,
 }
 
@@ -34,7 +34,7 @@ impl Pipe {
     }
 }
 
-/// The listener.
+/// The listener of a [`StillEnv`].
 pub struct StillListener(pub(super) StillEnv);
 
 impl Listener for StillListener {
@@ -85,7 +85,7 @@ impl Stream for PipeEnd {
         let mut bytes = self.0.to_host.borrow_mut();
         let before = bytes.len();
         for buf in bufs {
-            // Room that was made once is kept: growing would be counted as the server's doing.
+            // Never grow the vector: that allocation would be attributed to the server.
             let room = bytes.capacity() - bytes.len();
             bytes.extend_from_slice(&buf[..buf.len().min(room)]);
         }
@@ -95,7 +95,7 @@ impl Stream for PipeEnd {
     fn shutdown(&self) {}
 }
 
-/// The mesh of a node with one reactor, which never needs it.
+/// The mesh of a single-reactor node, which never carries a message.
 #[derive(Clone)]
 pub struct SingleReactorMesh;
 
