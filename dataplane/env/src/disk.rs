@@ -71,12 +71,32 @@ pub struct DiskExtent {
     pub allocated: bool,
 }
 
+/// The space of a sparse file and of the file system that holds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileSpace {
+    /// Bytes of the file system that are allocated to the file.
+    pub allocated_bytes: u64,
+    /// Bytes of the file system that are free. Quotas may allow less.
+    pub free_bytes: u64,
+    /// The size of the file system, in bytes.
+    pub total_bytes: u64,
+}
+
+/// The current state of the storage below a device; see [`Disk::probe`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskProbe {
+    /// Its size in bytes. Less than [`DiskInfo::size_bytes`] if it has shrunk since it was opened.
+    pub size_bytes: u64,
+    /// `None` unless the device is a file on a file system that reports its free space.
+    pub file: Option<FileSpace>,
+}
+
 /// A block device, owned by one reactor.
 ///
 /// The operation owns the buffer until it completes: a future dropped early does not stop a write. Operations
 /// issued together may take effect in any order. Ranges must be multiples of [`DiskInfo::block_bytes`].
 pub trait Disk: 'static {
-    /// The device's present properties. The size changes by [`Self::resize`].
+    /// The device's present properties. The size changes by [`Self::resize`] and [`Self::probe`].
     fn info(&self) -> DiskInfo;
 
     /// Fills `buf` (its whole length) from `start`.
@@ -126,6 +146,25 @@ pub trait Disk: 'static {
         free: bool,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static;
+
+    /// Allocates space for `range` without changing its contents, so that the next write to each of its
+    /// blocks does not run out of space. Succeeds without allocating if the device cannot preallocate.
+    ///
+    /// # Errors
+    /// [`DiskError::NoSpace`] if the file system is full or a quota is reached. Part of the range may be
+    /// allocated then.
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let _ = range;
+        ready(Ok(()))
+    }
+
+    /// Queries the storage below the device. If it has grown, [`Self::info`] reports the new size afterwards.
+    ///
+    /// # Errors
+    /// The query failed. The device is not latched.
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        ready(Ok(DiskProbe { size_bytes: self.info().size_bytes, file: None }))
+    }
 
     /// What of `range` has space below: extents one after the other from its start, at least one, at most
     /// [`crate::volume::EXTENTS_MAX`]. They may end before the range does, where more would take too long. A device

@@ -92,7 +92,9 @@ impl Op {
             // What a failed sync leaves behind is unknown, whatever the reason.
             (Kind::Sync, _) => target.latch(what("flushing")),
             // It may be what became of earlier writes, which were acknowledged: the next flush would not tell of it again.
-            (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG) if target.is_cached() => {
+            (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG)
+                if target.is_cached() && !target.reserves_on_write =>
+            {
                 target.latch(format!("{}; earlier writes may be lost, too", what("writing")))
             }
             (_, libc::ENOSPC | libc::EDQUOT | libc::EFBIG) => DiskError::NoSpace,
@@ -100,7 +102,7 @@ impl Op {
             (Kind::Allocate { .. }, libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL | libc::ENODEV) => {
                 DiskError::Unsupported
             }
-            (Kind::Allocate { .. }, _) => target.latch(what("freeing")),
+            (Kind::Allocate { .. }, _) => target.latch(what("allocating or freeing space of")),
             (Kind::Write(_), _) => target.latch(what("writing")),
         }))
     }
@@ -277,6 +279,12 @@ mod tests {
             assert!(matches!(end(&target, WRITE, errno), Err(DiskError::Medium(_))));
             assert!(matches!(target.check_writable(), Err(DiskError::Latched(_))));
         }
+        let local =
+            Target::new(Arc::new(Shared { memory_align_bytes: 1, reserves_on_write: true, ..shared() }));
+        for errno in [libc::ENOSPC, libc::EDQUOT] {
+            assert_eq!(end(&local, WRITE, errno), Err(DiskError::NoSpace));
+        }
+        assert_eq!(local.check_writable(), Ok(()));
         let memory = Shared { memory_align_bytes: 1, is_memory: true, ..shared() };
         assert_eq!(end(&Target::new(Arc::new(memory)), WRITE, libc::ENOSPC), Err(DiskError::NoSpace));
     }

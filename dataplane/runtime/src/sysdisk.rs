@@ -36,13 +36,32 @@ pub(crate) fn direct_alignment(file: &File) -> io::Result<Option<(u32, u32)>> {
     Ok(Some((stat.stx_dio_mem_align, stat.stx_dio_offset_align)))
 }
 
-/// Whether a file's data lie in memory, and nowhere else.
-pub(crate) fn is_in_memory(file: &File) -> bool {
+/// Returns the magic number of the file system that holds `file`.
+fn file_system(file: &File) -> Option<libc::c_long> {
     // SAFETY: all zeros is a valid `statfs`.
     let mut stat: libc::statfs = unsafe { std::mem::zeroed() };
     // SAFETY: `stat` is valid for the write.
     let told = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut stat) } == 0;
-    told && stat.f_type == libc::TMPFS_MAGIC
+    told.then_some(stat.f_type)
+}
+
+/// Whether a file's data lie in memory, and nowhere else.
+pub(crate) fn is_in_memory(file: &File) -> bool {
+    file_system(file) == Some(libc::TMPFS_MAGIC)
+}
+
+/// Returns true if the file system reserves space when a buffered write enters the page cache, so that
+/// `ENOSPC` from `write` concerns only that write. NFS and FUSE also report failed writeback that way.
+pub(crate) fn reserves_on_write(file: &File) -> bool {
+    const ZFS_SUPER_MAGIC: libc::c_long = 0x2fc1_2fc1;
+    let known = [
+        libc::EXT4_SUPER_MAGIC,
+        libc::XFS_SUPER_MAGIC,
+        libc::BTRFS_SUPER_MAGIC,
+        libc::F2FS_SUPER_MAGIC,
+        ZFS_SUPER_MAGIC,
+    ];
+    file_system(file).is_some_and(|magic| known.contains(&magic))
 }
 
 /// Frees a range of a file; the file keeps its size.
@@ -99,12 +118,16 @@ fn seek(file: &File, from: u64, kind: libc::c_int) -> io::Result<Option<u64>> {
 /// # Errors
 /// The directory cannot be opened or asked.
 pub fn free_bytes(folder: &Path) -> io::Result<u64> {
-    let folder = File::open(folder)?;
+    free_and_total_bytes(&File::open(folder)?).map(|(free_bytes, _)| free_bytes)
+}
+
+/// Returns the bytes that are free for ordinary users in the file system that holds `file`, and its size.
+pub(crate) fn free_and_total_bytes(file: &File) -> io::Result<(u64, u64)> {
     // SAFETY: all zeros is a valid `statvfs`.
     let mut stat: libc::statvfs = unsafe { std::mem::zeroed() };
     // SAFETY: `stat` is valid for the write.
-    check(unsafe { libc::fstatvfs(folder.as_raw_fd(), &raw mut stat) })?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    check(unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut stat) })?;
+    Ok((stat.f_bavail.saturating_mul(stat.f_frsize), stat.f_blocks.saturating_mul(stat.f_frsize)))
 }
 
 /// The geometry of a block device.

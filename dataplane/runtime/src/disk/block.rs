@@ -54,6 +54,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
         name: path.display().to_string(),
         is_block: true,
         is_memory: false,
+        reserves_on_write: false,
         block_bytes,
         // Buffers and windows of them are at least that aligned when their data is of whole blocks.
         memory_align_bytes: block_bytes,

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::future::Future;
 use std::ops::Deref;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, MAX_BYTES, PoolPlan};
 use ashlar_env::copies::{self, CopyPath};
-use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, DiskProbe, Durability, FileSpace};
 use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
@@ -21,6 +21,7 @@ use super::{check_range, identity};
 use crate::engine::Engine;
 use crate::helper;
 use crate::op::{Held, Kind, Op};
+use crate::reply::aside;
 use crate::ring::Run;
 use crate::sysdisk;
 
@@ -37,6 +38,9 @@ pub(crate) struct Shared {
     /// Whether it is a file whose data lie in memory. What is asked of it is done by the call itself: io_uring leaves it to
     /// threads of the kernel, which take longer to wake than to copy, and may need the reactor's core.
     pub(crate) is_memory: bool,
+    /// True if `ENOSPC` from a buffered write says nothing about earlier writes; see
+    /// [`sysdisk::reserves_on_write`].
+    pub(crate) reserves_on_write: bool,
     /// Alignment of transfers on the device, in bytes.
     pub(crate) block_bytes: u32,
     /// Alignment of transfers in memory, in bytes.
@@ -50,7 +54,7 @@ pub(crate) struct Shared {
     /// Whether punching a hole is certain to leave zeros.
     pub(crate) discard_zeroes: bool,
     pub(crate) size_bytes: AtomicU64,
-    /// What the device was found not to know: [`NO_PUNCH`], [`NO_ZERO_RANGE`].
+    /// What the device was found not to know: [`NO_PUNCH`], [`NO_ZERO_RANGE`], [`NO_PREALLOCATE`].
     pub(crate) lacks: AtomicU8,
     /// The first failure to write or flush.
     pub(crate) failure: OnceLock<String>,
@@ -58,6 +62,7 @@ pub(crate) struct Shared {
 
 const NO_PUNCH: u8 = 1;
 const NO_ZERO_RANGE: u8 = 2;
+const NO_PREALLOCATE: u8 = 4;
 
 impl Shared {
     pub(crate) fn info(&self) -> DiskInfo {
@@ -104,6 +109,22 @@ impl Shared {
         if self.read_only { Err(DiskError::ReadOnly) } else { Ok(()) }
     }
 
+    /// Implements [`Disk::probe`]. May block on a network file system.
+    fn probe(&self) -> std::io::Result<DiskProbe> {
+        let (bytes, file) = if self.is_block {
+            (super::block::size_bytes(&self.file)?, None)
+        } else {
+            let metadata = self.file.metadata()?;
+            let (free_bytes, total_bytes) = sysdisk::free_and_total_bytes(&self.file)?;
+            let space = FileSpace { allocated_bytes: metadata.blocks() * 512, free_bytes, total_bytes };
+            // A file system without a limit (ramfs, some FUSE drivers) reports a size of 0.
+            (metadata.len(), (total_bytes > 0).then_some(space))
+        };
+        let size_bytes = bytes - bytes % u64::from(self.block_bytes);
+        self.size_bytes.fetch_max(size_bytes, Ordering::Relaxed);
+        Ok(DiskProbe { size_bytes, file })
+    }
+
     pub(crate) fn check_range(&self, start: u64, len: u64) -> Result<(), DiskError> {
         check_range(start, len, self.block_bytes, self.size_bytes.load(Ordering::Relaxed))
     }
@@ -118,6 +139,7 @@ impl Shared {
             name: "disk".into(),
             is_block: false,
             is_memory: false,
+            reserves_on_write: false,
             block_bytes: 512,
             memory_align_bytes: 512,
             physical_block_bytes: 4096,
@@ -389,6 +411,36 @@ impl Disk for KernelDisk {
             }
             disk.zero(range, free).await?;
             if durability == Durability::Fua { disk.sync().await } else { Ok(()) }
+        }
+    }
+
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let disk = self.clone();
+        async move {
+            disk.shared.check_writable()?;
+            disk.shared.check_range(range.start, range.len)?;
+            // On tmpfs, preallocation would take memory for data that may never be written.
+            if range.len == 0 || disk.shared.is_block || disk.shared.is_memory {
+                return Ok(());
+            }
+            match disk.allocate(0, NO_PREALLOCATE, range).await {
+                Err(DiskError::Unsupported) => Ok(()),
+                result => result,
+            }
+        }
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        let shared = Arc::clone(&self.shared.0);
+        // The kernel answers from memory for block devices and local file systems. A network file system may
+        // hang, so it gets its own thread: on the shared helper thread it would delay other devices.
+        let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
+        let probe = move || shared.probe().map_err(|error| refused(&shared, &error));
+        async move {
+            if is_local {
+                return probe();
+            }
+            aside(probe).await.unwrap_or_else(|_| Err(DiskError::Medium("cannot start a thread".into())))
         }
     }
 

@@ -17,7 +17,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use ashlar_env::buf::{Buf, BufMut};
-use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, DiskProbe, Durability};
 use ashlar_env::overlay::Overlaid;
 use ashlar_env::units::ByteRange;
 
@@ -205,6 +205,14 @@ impl Disk for Device {
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         pass!(self, disk => disk.write_zeroes(range, free, durability))
+    }
+
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        pass!(self, disk => disk.preallocate(range))
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        pass!(self, disk => disk.probe())
     }
 
     fn allocation(

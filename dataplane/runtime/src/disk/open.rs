@@ -425,18 +425,22 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
     let unit = u32::try_from(metadata.blksize()).unwrap_or(BLOCK_MAX_BYTES).clamp(block_bytes, 1 << 20);
     // A hole beyond the end changes nothing, and tells whether there can be holes.
     let is_memory = sysdisk::is_in_memory(&file);
+    let reserves_on_write = sysdisk::reserves_on_write(&file);
     let frees = !options.read_only && sysdisk::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
     Ok(OpenDevice::shared(Arc::new(Shared {
         file,
         name: path.display().to_string(),
         is_block: false,
         is_memory,
+        reserves_on_write,
         block_bytes,
         memory_align_bytes,
         physical_block_bytes: unit.min(BLOCK_MAX_BYTES).max(block_bytes),
         // The file system's own data about the file waits in memory for a flush, whatever the disk does.
         volatile_cache: true,
-        forgets_fua: false,
+        // A buffered write with `RWF_DSYNC` can fail for itself or for the writeback of earlier ones. A
+        // separate flush tells the two apart, so that a full file system does not latch the device.
+        forgets_fua: direct.is_none() && reserves_on_write,
         read_only: options.read_only,
         discard_granularity_bytes: if frees { unit } else { 0 },
         discard_zeroes: frees,

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::buf::{Buf, BufMut, MAX_BYTES};
-use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_nvme::{NamespaceInfo, Operation, PassthroughCommand, pieces};
 
@@ -238,6 +238,10 @@ impl Disk for PassthroughDisk {
             disk.zero(range, free, durability).await?;
             make_durable(&disk, disk.shared().forgets_fua, durability).await
         }
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        self.block.probe()
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
