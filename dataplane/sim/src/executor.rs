@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-use crate::disk::{DiskGeometry, DiskId, DiskImage};
+use crate::disk::{Allocator, DiskGeometry, DiskId, DiskImage, FileSystem};
 use crate::event::Kind;
 use crate::faults::{DiskFaults, Policy, Profile};
 use crate::marks::Marks;
@@ -416,6 +416,20 @@ impl Control {
     /// Limits further allocation on `disk` to `bytes`. `None` removes the limit.
     pub fn limit_disk(&self, disk: DiskId, bytes: Option<u64>) {
         self.world.disks.borrow_mut().limit(disk, bytes);
+    }
+
+    /// Makes the blank `disk` a sparse file on a file system of `total_bytes`.
+    pub fn put_on_file_system(&self, disk: DiskId, allocator: Allocator, total_bytes: u64) {
+        self.world.disks.borrow_mut().media(disk).file_system = Some(FileSystem::new(allocator, total_bytes));
+    }
+
+    /// Lets other files take all free space of the file system below `disk`, or deletes those files.
+    ///
+    /// # Panics
+    /// If `disk` is not on a file system.
+    pub fn set_file_system_full(&self, disk: DiskId, is_full: bool) {
+        let mut disks = self.world.disks.borrow_mut();
+        disks.media(disk).file_system.as_mut().expect("the disk is on a file system").set_full(is_full);
     }
 
     /// Crashes a node: its environment becomes inert, and its tasks are dropped without cleanup.

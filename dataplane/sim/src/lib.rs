@@ -44,7 +44,7 @@ pub mod scenario;
 pub mod still;
 mod world;
 
-pub use disk::{DiskGeometry, DiskId, DiskImage, SimDisk};
+pub use disk::{Allocator, DiskGeometry, DiskId, DiskImage, SimDisk};
 pub use event::{Event, EventLog, Kind};
 pub use executor::{Control, Crash, Failure, Report, Sim};
 pub use faults::{DiskFaults, Profile};

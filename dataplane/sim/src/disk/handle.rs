@@ -1,18 +1,18 @@
 //! An open disk: operations with their time.
 
 use std::cell::RefCell;
-use std::future::Future;
+use std::future::{Future, ready};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::overlay::{Overlaid, Overlay};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut};
 
-use super::DiskId;
 use super::media::{Content, InFlight, Mischief};
+use super::{DiskId, FileSystem};
 use crate::event::Kind;
 use crate::faults::DiskFaults;
 use crate::node::SimEnv;
@@ -269,6 +269,24 @@ impl SimDisk {
         });
     }
 
+    /// Applies `act` to the file system below the disk; `None` if there is none.
+    fn in_file_system<T>(&self, act: impl FnOnce(&mut FileSystem) -> T) -> Option<T> {
+        self.world().disks.borrow_mut().media(self.id).file_system.as_mut().map(act)
+    }
+
+    /// Fails a write for lack of space. Any of its sectors may have been written.
+    fn run_out_of_space(&self, change: Change) -> Operation<()> {
+        let course = self.course();
+        let operation = course.operation;
+        let write = InFlight { first: change.first, contents: change.contents, fua: change.fua };
+        self.world().disks.borrow_mut().media(self.id).take_off(operation, write);
+        let land = move |disk: &Self| {
+            disk.world().disks.borrow_mut().media(disk.id).land_some(operation);
+            Err(DiskError::NoSpace)
+        };
+        self.run(course, land, |_| ())
+    }
+
     fn sectors(&self, start: u64, len: u64) -> (u64, u64) {
         let size = self.world().disks.borrow_mut().media(self.id).sector_bytes();
         (start / size, len / size)
@@ -327,7 +345,11 @@ impl Disk for SimDisk {
         let (first, _) = self.sectors(start, 0);
         let contents = self.world().disks.borrow_mut().media(self.id).contents(&data);
         let fua = durability == Durability::Fua;
-        self.change(Change { first, contents, fua, digest: digest(&data) })
+        let change = Change { first, contents, fua, digest: digest(&data) };
+        match self.in_file_system(|below| below.write(&(start..start + data.len() as u64))) {
+            Some(Err(_)) => self.run_out_of_space(change),
+            _ => self.change(change),
+        }
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
@@ -369,6 +391,7 @@ impl Disk for SimDisk {
             return self.fail(error);
         }
         let (first, count) = self.sectors(range.start, range.len);
+        self.in_file_system(|below| below.discard(&(range.start..range.end())));
         let contents = self.world().disks.borrow_mut().media(self.id).discarded(first, count);
         self.change(Change { first, contents, fua: false, digest: 0 })
     }
@@ -388,6 +411,24 @@ impl Disk for SimDisk {
         let (first, count) = self.sectors(range.start, range.len);
         let contents = vec![None; count as usize];
         self.change(Change { first, contents, fua: durability == Durability::Fua, digest: 0 })
+    }
+
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        let allocated = self.in_file_system(|below| below.preallocate(&(range.start..range.end())));
+        let operation = allocated.map(|allocated| self.end(allocated));
+        async move {
+            match operation {
+                Some(operation) => operation.await,
+                None => Ok(()),
+            }
+        }
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        ready(Ok(DiskProbe {
+            size_bytes: self.info().size_bytes,
+            file: self.in_file_system(|below| below.space()),
+        }))
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {

@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use ashlar_env::disk::{DiskError, DiskInfo};
 
-use super::{DiskGeometry, DiskImage};
+use super::{DiskGeometry, DiskImage, FileSystem};
 use crate::executor::Crash;
 use crate::faults::DiskFaults;
 use crate::marks::Marks;
@@ -64,6 +64,8 @@ pub(crate) struct Media {
     /// Why the medium takes no more writes.
     pub broken: Option<String>,
     limit_sectors: Option<u64>,
+    /// The file system that holds it, if it is a sparse file.
+    pub file_system: Option<FileSystem>,
 }
 
 impl Media {
@@ -87,6 +89,7 @@ impl Media {
             next_operation: 0,
             broken: None,
             limit_sectors: None,
+            file_system: None,
         }
     }
 

@@ -15,7 +15,8 @@
 //!
 //! **Errors the device admits.** Unreadable sectors, until written again. A failing write, of which any part
 //! may have happened, or a failing flush: the handle latches, and so does the medium, where the profile says
-//! that it stays. A full disk. Slow operations.
+//! that it stays. A full disk. A full file system below the disk ([`Allocator`]): any part of the refused write
+//! may have happened, and nothing latches. Slow operations.
 //!
 //! **Errors it does not admit.** Lost, misdirected and rotten writes lie over the right data as an overlay, so
 //! that a test can heal them. A misdirected read gives what lies elsewhere, once. A lying flush moves nothing. None of these is part of `Profile::swarm`: they are
@@ -23,6 +24,7 @@
 //!
 //! **Discard** of a device that does not promise zeros leaves old data, zeros or garbage, sector by sector.
 
+mod file_system;
 mod handle;
 mod media;
 
@@ -34,6 +36,8 @@ use crate::node::NodeId;
 use crate::rng::digest;
 use crate::world::World;
 
+pub use file_system::Allocator;
+pub(crate) use file_system::FileSystem;
 pub use handle::SimDisk;
 use media::Media;
 
