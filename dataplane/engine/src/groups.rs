@@ -115,6 +115,19 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.pool().add(store).await
     }
 
+    /// Calls [`ChunkStore::refresh`] for a store of the pool, and scales its reserve if it has grown.
+    ///
+    /// # Errors
+    /// See [`ChunkStore::refresh`].
+    pub async fn refresh(&self, store: &ChunkStore<E, D>, size_bytes_min: u64) -> Result<(), StoreError> {
+        let slots = store.info().slots;
+        let refreshed = store.refresh(size_bytes_min).await;
+        if store.info().slots != slots {
+            store.set_reserve(reserve_slots(store.info().slots));
+        }
+        refreshed
+    }
+
     /// The devices.
     ///
     /// # Panics

@@ -81,6 +81,9 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
         LaneError::Log(LogError::Failed(ShardError { error: StoreError::Disk(DiskError::Gone), .. })) => {
             DiskError::Gone
         }
+        LaneError::Log(LogError::Failed(ShardError {
+            error: StoreError::Disk(DiskError::NoSpace), ..
+        })) => DiskError::NoSpace,
         LaneError::Log(error) => DiskError::Latched(error.to_string()),
         error => DiskError::Medium(error.to_string()),
     }

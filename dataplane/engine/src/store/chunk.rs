@@ -54,6 +54,8 @@ pub(crate) struct Held {
     /// Where the next append begins, those in flight included; `None` where that is not known: the chunk was open when
     /// the store was opened.
     end: Cell<Option<u32>>,
+    /// The offset of the first append that ran out of space. The chunk has a gap there and takes no more.
+    gap: Cell<Option<u32>>,
     /// Offset and length of the last append.
     last: Cell<(u32, u32)>,
     /// Where the appends in flight begin.
@@ -88,6 +90,7 @@ impl Held {
             state: Cell::new(state),
             fence: Cell::new(fence),
             end: Cell::new(end),
+            gap: Cell::new(None),
             last: Cell::default(),
             appending: RefCell::default(),
             reading: Cell::new(0),
@@ -135,6 +138,7 @@ impl Held {
         let Some(end) = self.end.get().filter(|_| epoch == self.label.epoch) else {
             return Err(StoreError::Sealed);
         };
+        self.check_written(u32::MAX)?;
         if len > 0 && (offset, len) == self.last.get() {
             return Ok(Claim::Repeated);
         }
@@ -149,6 +153,11 @@ impl Held {
         self.last.set((offset, len));
         self.appending.borrow_mut().push(offset);
         Ok(Claim::Write)
+    }
+
+    /// Fails if an append that begins below byte `end` ran out of space.
+    fn check_written(&self, end: u32) -> Result<(), StoreError> {
+        if self.gap.get().is_some_and(|gap| gap < end) { Err(DiskError::NoSpace.into()) } else { Ok(()) }
     }
 
     fn appended(&self, offset: u32) {
@@ -243,22 +252,22 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     /// The device that has it, and where its data begin there, in bytes.
     pub(crate) fn at(&self) -> (uuid::Uuid, u64) {
-        (self.store.superblock.device, self.held.data_start)
+        (self.store.superblock.get().device, self.held.data_start)
     }
 
     pub(crate) fn align_bytes(&self) -> u32 {
-        self.store.superblock.geometry.align_bytes
+        self.store.superblock.get().geometry.align_bytes
     }
 
     fn claim(&self, epoch: Epoch, offset: u32, data: &[Buf]) -> Result<Claim, StoreError> {
-        let align = self.store.superblock.geometry.align_bytes as usize;
+        let align = self.store.superblock.get().geometry.align_bytes as usize;
         self.store.device.check()?;
         if data.iter().any(|piece| !piece.len().is_multiple_of(align)) {
             return Err(StoreError::OutOfRange);
         }
         let len: usize = data.iter().map(|piece| piece.len()).sum();
         let len = u32::try_from(len).map_err(|_| StoreError::OutOfRange)?;
-        self.held.claim(epoch, offset, len, self.store.superblock.geometry.chunk_bytes())
+        self.held.claim(epoch, offset, len, self.store.superblock.get().geometry.chunk_bytes())
     }
 
     /// [`Chunk::append`]
@@ -279,13 +288,17 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
                 Claim::Nothing => Ok(()),
                 Claim::Write => {
                     let written = write_pieces(&store, held.data_start + u64::from(offset), data).await;
+                    if written == Err(DiskError::NoSpace.into()) {
+                        held.gap.set(Some(held.gap.get().map_or(offset, |gap| gap.min(offset))));
+                        store.backing.note_no_space();
+                    }
                     held.appended(offset);
                     written
                 }
                 Claim::Repeated => {
                     let ended = || !held.appending.borrow().contains(&offset);
                     held.changed.until(&store.carrier, ended).await;
-                    store.device.check()
+                    store.device.check().and(held.check_written(offset + 1))
                 }
             }
         })
@@ -293,7 +306,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     /// [`Chunk::seal`]
     pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> Carried<Result<(), StoreError>> {
-        self.seal_now(self.held.admit(epoch), seal)
+        self.seal_as(self.held.admit(epoch), seal, epoch == self.held.label.epoch)
     }
 
     /// [`Chunk::seal`], if the writer was `admitted`.
@@ -302,12 +315,22 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         admitted: Result<(), StoreError>,
         seal: Seal,
     ) -> Carried<Result<(), StoreError>> {
+        self.seal_as(admitted, seal, true)
+    }
+
+    /// Seals the chunk. `is_writer` is false for recovery, which has read and verified what it seals.
+    fn seal_as(
+        &self,
+        admitted: Result<(), StoreError>,
+        seal: Seal,
+        is_writer: bool,
+    ) -> Carried<Result<(), StoreError>> {
         let held = Rc::clone(&self.held);
         let claimed = admitted.and_then(|()| self.claim_seal(seal));
         let store = Rc::clone(&self.store);
         self.store.carrier.run(async move {
             match claimed? {
-                Some(before) => write_seal(&store, &held, seal, before).await,
+                Some(before) => write_seal(&store, &held, seal, before, is_writer).await,
                 None => await_seal(&store, &held, seal).await,
             }
         })
@@ -316,7 +339,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     /// Closes the chunk. Its state before; `None` where it is being sealed so, or is already.
     fn claim_seal(&self, seal: Seal) -> Result<Option<State>, StoreError> {
         let before = self.held.state.get();
-        if !self.held.may_seal(seal, self.store.superblock.geometry.chunk_bytes())? {
+        if !self.held.may_seal(seal, self.store.superblock.get().geometry.chunk_bytes())? {
             return Ok(None);
         }
         self.store.device.check()?;
@@ -327,7 +350,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     /// The range as the device has it, if the chunk has it.
     fn locate(&self, offset: u32, len: usize) -> Result<u64, StoreError> {
-        let geometry = &self.store.superblock.geometry;
+        let geometry = &self.store.superblock.get().geometry;
         let align = geometry.align_bytes;
         let readable = match self.held.state.get() {
             State::Open | State::Copying | State::Sealing(_) => geometry.chunk_bytes(),
@@ -384,7 +407,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 
     fn place(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
-        std::future::ready(Some((self.store.superblock.device, self.held.slot)))
+        std::future::ready(Some((self.store.superblock.get().device, self.held.slot)))
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -431,14 +454,18 @@ async fn all<F: Future<Output = Result<(), StoreError>>>(
     .await
 }
 
-async fn write_seal<E, D: Disk>(
+async fn write_seal<E: Env, D: Disk>(
     store: &Inner<E, D>,
     held: &Held,
     seal: Seal,
     before: State,
+    is_writer: bool,
 ) -> Result<(), StoreError> {
     held.changed.until(&store.carrier, || !held.is_appending()).await;
-    let written = store.write_header(held.slot, Content::Sealed(held.label, seal)).await;
+    let written = match held.check_written(seal.length) {
+        Err(error) if is_writer => Err(error),
+        _ => store.write_header(held.slot, Content::Sealed(held.label, seal)).await,
+    };
     match written {
         Ok(()) => {
             held.state.set(State::Sealed(seal));
@@ -446,7 +473,7 @@ async fn write_seal<E, D: Disk>(
             held.fence.set(store.fences.get(held.label.id.lane.group));
         }
         Err(_) => {
-            // The store has failed: the chunk is read on, and not appended to.
+            // The store has failed, or the chunk has a gap: it is read on, and not appended to.
             held.end.set(None);
             held.state.set(before);
         }
@@ -464,6 +491,6 @@ async fn await_seal<E, D: Disk>(store: &Inner<E, D>, held: &Held, seal: Seal) ->
     match held.state.get() {
         State::Sealed(_) => Ok(()),
         State::Deleting | State::Deleted => Err(StoreError::NotFound),
-        _ => store.device.check().and(Err(StoreError::Sealed)),
+        _ => store.device.check().and(held.check_written(seal.length)).and(Err(StoreError::Sealed)),
     }
 }

@@ -74,8 +74,12 @@ impl<D: Disk> Device<D> {
         self.gone.get()
     }
 
-    /// Takes note of an error after which nothing more is written.
+    /// Takes note of an error after which nothing more is written. Running out of space is not one: every
+    /// write of a store is durable on its own, so the error concerns only the write that got it.
     pub fn fail(&self, error: &DiskError) {
+        if *error == DiskError::NoSpace {
+            return;
+        }
         if *error == DiskError::Gone && !self.is_failed() {
             self.gone.set(true);
         }
@@ -97,6 +101,8 @@ impl<D: Disk> Device<D> {
             && let Err(error) = self.disk.flush().await
         {
             self.fail(&error);
+            // After a failed flush the state of earlier writes is unknown, whatever the cause.
+            self.latch(error);
         }
     }
 
@@ -115,12 +121,5 @@ impl<D: Disk> Device<D> {
         let mut page = self.pages.alloc(PAGE_BYTES as usize).await;
         page.fill(0);
         page
-    }
-
-    /// Writes both copies durably, `first` before the other.
-    pub async fn write_pair(&self, start: u64, first: Side, page: BufMut) -> Result<(), StoreError> {
-        let page = page.freeze();
-        self.write(first.at(start), page.clone()).await?;
-        self.write(first.other().at(start), page).await
     }
 }

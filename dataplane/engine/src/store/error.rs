@@ -111,9 +111,9 @@ pub enum OpenError {
         /// those, as bits
         bits: u64,
     },
-    /// smaller than when it was formatted
+    /// smaller than when it was formatted or last grown
     #[error(
-        "the device has {size_bytes} bytes and had {formatted_bytes} when it was formatted: its end is missing. \
+        "the device has {size_bytes} bytes and had {formatted_bytes} when it was last used: it has shrunk, and its end is missing. \
          Nothing was changed; give it its size back"
     )]
     Truncated {

@@ -18,6 +18,7 @@
 //!   (reads excepted).
 //! * When [`Chunks::fence`] has ended, no append of an older writer is in flight, and none is accepted.
 //! * The first failed write or flush latches the store: whatever changes it is refused from then on, reads go on.
+//!   Running out of space below the device is not such a failure; see `backing`.
 //!
 //! **Crashes**, at any point of
 //!
@@ -41,12 +42,14 @@
 //! data were discarded, where the device can do that: one discard at a time, in the background. [`StoreInfo::free`] counts
 //! all of them from the moment the deletion is durable.
 
+mod backing;
 mod carry;
 mod chunk;
 mod device;
 mod error;
 mod fences;
 pub mod format;
+mod grow;
 mod open;
 pub mod pool;
 mod prepare;
@@ -61,6 +64,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_env::buf::BufMut;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
@@ -68,6 +72,8 @@ use self::format::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::awake::{awake, before};
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentKind};
+pub use backing::BackingReport;
+use backing::{Backing, Priority};
 use carry::{Carried, Carrier};
 pub use chunk::LocalChunk;
 use chunk::{Held, State};
@@ -97,7 +103,11 @@ impl<E, D> Clone for ChunkStore<E, D> {
 pub(crate) struct Inner<E, D> {
     env: E,
     device: Device<D>,
-    superblock: Superblock,
+    /// Only the size and the number of slots ever change; see [`grow`].
+    superblock: Cell<Superblock>,
+    backing: Backing,
+    /// True while [`ChunkStore::refresh`] runs.
+    refreshing: Cell<bool>,
     report: OpenReport,
     /// Slots that only [`Chunks::create_reserved`] may take, and how many there are to be: where fewer were free, or checkpoints have
     /// taken some, those freed next are kept as well.
@@ -117,18 +127,25 @@ pub(crate) struct Inner<E, D> {
     released: Waiters,
 }
 
-impl<E, D: Disk> Inner<E, D> {
+impl<E: Env, D: Disk> Inner<E, D> {
+    /// Writes both copies of a header or fence page durably, `first` before the other.
+    async fn write_pair(&self, start: u64, first: Side, page: BufMut) -> Result<(), StoreError> {
+        let page = page.freeze();
+        self.write_metadata(first.at(start), &page).await?;
+        self.write_metadata(first.other().at(start), &page).await
+    }
+
     /// Writes both headers of a slot durably.
     async fn write_header(&self, slot: u32, content: Content) -> Result<(), StoreError> {
         let mut page = self.device.page().await;
         self.sequence.set(self.sequence.get() + 1);
         let header =
-            SlotHeader { device: self.superblock.device, slot, sequence: self.sequence.get(), content };
+            SlotHeader { device: self.superblock.get().device, slot, sequence: self.sequence.get(), content };
         let bytes = header.encode();
         page[..bytes.len()].copy_from_slice(&bytes);
         let second_first = self.table.borrow_mut().second_first.remove(&slot);
         let first = if second_first { Side::B } else { Side::A };
-        self.device.write_pair(self.superblock.geometry.slot_start(slot), first, page).await
+        self.write_pair(self.superblock.get().geometry.slot_start(slot), first, page).await
     }
 
     /// Makes entry `at` of the fences durable.
@@ -136,11 +153,11 @@ impl<E, D: Disk> Inner<E, D> {
         let fences = &self.fences;
         fences.written.until(&self.carrier, || !fences.writing.replace(true)).await;
         let mut outcome = self.device.check();
-        if let (Ok(()), Some(draft)) = (&outcome, fences.draft(at, self.superblock.device)) {
+        if let (Ok(()), Some(draft)) = (&outcome, fences.draft(at, self.superblock.get().device)) {
             let mut bytes = self.device.page().await;
             draft.page.encode((&mut bytes[..]).try_into().expect("a page is a page"));
-            let start = self.superblock.geometry.fence_page_start(draft.page.page);
-            outcome = self.device.write_pair(start, draft.first, bytes).await;
+            let start = self.superblock.get().geometry.fence_page_start(draft.page.page);
+            outcome = self.write_pair(start, draft.first, bytes).await;
             if outcome.is_ok() {
                 fences.settle(draft.page);
             }
@@ -159,13 +176,13 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// The device's identity.
     #[must_use]
     pub fn device(&self) -> Uuid {
-        self.inner.superblock.device
+        self.inner.superblock.get().device
     }
 
     /// The cluster it belongs to.
     #[must_use]
     pub fn cluster(&self) -> Uuid {
-        self.inner.superblock.cluster
+        self.inner.superblock.get().cluster
     }
 
     /// What was found when the store was opened.
@@ -217,13 +234,21 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Changes how many slots are kept for [`Chunks::create_reserved`].
     pub fn set_reserve(&self, slots: u32) {
         self.inner.reserve_slots_wanted.set(slots);
-        self.inner.reserve_slots.set(slots.min(self.free_with_reserve()));
+        self.inner.reserve_slots.set(slots.min(self.inner.table.borrow().available() as u32));
     }
 
-    /// Free slots, the reserve included.
+    /// Free slots, the reserve included. At most 1 while the storage below the device is full, so that
+    /// placement prefers other devices.
     #[must_use]
     pub fn free_with_reserve(&self) -> u32 {
-        self.inner.table.borrow().available() as u32
+        let free = self.inner.table.borrow().available() as u32;
+        if self.inner.is_backing_full() { free.min(1) } else { free }
+    }
+
+    /// Returns the number of slots that are not free.
+    #[must_use]
+    pub fn used_slots(&self) -> u32 {
+        self.inner.used_slots()
     }
 
     /// Makes a lost slot free, durably: what it held is elsewhere, or is given up.
@@ -263,7 +288,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Begins the copy of a sealed chunk of another store, which no fence is in the way of: nothing new is written.
     pub(crate) fn begin_copy(&self, stat: ChunkStat) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
         let label = Label { id: stat.id, epoch: stat.epoch };
-        self.begin(label, State::Copying, self.inner.kept_slots(), false)
+        self.begin(label, State::Copying, self.inner.kept_slots(), Priority::Data)
     }
 
     /// Deletes a chunk whatever its epoch: it is elsewhere.
@@ -286,7 +311,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => 0,
             (true, kind) => self.inner.kept_from(kind),
         };
-        self.begin(Label { id, epoch }, State::Open, reserve, from_reserve)
+        let priority = if from_reserve { self.inner.reserved_priority(id, epoch) } else { Priority::Data };
+        self.begin(Label { id, epoch }, State::Open, reserve, priority)
     }
 
     /// Whether the lane's writer of `epoch` has made any.
@@ -300,17 +326,17 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         label: Label,
         state: State,
         reserve: u32,
-        from_reserve: bool,
+        priority: Priority,
     ) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
         let claimed = self.claim(label, state);
         let inner = Rc::clone(&self.inner);
         self.inner.carrier.run(async move {
             claimed?;
-            let created = watched(&inner, create(&inner, label, state, reserve)).await;
+            let created = watched(&inner, create(&inner, label, state, reserve, priority)).await;
             inner.table.borrow_mut().creating.remove(&label.id);
             inner.released.wake();
             let created = created?;
-            if from_reserve {
+            if priority != Priority::Data {
                 inner.count_taken(label.id.kind);
             }
             Ok(LocalChunk::new(&inner, &created))
@@ -346,12 +372,14 @@ async fn watched<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output
 }
 
 /// Takes a slot and writes its header.
-async fn create<E, D: Disk>(
+async fn create<E: Env, D: Disk>(
     inner: &Inner<E, D>,
     label: Label,
     state: State,
     reserve: u32,
+    priority: Priority,
 ) -> Result<Rc<Held>, StoreError> {
+    inner.check_headroom(priority).await?;
     let mut taken = Taken::Soon;
     let decided = || {
         taken = inner.table.borrow_mut().take(reserve);
@@ -359,10 +387,11 @@ async fn create<E, D: Disk>(
     };
     inner.released.until(&inner.carrier, decided).await;
     let Taken::Slot(slot) = taken else { return Err(StoreError::Full) };
+    inner.back_slot(slot, priority).await?;
     let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
     inner.write_header(slot, content).await?;
     let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.group) };
-    let data_start = inner.superblock.geometry.data_start(slot);
+    let data_start = inner.superblock.get().geometry.data_start(slot);
     let held = Rc::new(Held::new(label, slot, data_start, state, fence, Some(0)));
     inner.table.borrow_mut().chunks.insert(label.id, Rc::clone(&held));
     Ok(held)
@@ -402,7 +431,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
 }
 
 /// Makes a fence durable, and sees the older writers off.
-async fn fence<E, D: Disk>(
+async fn fence<E: Env, D: Disk>(
     inner: &Inner<E, D>,
     group: GroupId,
     epoch: Epoch,
@@ -423,13 +452,17 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
 
     fn info(&self) -> StoreInfo {
         let inner = &self.inner;
-        let geometry = &inner.superblock.geometry;
+        let geometry = &inner.superblock.get().geometry;
         StoreInfo {
-            device: inner.superblock.device,
+            device: inner.superblock.get().device,
             chunk_bytes: geometry.chunk_bytes(),
             align_bytes: geometry.align_bytes,
             slots: geometry.slots,
-            free: self.free_with_reserve().saturating_sub(self.inner.kept_slots()),
+            free: if inner.is_backing_full() {
+                0
+            } else {
+                self.free_with_reserve().saturating_sub(inner.kept_slots())
+            },
             failed: inner.device.is_failed(),
         }
     }

@@ -15,6 +15,7 @@ use ashlar_env::slots::Slots;
 use ashlar_env::{Disk, DiskError, DiskInfo, Env};
 use uuid::Uuid;
 
+use super::backing::Backing;
 use super::carry::Carrier;
 use super::chunk::{Held, State};
 use super::device::{Device, Side};
@@ -273,7 +274,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let inner = Inner {
             env,
             device,
-            superblock,
+            superblock: Cell::new(superblock),
+            backing: Backing::default(),
+            refreshing: Cell::new(false),
             report,
             reserve_slots: Cell::new(options.reserve_slots),
             reserve_slots_wanted: Cell::new(options.reserve_slots),
@@ -285,6 +288,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             carrier,
             released: Waiters::default(),
         };
+        inner.probe().await;
         Ok(Self::of(Rc::new(inner)))
     }
 }

@@ -26,7 +26,7 @@ use crate::awake::while_answered;
 const WRITES_MAX: usize = 32;
 
 /// How long a device that answers may then be silent: a disk that has to seek has much to make durable at once.
-const FLUSH_MAX: Duration = Duration::from_secs(600);
+pub(super) const FLUSH_MAX: Duration = Duration::from_secs(600);
 
 const PAGE: usize = PAGE_BYTES as usize;
 const PAIR: usize = SLOT_HEADERS_BYTES as usize;
@@ -116,15 +116,19 @@ fn is_begun(page: &[u8]) -> bool {
     SlotHeader::decode(header).is_ok_and(is_free) || FencePage::decode(page).is_ok_and(is_empty)
 }
 
-/// A device while it is formatted.
-struct Writer<'a, D> {
+/// A device while it is formatted or grown.
+pub(super) struct Writer<'a, D> {
     disk: &'a D,
     pool: BufPool,
     /// How often the device has answered.
     answers: &'a Cell<u64>,
 }
 
-impl<D: Disk> Writer<'_, D> {
+impl<'a, D: Disk> Writer<'a, D> {
+    pub fn new(disk: &'a D, answers: &'a Cell<u64>) -> Self {
+        Self { disk, pool: BufPool::on_heap(PoolPlan { limits: [1, WRITES_MAX, 0, 0, 0] }), answers }
+    }
+
     async fn zeroed(&self, len: usize) -> BufMut {
         let mut buf = self.pool.alloc(len).await;
         buf.fill(0);
@@ -168,10 +172,11 @@ impl<D: Disk> Writer<'_, D> {
         self.pair(it.geometry.slot_start(slot), HEADER_BYTES, fill).await
     }
 
-    async fn structures(&self, it: &Superblock) -> Result<(), DiskError> {
+    /// Writes the structures from number `first` on.
+    async fn structures(&self, it: &Superblock, first: u64) -> Result<(), DiskError> {
         let count = u64::from(it.geometry.fence_pages) + u64::from(it.geometry.slots);
         let mut flying = Slots::new(WRITES_MAX);
-        let mut next = 0;
+        let mut next = first;
         loop {
             while next < count && !flying.is_full() {
                 let _ = flying.insert(self.structure(it, next));
@@ -188,10 +193,22 @@ impl<D: Disk> Writer<'_, D> {
         self.durably(it.geometry.size_bytes - PAGE as u64, &[]).await
     }
 
-    /// Writes all else, then the superblocks.
-    async fn fill(&self, it: &Superblock) -> Result<(), DiskError> {
+    /// Extends the store described by `old` to `new`; see [`super::grow`].
+    pub async fn extend(&self, old: &Superblock, new: &Superblock) -> Result<(), DiskError> {
+        // A new slot header may overwrite the old second superblock, so the first one has to be valid.
+        let first = self.disk.read(0, self.pool.alloc(PAGE).await).await;
+        let is_valid =
+            |page: BufMut| page.first_chunk().is_some_and(|bytes| Superblock::decode(bytes).is_ok());
+        if !first.is_ok_and(is_valid) {
+            self.durably(0, &old.encode()).await?;
+        }
+        self.fill(new, u64::from(old.geometry.fence_pages) + u64::from(old.geometry.slots)).await
+    }
+
+    /// Writes the structures from number `first` on, then the superblocks.
+    async fn fill(&self, it: &Superblock, first: u64) -> Result<(), DiskError> {
         let last = it.geometry.size_bytes - PAGE as u64;
-        self.structures(it).await?;
+        self.structures(it, first).await?;
         self.disk.flush().await?;
         let bytes: [u8; SUPERBLOCK_BYTES] = it.encode();
         self.durably(last, &bytes).await?;
@@ -207,8 +224,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     pub async fn format(env: E, disk: D, options: FormatOptions) -> Result<Self, FormatError> {
         let superblock = plan(&disk, &options)?;
         let answers = &Cell::new(0);
-        let pool = BufPool::on_heap(PoolPlan { limits: [1, WRITES_MAX, 0, 0, 0] });
-        let writer = Writer { disk: &disk, pool, answers };
+        let writer = Writer::new(&disk, answers);
         let begun = async {
             if !options.overwrite {
                 look(&disk).await?;
@@ -217,7 +233,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         };
         let begun = while_answered(env.clone(), ANSWER_MAX, answers, begun).await;
         begun.unwrap_or(Err(FormatError::Silent))?;
-        let filled = while_answered(env.clone(), FLUSH_MAX, answers, writer.fill(&superblock)).await;
+        let filled = while_answered(env.clone(), FLUSH_MAX, answers, writer.fill(&superblock, 0)).await;
         filled.ok_or(FormatError::Silent)??;
         Self::open(env, disk).await.map_err(FormatError::Reopen)
     }

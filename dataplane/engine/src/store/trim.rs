@@ -19,7 +19,7 @@ const KEPT_MAX: u32 = 8;
 /// Takes back a slot whose free header is durable.
 pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
     let mut table = inner.table.borrow_mut();
-    if table.kept.len() < (inner.superblock.geometry.slots / 16).min(KEPT_MAX) as usize {
+    if table.kept.len() < (inner.superblock.get().geometry.slots / 16).min(KEPT_MAX) as usize {
         table.kept.push(slot);
     } else if range(inner, slot).is_none() || inner.device.is_failed() {
         table.free.push(Reverse(slot));
@@ -35,8 +35,8 @@ pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
 }
 
 /// The whole granules among the slot's data, in bytes; `None` where there are none.
-fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRange> {
-    let geometry = &inner.superblock.geometry;
+pub(super) fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRange> {
+    let geometry = &inner.superblock.get().geometry;
     let info = inner.device.disk.info();
     let granule =
         u64::from(info.discard_granularity_bytes).checked_next_multiple_of(info.block_bytes.into())?;

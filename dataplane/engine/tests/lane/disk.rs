@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut};
-use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
+use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
@@ -168,6 +168,14 @@ impl Disk for TestDisk {
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         self.change(|| self.disk.write_zeroes(range, free, durability))
+    }
+
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.preallocate(range)
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        self.disk.probe()
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {

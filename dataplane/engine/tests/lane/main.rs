@@ -6,6 +6,7 @@ mod anew;
 mod at_once;
 mod atomic;
 mod away;
+mod backing;
 mod buffers;
 mod capacity;
 mod copies;

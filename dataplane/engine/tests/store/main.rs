@@ -1,8 +1,10 @@
 //! The chunk store on the simulator's disk.
 
+mod backing;
 mod crash;
 mod damage;
 mod gate;
+mod grow;
 mod model;
 mod order;
 mod pool;

@@ -1,7 +1,7 @@
 //! Bringing the replicas of a segment to its agreed end, and sealing them.
 
-use ashlar_env::BufPool;
 use ashlar_env::buf::PoolPlan;
+use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{ChunkId, SegmentKind};
@@ -141,7 +141,14 @@ impl<C: Chunks> Recovery<'_, C> {
         for part in bytes.chunks(COPY_BYTES_MAX) {
             let mut buf = pool.alloc(part.len()).await;
             buf.copy_from_slice(part);
-            target.append(self.epoch, offset, &[buf.freeze()]).await.map_err(fail)?;
+            match target.append(self.epoch, offset, &[buf.freeze()]).await {
+                // The file system below the device is full: the same as when no slot is free.
+                Err(StoreError::Disk(DiskError::NoSpace)) => {
+                    self.delete(shard, id).await?;
+                    return Err(RecoverError::Full);
+                }
+                appended => appended.map_err(fail)?,
+            }
             offset += part.len() as u32;
         }
         target.seal(self.epoch, one.seal()).await.map_err(fail)?;

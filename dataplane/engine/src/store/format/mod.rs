@@ -13,7 +13,7 @@
 //!   copy would bring back the older state: a deleted chunk, or worse, a slot that looks free;
 //! * the copy that is not valid, or the older one, is always written first, so one valid copy is there at any time.
 //!
-//! The superblock is written once, last of all, when a device is formatted, and never again.
+//! The superblock is written last when a device is formatted, and again only when it has grown.
 //!
 //! **Versions.** The superblock alone has a version and feature flags; they are for the whole device. See [`Version`].
 

@@ -26,7 +26,7 @@ const _: () = assert!(SLOT_BYTES_MAX - SLOT_HEADERS_BYTES <= CHUNK_GRANULES_MAX 
 /// Where things are on the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
-    /// The device's size when it was formatted, in bytes, rounded down to pages.
+    /// The device's size when it was formatted or last grown, in bytes, rounded down to pages.
     pub size_bytes: u64,
     /// A slot with its headers, in bytes: a power of two, 16 KiB to 16 MiB.
     pub slot_bytes: u32,
@@ -57,6 +57,17 @@ impl Geometry {
         let slots = u32::try_from(room / u64::from(slot_bytes.max(1))).ok()?;
         let it = Self { size_bytes, slot_bytes, slots, align_bytes, fence_start, fence_pages, slots_start };
         it.check().ok().map(|()| it)
+    }
+
+    /// Returns this layout extended to a device of `size_bytes`; `None` unless it has grown by a page.
+    /// Existing slots and fence pages keep their places.
+    #[must_use]
+    pub fn grown_to(&self, size_bytes: u64) -> Option<Self> {
+        let page = u64::from(PAGE_BYTES);
+        let size_bytes = Some(size_bytes / page * page).filter(|&bytes| bytes > self.size_bytes)?;
+        let slots =
+            u32::try_from((size_bytes - page - self.slots_start) / u64::from(self.slot_bytes)).ok()?;
+        Some(Self { size_bytes, slots, ..*self })
     }
 
     /// What a slot holds, in bytes.

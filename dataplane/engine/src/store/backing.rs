@@ -1,0 +1,216 @@
+//! Space below a thin device: a sparse file, or a thin logical volume.
+//!
+//! The storage below such a device can fill up while slots are free. That is not a device failure:
+//!
+//! * A slot is preallocated before a chunk is created in it. A lack of space then shows at creation, as
+//!   [`StoreError::Full`], which lanes handle as they do on a full device.
+//! * Host data leaves headroom on the file system for compaction, checkpoints and the control state.
+//! * Without preallocation (tmpfs, copy-on-write file systems, thin block devices) a write can still run out
+//!   of space. An append then fails with [`DiskError::NoSpace`] and its chunk takes no more appends. A header
+//!   or fence page is retried until it succeeds, so that the slot table and the device never disagree.
+//!
+//! The store refuses host data until [`ChunkStore::refresh`] finds space again.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use ashlar_env::buf::Buf;
+use ashlar_env::disk::FileSpace;
+use ashlar_env::units::ByteRange;
+use ashlar_env::{Disk, DiskError, Env};
+
+use super::format::SLOT_HEADERS_BYTES;
+use super::table::Taken;
+use super::{ChunkStore, Inner, trim};
+use crate::chunks::{ChunkStat, StoreError};
+use crate::ids::{ChunkId, Epoch, SegmentKind};
+
+/// Headroom that host data leaves on the file system, in slots; at most 1/8 of the file system.
+const HEADROOM_SLOTS: u64 = 6;
+
+/// Pause between attempts to write a header or fence page that ran out of space.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The purpose of a new chunk, which decides how much of the headroom it may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Priority {
+    /// Host writes and rebuilds: none of it.
+    Data,
+    /// Compaction and changes that free space: half of it.
+    Reclaim,
+    /// Checkpoints: 5/6 of it. The rest is for other files, such as the control state.
+    Checkpoint,
+    /// A lane's first log segment after recovery. It is created even without space, or the lane could not be read.
+    Recovery,
+}
+
+/// What a store knows about the storage below its device.
+#[derive(Default)]
+pub(super) struct Backing {
+    /// The result of the last probe, if the device is a file.
+    file: Cell<Option<FileSpace>>,
+    /// True from an out-of-space error until a trial write succeeds. Quotas and thin block devices show only so.
+    has_refused: Cell<bool>,
+    /// True if the storage was seen full since `recoveries` was last incremented.
+    was_full: Cell<bool>,
+    recoveries: Cell<u64>,
+}
+
+impl Backing {
+    /// Records that a write or a preallocation ran out of space.
+    pub fn note_no_space(&self) {
+        self.has_refused.set(true);
+        self.was_full.set(true);
+    }
+}
+
+/// The state of the storage below a store's device, as of the last probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BackingReport {
+    /// True while host data is refused for lack of space below the device.
+    pub is_full: bool,
+    /// Bytes of host data that the file system can still take, if that is less than the free slots hold.
+    pub room_bytes: Option<u64>,
+    /// The space of the file and its file system; `None` for a block device.
+    pub file: Option<FileSpace>,
+    /// How often space has returned since the store was opened.
+    pub recoveries: u64,
+}
+
+impl<E: Env, D: Disk> ChunkStore<E, D> {
+    /// Returns the state of the storage below the device. Does no I/O.
+    #[must_use]
+    pub fn backing(&self) -> BackingReport {
+        let (inner, backing) = (&self.inner, &self.inner.backing);
+        let (is_full, room_bytes) = (inner.is_backing_full(), inner.room_bytes(Priority::Data));
+        BackingReport { is_full, room_bytes, file: backing.file.get(), recoveries: backing.recoveries.get() }
+    }
+}
+
+impl<E: Env, D: Disk> Inner<E, D> {
+    pub(super) fn used_slots(&self) -> u32 {
+        self.superblock.get().geometry.slots - self.table.borrow().available() as u32
+    }
+
+    /// Returns the priority of chunk `id`, which the writer of `epoch` creates from the reserve.
+    pub(super) fn reserved_priority(&self, id: ChunkId, epoch: Epoch) -> Priority {
+        // Recovery may have rebuilt replicas before, but it has sealed those.
+        let is_writing =
+            |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
+        let is_running = || self.table.borrow().of(Some(id.lane.group)).any(|held| is_writing(held.stat()));
+        match id.kind {
+            SegmentKind::Log if !is_running() => Priority::Recovery,
+            SegmentKind::Log | SegmentKind::Moved => Priority::Reclaim,
+            SegmentKind::Map | SegmentKind::Checkpoint => Priority::Checkpoint,
+        }
+    }
+
+    /// Returns the bytes that the file system has for chunks of `priority`; `None` if it is not the limit.
+    fn room_bytes(&self, priority: Priority) -> Option<u64> {
+        let file = self.backing.file.get()?;
+        let geometry = self.superblock.get().geometry;
+        let (chunk_bytes, used) = (u64::from(geometry.chunk_bytes()), u64::from(self.used_slots()));
+        // Free slots may still have their blocks: those not yet discarded, and all in a preallocated file.
+        let in_use_bytes = used * chunk_bytes + u64::from(geometry.slots) * u64::from(SLOT_HEADERS_BYTES);
+        let bytes = file.free_bytes + file.allocated_bytes.saturating_sub(in_use_bytes);
+        if bytes >= (u64::from(geometry.slots) - used) * chunk_bytes {
+            return None;
+        }
+        let headroom_bytes = (HEADROOM_SLOTS * chunk_bytes).min(file.total_bytes / 8);
+        match priority {
+            Priority::Data => Some(bytes.saturating_sub(headroom_bytes)),
+            Priority::Reclaim => Some(bytes.saturating_sub(headroom_bytes / 2)),
+            Priority::Checkpoint => Some(bytes.saturating_sub(headroom_bytes / 6)),
+            Priority::Recovery => None,
+        }
+    }
+
+    fn has_room(&self, priority: Priority) -> bool {
+        let chunk_bytes = u64::from(self.superblock.get().geometry.chunk_bytes());
+        self.room_bytes(priority).is_none_or(|bytes| bytes >= chunk_bytes)
+    }
+
+    /// Returns true while host data is refused for lack of space below the device.
+    pub(super) fn is_backing_full(&self) -> bool {
+        self.backing.has_refused.get() || !self.has_room(Priority::Data)
+    }
+
+    /// Updates the free space of the file system. Returns the device's size in bytes; `None` if the probe failed.
+    pub(super) async fn probe(&self) -> Option<u64> {
+        let probe = self.device.disk.probe().await.ok()?;
+        self.backing.file.set(probe.file);
+        if self.is_backing_full() {
+            self.backing.was_full.set(true);
+        }
+        Some(probe.size_bytes)
+    }
+
+    /// Fails with [`StoreError::Full`] if a chunk of `priority` would take headroom that is not meant for it.
+    pub(super) async fn check_headroom(&self, priority: Priority) -> Result<(), StoreError> {
+        if self.backing.file.get().is_some() {
+            self.probe().await;
+        }
+        let is_refused = priority == Priority::Data && self.backing.has_refused.get();
+        if is_refused || !self.has_room(priority) { Err(StoreError::Full) } else { Ok(()) }
+    }
+
+    /// Preallocates the data area of `slot`, which the caller has taken. On an error the slot is free again.
+    pub(super) async fn back_slot(&self, slot: u32, priority: Priority) -> Result<(), StoreError> {
+        let geometry = self.superblock.get().geometry;
+        let data = ByteRange { start: geometry.data_start(slot), len: geometry.chunk_bytes().into() };
+        let Err(error) = self.device.disk.preallocate(data).await else { return Ok(()) };
+        self.device.fail(&error);
+        if error == DiskError::NoSpace {
+            self.backing.note_no_space();
+            // A partial allocation has taken the last free blocks, which the control state may need.
+            if let Some(range) = trim::range(self, slot) {
+                let _ = self.device.disk.discard(range).await;
+            }
+            if priority == Priority::Recovery {
+                return Ok(());
+            }
+        }
+        self.table.borrow_mut().free.push(Reverse(slot));
+        self.released.wake();
+        Err(if error == DiskError::NoSpace { StoreError::Full } else { error.into() })
+    }
+
+    /// Writes one copy of a header or fence page durably. Waits while there is no space for it.
+    pub(super) async fn write_metadata(&self, at: u64, page: &Buf) -> Result<(), StoreError> {
+        loop {
+            match self.device.write(at, page.clone()).await {
+                Err(StoreError::Disk(DiskError::NoSpace)) => self.backing.note_no_space(),
+                written => return written,
+            }
+            self.env.sleep_until(self.env.now().plus(RETRY_INTERVAL)).await;
+        }
+    }
+
+    /// Accepts host data again if the last probe found space and a trial write succeeds.
+    pub(super) async fn recover_backing(&self) {
+        let backing = &self.backing;
+        if backing.has_refused.get() && self.has_room(Priority::Data) && self.try_free_slot().await {
+            backing.has_refused.set(false);
+        }
+        if !self.is_backing_full() && backing.was_full.take() {
+            backing.recoveries.set(backing.recoveries.get() + 1);
+        }
+    }
+
+    /// Preallocates a free slot and writes a page of its data area. Returns false if that ran out of space.
+    async fn try_free_slot(&self) -> bool {
+        // Without a free slot the device is full in its own right, which lanes recover from by themselves.
+        let Taken::Slot(slot) = self.table.borrow_mut().take(0) else { return true };
+        if self.back_slot(slot, Priority::Data).await.is_err() {
+            return false;
+        }
+        let mut page = self.device.page().await;
+        // A compressing file system stores zeros without allocating.
+        page.fill(0xA5);
+        let written = self.device.write(self.superblock.get().geometry.data_start(slot), page.freeze()).await;
+        self.table.borrow_mut().kept.push(slot);
+        self.released.wake();
+        written.is_ok()
+    }
+}

@@ -1,0 +1,89 @@
+//! Following a device whose size changes.
+//!
+//! A store grows in the order in which it is formatted: free headers for the new slots, a flush, the second
+//! superblock at the new end, then the first superblock. The first superblock is the commit point. A crash
+//! before it leaves the old store, which is grown again; no new slot is used until it is durable. Both header
+//! copies of every new slot are overwritten, so stale bytes in the new area are never read as a header.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::future::Future;
+use std::rc::Rc;
+
+use ashlar_env::{Disk, DiskError, Env};
+
+use super::format::Superblock;
+use super::prepare::{FLUSH_MAX, Writer};
+use super::{ChunkStore, Inner, OpenError};
+use crate::awake::while_answered;
+use crate::chunks::StoreError;
+
+impl<E: Env, D: Disk> ChunkStore<E, D> {
+    /// Returns the size of the device as the store uses it, in bytes.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        self.inner.superblock.get().geometry.size_bytes
+    }
+
+    /// Follows changes below the device: adds slots if it has grown, latches the store if it has shrunk, and
+    /// accepts new chunks again if a full file system has space. The owner calls this periodically. A file
+    /// smaller than `size_bytes_min` is extended first. Concurrent calls run one at a time.
+    ///
+    /// # Errors
+    /// The store has failed, or could not grow. After [`DiskError::NoSpace`] it is usable in its old size.
+    pub fn refresh(&self, size_bytes_min: u64) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        let inner = Rc::clone(&self.inner);
+        self.inner.carrier.run(async move {
+            inner.released.until(&inner.carrier, || !inner.refreshing.replace(true)).await;
+            let refreshed = inner.refresh(size_bytes_min).await;
+            inner.refreshing.set(false);
+            inner.released.wake();
+            refreshed
+        })
+    }
+
+    /// Returns true while [`Self::refresh`] runs.
+    #[must_use]
+    pub fn is_refreshing(&self) -> bool {
+        self.inner.refreshing.get()
+    }
+}
+
+impl<E: Env, D: Disk> Inner<E, D> {
+    async fn refresh(&self, size_bytes_min: u64) -> Result<(), StoreError> {
+        self.device.check()?;
+        // A disk that is being hot-removed reports a size of 0. Its next I/O finds it gone, not failed.
+        let Some(size_bytes) = self.probe().await.filter(|&bytes| bytes > 0) else { return Ok(()) };
+        let formatted_bytes = self.superblock.get().geometry.size_bytes;
+        if size_bytes < formatted_bytes {
+            self.device.latch(OpenError::Truncated { size_bytes, formatted_bytes });
+            return self.device.check();
+        }
+        self.recover_backing().await;
+        let size_bytes_min = size_bytes_min - size_bytes_min % u64::from(self.device.disk.info().block_bytes);
+        if size_bytes < size_bytes_min {
+            self.device.disk.resize(size_bytes_min).await?;
+        }
+        self.grow(size_bytes.max(size_bytes_min)).await
+    }
+
+    async fn grow(&self, size_bytes: u64) -> Result<(), StoreError> {
+        let old = self.superblock.get();
+        let Some(geometry) = old.geometry.grown_to(size_bytes) else { return Ok(()) };
+        let new = Superblock { geometry, ..old };
+        // Headers must not take the last free blocks of a file system that is already full.
+        if self.is_backing_full() {
+            return Err(DiskError::NoSpace.into());
+        }
+        self.device.check()?;
+        let answers = &Cell::new(0);
+        let writer = Writer::new(&self.device.disk, answers);
+        let extended = while_answered(self.env.clone(), FLUSH_MAX, answers, writer.extend(&old, &new)).await;
+        // A timeout latches the store: a header write that completed late could free a slot that is in use.
+        let timeout = || Err(DiskError::Medium("the device did not answer while it was grown".into()));
+        extended.unwrap_or_else(timeout).inspect_err(|error| self.device.fail(error))?;
+        self.superblock.set(new);
+        self.table.borrow_mut().free.extend((old.geometry.slots..geometry.slots).map(Reverse));
+        Ok(())
+    }
+}
