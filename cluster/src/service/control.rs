@@ -323,6 +323,7 @@ impl ControlPlane {
             action,
             Action::CatchUp { .. }
                 | Action::FailDevice { .. }
+                | Action::GrowDevice { .. }
                 | Action::FinishOperation { .. }
                 | Action::RebuildCopies
         );

@@ -59,6 +59,7 @@ impl State {
             Action::NotePortals { listen } => self.note_portals(listen),
             Action::RebuildCopies => self.rebuild_copies(time_ms),
             Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
+            Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),
             Action::LoseDevice { device } => self.lose_device(*device),
             Action::LoseVolume { volume, failure } => self.lose_volume(*volume, failure.as_deref()),
             Action::NameHost { host, nqn, iqn } => self.name_host(host, nqn.as_ref(), iqn.as_ref()),

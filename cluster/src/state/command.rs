@@ -225,6 +225,13 @@ pub enum Action {
         /// Why, for people.
         why: String,
     },
+    /// Record the new size of a device that has grown. Submitted by the node.
+    GrowDevice {
+        /// The device.
+        device: Uuid,
+        /// Its size in bytes.
+        size_bytes: u64,
+    },
     /// A device was taken away, or is about to be. It has not failed: it may come back. The node says so.
     LoseDevice {
         /// The device.
@@ -429,6 +436,9 @@ impl Action {
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
             Action::InitNode { name, .. } => format!("initialise node {name}"),
+            Action::GrowDevice { device, size_bytes } => {
+                format!("grow device {device} to {size_bytes} bytes")
+            }
             Action::LoseDevice { device } => format!("go on without device {device}"),
             Action::LoseVolume { volume, .. } => format!("let go of the disk of volume {volume}"),
             Action::NameHost { host, .. } => format!("give host {host} another name"),
@@ -484,6 +494,7 @@ impl Action {
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",
             Action::InitNode { .. } => "init_node",
+            Action::GrowDevice { .. } => "grow_device",
             Action::LoseDevice { .. } => "lose_device",
             Action::LoseVolume { .. } => "lose_volume",
             Action::NameHost { .. } => "name_host",

@@ -273,6 +273,17 @@ impl State {
         Ok(vec![Event::DeviceFailed { device: id }])
     }
 
+    /// Records a larger size. Devices never shrink, so a smaller one is an outdated report and is ignored.
+    pub(super) fn grow_device(&mut self, id: Uuid, size_bytes: u64) -> Outcome {
+        let device = self.find_device(id)?;
+        if size_bytes <= device.size_bytes {
+            return Ok(Vec::new());
+        }
+        check_device(&device.path, size_bytes)?;
+        self.devices.get_mut(&id).expect("found above").size_bytes = size_bytes;
+        Ok(vec![Event::DeviceGrown { device: id }])
+    }
+
     /// Nothing changes here: the node follows the event.
     pub(super) fn lose_device(&self, id: Uuid) -> Outcome {
         self.find_device(id)?;

@@ -50,6 +50,11 @@ pub enum Event {
         /// Its identity.
         device: Uuid,
     },
+    /// A device has grown.
+    DeviceGrown {
+        /// Its identity.
+        device: Uuid,
+    },
     /// A device that was closed is no longer listed.
     DeviceForgotten {
         /// The identity it had.

@@ -167,6 +167,18 @@ fn a_drain_that_fails_leaves_the_device_as_it_was() {
 }
 
 #[test]
+fn a_device_grows_and_never_shrinks() {
+    let mut state = State::default();
+    let device = id_of("/a");
+    let grow = |size_bytes| Action::GrowDevice { device, size_bytes };
+    assert_eq!(refused(&mut state, grow(2 << 40)).kind, RefusalKind::NotFound);
+    run(&mut state, [add("/a")]);
+    assert_eq!(run(&mut state, [grow(2 << 40)]), [Event::DeviceGrown { device }]);
+    assert_eq!(run(&mut state, [grow(2 << 40), grow(1 << 40)]), []);
+    assert_eq!(state.devices()[&device].size_bytes, 2 << 40);
+}
+
+#[test]
 fn a_failed_device_is_given_up_only_when_told() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);

@@ -239,7 +239,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
         }
         Event::DeviceFailed { device } => state.devices()[device].failure.is_some(),
         Event::DeviceReopened { device } => state.devices()[device].is_open(),
-        Event::DeviceLost { device } => state.devices().contains_key(device),
+        Event::DeviceLost { device } | Event::DeviceGrown { device } => state.devices().contains_key(device),
         Event::DeviceForgotten { device } => !state.devices().contains_key(device),
         Event::GroupPolicyChanged { group } => state.groups().contains_key(group),
         Event::LaneNoted { group, lane } => {
