@@ -23,6 +23,21 @@ impl RunningNode {
                 self.book.lock().expect("no panic while held").attention.push(sentence);
             }
         }
+        // An embedded node's file was sized to fit its file system; the default size is only an upper limit.
+        self.grow_devices(if embedded { &[] } else { devices });
+    }
+
+    /// Extends device files whose size was raised in `configured`, and uses all devices in their current size.
+    fn grow_devices(&self, configured: &[Device]) {
+        let Some(control) = self.control.get() else { return };
+        for device in control.state().devices().values() {
+            let wanted = configured.iter().find_map(|entry| {
+                let Device::File { size, .. } = entry else { return None };
+                let path = kept(entry.path()).ok()?;
+                known_as([&*device.path].into_iter(), path.to_str()?).map(|_| size.get())
+            });
+            futures_lite::future::block_on(self.storage.grow_device(device.id, wanted.unwrap_or(0)));
+        }
     }
 
     fn add_one(&self, device: &Device, embedded: bool) -> Result<(), Refusal> {

@@ -1,7 +1,8 @@
-//! A small file system, which makes devices on it fail.
+//! A small file system that can be filled, or made to fail the devices on it.
 
 use std::fs;
-use std::path::PathBuf;
+use std::io::Write;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// It is unmounted when dropped.
@@ -25,12 +26,41 @@ impl Small {
         is_mounted.then(|| Self(at))
     }
 
-    /// Gives it another size.
-    pub fn resize(&self, size: &str) {
-        let mut mount = Command::new("mount");
-        mount.args(["-o", &format!("remount,size={size}")]).arg(&self.0);
-        assert!(mount.status().unwrap().success());
+    /// Mounts an ext4 file system of `size_mib` from a sparse image next to `at`; `None` as for [`Self::mount`].
+    pub fn ext4(at: PathBuf, size_mib: u64) -> Option<Self> {
+        Self::ext4_with(at, size_mib, "data=ordered")
     }
+
+    /// Mounts an ext4 file system like [`Self::ext4`], with the given mount `options`.
+    pub fn ext4_with(at: PathBuf, size_mib: u64, options: &str) -> Option<Self> {
+        drop(Self::mount(at.clone(), "1m")?);
+        let image = at.with_extension("ext4");
+        fs::File::create(&image).unwrap().set_len(size_mib << 20).unwrap();
+        run(Command::new("mkfs.ext4").args(["-q", "-m0", "-b4096"]).arg(&image));
+        run(Command::new("mount").args(["-o", &format!("loop,{options}")]).args([&image, &at]));
+        Some(Self(at))
+    }
+
+    /// Takes all free space, until the returned file is deleted.
+    pub fn fill(&self) -> PathBuf {
+        let path = self.0.join("filler");
+        let mut file = fs::OpenOptions::new().create(true).append(true).open(&path).unwrap();
+        // Preallocation is fast. Writes take the rest.
+        let most_bytes = ashlar_runtime::free_bytes(&self.0).unwrap().saturating_sub(1 << 20);
+        let _ = Command::new("fallocate").arg("-l").arg(most_bytes.to_string()).arg(&path).output();
+        while file.write_all(&[0; 4096]).is_ok() {}
+        path
+    }
+}
+
+/// Makes all writes to `file` on [`Small::ext4`] fail, also through open descriptors, or succeed again.
+pub fn set_failing(file: &Path, fails: bool) {
+    run(Command::new("chattr").arg(if fails { "+i" } else { "-i" }).arg(file));
+}
+
+fn run(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
 impl Drop for Small {

@@ -73,7 +73,7 @@ impl Home {
         let pool = self.groups.pool();
         let stores = pool.stores();
         let drained = stores.iter().find(|store| store.info().device == device)?;
-        let used = drained.info().slots.saturating_sub(drained.free_with_reserve());
+        let used = drained.used_slots();
         let others =
             stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);
         let room: u64 = others.map(|info| u64::from(info.free)).sum();

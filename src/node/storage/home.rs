@@ -77,6 +77,8 @@ pub(super) struct Home {
     pub rebuilt_on: Cell<usize>,
     /// The space that is left on all devices.
     pub gauge: Gauge,
+    /// Warnings about the storage below the devices.
+    pub backing: super::backing::BackingMonitor,
     /// What snapshots alone hold.
     pub alone: super::alone::Alone,
     /// What volumes share, as far as that was found out.
@@ -157,6 +159,7 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
         rebuild_from: Cell::new(env.now()),
         rebuilt_on: Cell::new(0),
         gauge: Gauge::new(space.warn_below_percent),
+        backing: super::backing::BackingMonitor::new(space.warn_below_percent),
         alone: super::alone::Alone::default(),
         shares: super::report::Shares::default(),
         served: RefCell::default(),

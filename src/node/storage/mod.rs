@@ -11,6 +11,7 @@
 
 mod age;
 mod alone;
+mod backing;
 mod check;
 mod drain;
 mod home;

@@ -40,7 +40,7 @@ impl Home {
             let info = store.info();
             let slot = u64::from(info.chunk_bytes);
             // What is kept back for checkpoints and compaction is neither used nor free for hosts.
-            let kept = store.free_with_reserve();
+            let kept = info.slots - store.used_slots();
             let bytes = |slots: u32| Some(u64::from(slots) * slot);
             let space = DeviceSpaceView {
                 used_bytes: bytes(info.slots.saturating_sub(kept)),
@@ -82,6 +82,7 @@ impl Home {
             })
         };
         let mut sentences: Vec<String> = self.stores().iter().filter_map(lost).collect();
+        sentences.extend(self.backing_warnings(state, &self.stores()));
         for (group, lane) in self.groups.reports() {
             let found = &lane.scrub.damages;
             let lane = self.seats.lane(group);

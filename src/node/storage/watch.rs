@@ -30,7 +30,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
     let mut looks = Looks::default();
     let mut refused = BTreeSet::new();
     // How many devices took data, and which were missing, when all groups were last served that can be.
-    let mut served_by = (home.groups.pool().devices_that_take(), BTreeSet::new());
+    let mut served_by = (home.groups.pool().devices_that_take(), BTreeSet::new(), 0);
     loop {
         env.sleep_until(env.now().plus(LOOK)).await;
         here().set_space(home.look_at_space().await);
@@ -38,6 +38,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
         if home.groups.pool().stores().is_empty() && control.state().devices().is_empty() {
             continue;
         }
+        home.follow_devices(control).await;
         for (device, why) in home.failed_devices() {
             // One may be used again, and fail again.
             let known = control.state().devices().get(&device).is_none_or(|device| device.failure.is_some());
@@ -72,7 +73,11 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
         // One that is given up is missed no more: groups were waiting for it.
         let missing: BTreeSet<_> =
             home.missing_devices(&control.state()).into_iter().map(|(device, _)| device).collect();
-        let now = (takes, missing);
+        // New space reopens groups that failed for lack of it, and restarts rebuilds.
+        let now = (takes, missing, home.space_generation());
+        if now.2 != served_by.2 {
+            home.rebuild_from.set(env.now());
+        }
         home.note_refused(&control.state(), &mut refused).await;
         if now == served_by && refused.is_empty() {
             tries_to_serve = Tries::default();

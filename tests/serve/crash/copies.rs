@@ -1,8 +1,7 @@
 //! A group with two copies on two devices, one of which goes away, comes back with what it had, or fails under load.
 
 use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,7 @@ use ashlar_perf::client::{Data, io};
 use super::bench::{Bench, DEVICE_BYTES, TARGET, wait_for_devices};
 use super::ledger::BLOCK_BYTES;
 use crate::node::{Host, Node, TRANSFER_BYTES, volume};
-use crate::small::Small;
+use crate::small::{Small, set_failing};
 
 /// Blocks of the volume: 8 MiB.
 const BLOCKS: u64 = 2048;
@@ -152,12 +151,13 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
 #[test]
 fn a_device_that_fails_under_load_is_left_behind() {
     let place = tempfile::tempdir().unwrap();
-    let Some(small) = Small::mount(place.path().join("small"), "60m") else { return };
+    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
     let second = small.0.join("disk1");
     let mut bench = bench(43, &second);
     let node = create(&bench);
     let load = bench.load(&node);
-    // Its file system is full before long: writes fail from then on.
+    load.wait_for(100);
+    set_failing(&second, true);
     let failed = || {
         let devices = node.client.devices().unwrap().devices;
         devices.iter().any(|device| device.state == DeviceState::Failed && device.fault.is_some())
@@ -184,14 +184,6 @@ fn a_device_that_fails_under_load_is_left_behind() {
     node.stop();
 }
 
-/// Takes all the room of a small file system, until the file that it returns is deleted.
-fn fill(small: &Small) -> PathBuf {
-    let path = small.0.join("filler");
-    let mut file = fs::File::create(&path).unwrap();
-    while file.write_all(&[0; 4096]).is_ok() {}
-    path
-}
-
 /// Changes the control state until its own file has no room left either.
 fn change_until_refused(node: &Node) {
     const REFUSALS: u32 = 8;
@@ -211,14 +203,16 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     const PIECES: u64 = BLOCKS * BLOCK_BYTES as u64 / TRANSFER_BYTES as u64;
     const SECTORS: u32 = TRANSFER_BYTES as u32 / 512;
     let place = tempfile::tempdir().unwrap();
-    let Some(small) = Small::mount(place.path().join("small"), "60m") else { return };
+    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
     let bench = bench(45, &small.0.join("disk1"));
     let control = Small::mount(bench.place.data(), "16m").expect("the other one was mounted");
     let node = create(&bench);
-    let filler = fill(&control);
+    // A group's first write changes the control state, too.
+    let block = vec![0; node.client.volume("db").unwrap().block_size_bytes as usize];
+    assert_eq!(node.connect(TARGET).write(1, 0, &block), Status::SUCCESS);
+    let filler = control.fill();
     change_until_refused(&node);
-    // The second device fails with the next write that needs room.
-    fill(&small);
+    set_failing(&small.0.join("disk1"), true);
     let write = |host: &mut Host, piece: u64, byte: u8| {
         let write = io::write(1, piece * u64::from(SECTORS), SECTORS, false);
         host.call(write, Data::ToController(TRANSFER_BYTES as u32), &[byte; TRANSFER_BYTES]).0
@@ -274,7 +268,7 @@ fn groups_that_a_start_could_not_open_are_served_later() {
     let block = [46; BLOCK_BYTES];
     let block_bytes = node.client.volume("db").unwrap().block_size_bytes as usize;
     assert_eq!(node.connect(TARGET).write(1, 0, &block[..block_bytes]), Status::SUCCESS);
-    let filler = fill(&control);
+    let filler = control.fill();
     change_until_refused(&node);
     node.stop();
 
@@ -308,7 +302,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     let state = |id: u64| node.client.operation(id).unwrap().state;
     // A check takes a while at the rate that it keeps to. One that ends before nothing can be kept any more is no use.
     let (filler, check) = std::iter::repeat_with(|| {
-        let filler = fill(&control);
+        let filler = control.fill();
         let check = node.client.begin_check(&CheckRequest::default()).unwrap().id;
         change_until_refused(&node);
         if state(check) != OperationState::Running {

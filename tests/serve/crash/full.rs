@@ -15,7 +15,7 @@ use super::load::{deallocate, range_of};
 use super::random::Random;
 use crate::initiator::{GOOD, Initiator};
 use crate::node::{Node, Place, volume};
-use crate::small::Small;
+use crate::small::{Small, set_failing};
 
 const MIB: u64 = 1 << 20;
 const SECTORS: u64 = MIB / 512;
@@ -24,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// Kills while compaction runs.
 const KILLS: u8 = 8;
 
-struct Writer {
+pub(super) struct Writer {
     _controller: Controller,
     queue: Queue,
     nsid: u32,
@@ -32,7 +32,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(node: &Node) -> Self {
+    pub fn new(node: &Node) -> Self {
         Self::of(node, 1)
     }
 
@@ -53,7 +53,7 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, mib: u64, round: u8) -> Status {
+    pub fn write(&mut self, mib: u64, round: u8) -> Status {
         self.try_write(mib, round).unwrap()
     }
 
@@ -71,7 +71,7 @@ impl Writer {
         read.data
     }
 
-    fn verify(&mut self, mib: u64, round: u8) {
+    pub fn verify(&mut self, mib: u64, round: u8) {
         let found = self.read(mib);
         self.stamp(mib, round);
         assert!(found == self.data, "MiB {mib} is not what was written in round {round}");
@@ -98,7 +98,7 @@ impl Writer {
     }
 }
 
-fn is_full(status: Status) -> bool {
+pub(super) fn is_full(status: Status) -> bool {
     // Capacity Exceeded
     (status.sct(), status.sc()) == (0, 0x81)
 }
@@ -335,9 +335,13 @@ fn a_device_is_taken_out_where_only_compaction_makes_room() {
     node.stop();
 }
 
-/// Writes from `from` on until that fails; what was written last.
-fn write_until_it_fails(writer: &mut Writer, from: u64) -> u64 {
-    (from..from + 400).find(|&mib| writer.write(mib, 1) != Status::SUCCESS).expect("its file system is full")
+/// Writes 80 MiB from `from` on, then makes `disk` fail. Returns the MiB whose write failed.
+fn write_until_it_fails(writer: &mut Writer, disk: &Path, from: u64) -> u64 {
+    let end = from + 80;
+    (from..end).for_each(|mib| assert_eq!(writer.write(mib, 1), Status::SUCCESS));
+    set_failing(disk, true);
+    assert_ne!(writer.write(end, 1), Status::SUCCESS);
+    end
 }
 
 fn wait_for_device(node: &Node, state: DeviceState) {
@@ -351,7 +355,7 @@ fn wait_for_device(node: &Node, state: DeviceState) {
 #[test]
 fn a_device_that_has_failed_is_used_again_when_it_works() {
     let place = Place::new();
-    let Some(small) = Small::mount(place.path("small"), "100m") else { return };
+    let Some(small) = Small::ext4(place.path("small"), 1200) else { return };
     let disk = small.0.join("disk0");
     let bench = Bench::with_disk(19, 1, place, &disk);
     let node = bench.start();
@@ -359,13 +363,13 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(DEVICE_BYTES))).unwrap();
     node.target(TARGET, &["db"]);
     let mut writer = Writer::new(&node);
-    let mut end = write_until_it_fails(&mut writer, 0);
+    let mut end = write_until_it_fails(&mut writer, &disk, 0);
     wait_for_device(&node, DeviceState::Failed);
     writer.verify(0, 1);
     drop(writer);
 
-    // Somebody has made room, and says so.
-    small.resize("200m");
+    // The operator has removed the cause, and says so.
+    set_failing(&disk, false);
     let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap()]);
     assert_eq!(code, 0, "{said}\n{}", node.log());
     assert_eq!(node.client.devices().unwrap().devices[0].state, DeviceState::Active);
@@ -374,10 +378,10 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());
 
     // The next time a restart does.
-    end = write_until_it_fails(&mut writer, end);
+    end = write_until_it_fails(&mut writer, &disk, end);
     wait_for_device(&node, DeviceState::Failed);
     node.crash();
-    small.resize("600m");
+    set_failing(&disk, false);
     let node = bench.start();
     let mut writer = Writer::new(&node);
     (0..end).for_each(|mib| writer.verify(mib, 1));
@@ -391,16 +395,16 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
 #[test]
 fn a_device_that_is_being_emptied_is_not_taken_back() {
     let place = Place::new();
-    let Some(small) = Small::mount(place.path("small"), "200m") else { return };
+    let Some(small) = Small::ext4(place.path("small"), 1200) else { return };
     let disk = small.0.join("disk0");
     let bench = Bench::with_disk(31, 1, place, &disk);
     let node = bench.start();
     wait_for_devices(&node, 1);
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(DEVICE_BYTES))).unwrap();
     node.target(TARGET, &["db"]);
-    let end = write_until_it_fails(&mut Writer::new(&node), 0);
+    let end = write_until_it_fails(&mut Writer::new(&node), &disk, 0);
     wait_for_device(&node, DeviceState::Failed);
-    small.resize("600m");
+    set_failing(&disk, false);
     let add = |path: &Path| {
         let path = path.to_str().unwrap().to_owned();
         node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false })
@@ -437,7 +441,13 @@ fn a_device_that_is_being_emptied_is_not_taken_back() {
     node.stop();
 }
 
-fn write_when_there_is_space(node: &Node, writer: &mut Writer, mib: u64, round: u8, deadline: Instant) {
+pub(super) fn write_when_there_is_space(
+    node: &Node,
+    writer: &mut Writer,
+    mib: u64,
+    round: u8,
+    deadline: Instant,
+) {
     loop {
         match writer.write(mib, round) {
             Status::SUCCESS => return,

@@ -3,8 +3,9 @@
 //!
 //! `ledger` keeps the books over all of a volume's nodes, `load` makes the load and compares, `cycles` kills,
 //! `changes` changes devices and policies meanwhile, `full` runs out of space, `groups` has
-//! several groups on several reactors.
+//! several groups on several reactors, `backing` fills the file system under devices and grows them.
 
+mod backing;
 mod bench;
 mod changes;
 mod copies;
