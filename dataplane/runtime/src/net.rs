@@ -93,6 +93,20 @@ pub struct TcpListener {
     warned: Cell<Option<Instant>>,
 }
 
+/// Listens on an address that no interface has yet (`IP_FREEBIND`), for use outside the reactors.
+/// Connections arrive once the address is assigned. The socket does not block.
+///
+/// # Errors
+/// The kernel's, such as a port that is in use.
+pub fn listen_before_assigned(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    let fd = sys::tcp_socket(address)?;
+    sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
+    // Linux honours the IPv4 option on IPv6 sockets, too.
+    sys::set_option(fd.as_fd(), libc::IPPROTO_IP, libc::IP_FREEBIND, 1)?;
+    sys::bind_and_listen(fd.as_fd(), address, BACKLOG)?;
+    Ok(fd.into())
+}
+
 impl Net for ReactorEnv {
     type Stream = TcpStream;
     type Listener = TcpListener;

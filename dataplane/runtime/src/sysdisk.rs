@@ -64,6 +64,17 @@ pub(crate) fn reserves_on_write(file: &File) -> bool {
     file_system(file).is_some_and(|magic| known.contains(&magic))
 }
 
+/// Whether the file system of `file` stores inode numbers, instead of making them up after each mount.
+pub(crate) fn has_stable_inodes(file: &File) -> bool {
+    // FAT, exFAT, FUSE, CIFS and SMB2, from the kernel's `include/uapi/linux/magic.h`.
+    const UNSTABLE: [u32; 5] = [0x4D44, 0x2011_BAB0, 0x6573_5546, 0xFF53_4D42, 0xFE53_4D42];
+    // SAFETY: all zeros is a valid `statfs`.
+    let mut stat: libc::statfs = unsafe { std::mem::zeroed() };
+    // SAFETY: `stat` is valid for the write.
+    let failed = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut stat) } != 0;
+    failed || !UNSTABLE.contains(&(stat.f_type as u32))
+}
+
 /// Frees a range of a file; the file keeps its size.
 pub(crate) fn punch_hole(file: &File, start: u64, len: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;

@@ -10,6 +10,7 @@ pub(crate) mod nvme;
 pub(crate) mod open;
 pub(crate) mod overlaid;
 pub(crate) mod passthrough;
+pub(crate) mod probe;
 pub(crate) mod road;
 
 use std::future::Future;

@@ -13,8 +13,9 @@ use ashlar_env::disk::DiskInfo;
 use super::kernel::{KernelDisk, Shared};
 use super::nvme::{NvmeDevice, OpenNamespace};
 use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unfit};
+use super::probe::DiskNames;
 use super::road::Road;
-use super::{Device, block, identity};
+use super::{Device, block};
 use crate::env::ReactorEnv;
 use crate::sysdisk;
 use crate::vfio::controller::Controller;
@@ -247,14 +248,16 @@ impl OpenDevice {
         }
     }
 
-    /// Which disk it is, in its own words and the kernel's; empty where nobody says so, as of a file. Blocks.
+    /// Returns the names under which it can be recognised again. Blocks.
     #[must_use]
-    pub fn identity(&self) -> String {
+    pub fn names(&self) -> DiskNames {
         match &self.opened {
             Opened::Generic(OpenGeneric { block: shared, .. }) | Opened::Kernel(shared) => {
-                if shared.is_block { identity::of_block(&shared.file) } else { String::new() }
+                DiskNames::of_open(&shared.file)
             }
-            Opened::Namespace(namespace) => namespace.identity(),
+            Opened::Namespace(namespace) => {
+                DiskNames { persistent: vec![format!("nvme {}", namespace.identity())], attachment: None }
+            }
         }
     }
 

@@ -1,0 +1,226 @@
+//! Finding out which disk is at a path without claiming it: no lock, no exclusive open, no write.
+//!
+//! Every function here may block for as long as the disk or its file system does.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use super::passthrough;
+use crate::sysdisk;
+
+/// The unit in which [`DiskProbe::read_ends`] reads, in bytes: a multiple of every supported block size.
+const PAGE_BYTES: usize = 4096;
+
+/// Kinds of name and the sysfs attributes that hold them, most specific first. The namespaces of an NVMe
+/// controller share `device/serial`, for example, and differ in `wwid`.
+const NAME_ATTRIBUTES: [(&str, &str); 7] = [
+    ("dm-uuid", "dm/uuid"),
+    ("md-uuid", "md/uuid"),
+    ("wwid", "wwid"),
+    ("wwid", "device/wwid"),
+    ("serial", "serial"),
+    ("serial", "device/serial"),
+    ("dm-name", "dm/name"),
+];
+
+/// The names under which a disk or file can be recognised again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DiskNames {
+    /// Names that survive a reboot, most specific first. The first word of each is its kind, as in
+    /// `wwid naa.5000c500a1b2c3d4`. Empty for a disk that reports none.
+    pub persistent: Vec<String>,
+    /// Identifies a block device until it is removed or the machine reboots. `None` for other disks.
+    pub attachment: Option<String>,
+}
+
+impl DiskNames {
+    /// Returns the names of an open file or block device.
+    pub(super) fn of_open(file: &File) -> Self {
+        match file.metadata() {
+            Ok(metadata) if metadata.file_type().is_block_device() => Self::of_block(metadata.rdev()),
+            Ok(metadata) => Self::of_file(&metadata, sysdisk::has_stable_inodes(file)),
+            Err(_) => Self::default(),
+        }
+    }
+
+    /// The device number of the file system is left out: it changes when disks are enumerated differently.
+    fn of_file(metadata: &Metadata, has_stable_inodes: bool) -> Self {
+        let inode = has_stable_inodes.then(|| format!(" inode {}", metadata.ino()));
+        // File systems reuse inode numbers, so the number alone would match a file that was recreated.
+        let created = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let created = created.map(|time| format!(" created {}.{:09}", time.as_secs(), time.subsec_nanos()));
+        let parts: String = inode.into_iter().chain(created).collect();
+        let name = (!parts.is_empty()).then(|| format!("file{parts}"));
+        Self { persistent: name.into_iter().collect(), attachment: None }
+    }
+
+    fn of_block(number: u64) -> Self {
+        fs::canonicalize(sysfs(number)).map(|folder| Self::in_folder(&folder)).unwrap_or_default()
+    }
+
+    /// Returns the names of the disk or partition that sysfs describes in `folder`.
+    fn in_folder(folder: &Path) -> Self {
+        let start_sectors = number(&folder.join("start"));
+        let disk = if start_sectors.is_some() { folder.parent().unwrap_or(folder) } else { folder };
+        let named = |(kind, file): &(&str, &str)| Some(format!("{kind} {}", text(&disk.join(file))?));
+        let mut persistent: Vec<_> = NAME_ATTRIBUTES.iter().filter_map(named).collect();
+        if let Some(backing) = text(&disk.join("loop/backing_file")) {
+            // The file may be out of reach: deleted, or in another mount namespace.
+            persistent
+                .extend(DiskProbe::of_file(Path::new(&backing)).into_iter().flat_map(|it| it.persistent));
+            persistent.push(format!("loop {backing}"));
+        }
+        let offset_bytes = start_sectors.unwrap_or(0) * 512 + number(&disk.join("loop/offset")).unwrap_or(0);
+        if offset_bytes > 0 {
+            persistent.iter_mut().for_each(|name| name.push_str(&format!(" at byte {offset_bytes}")));
+        }
+        // The sysfs inode changes when a disk is added again, `diskseq` (Linux 5.15) also with its medium.
+        let boot = text(Path::new("/proc/sys/kernel/random/boot_id"));
+        let attachment = boot.zip(fs::metadata(folder).ok()).map(|(boot, metadata)| {
+            format!("{boot}/{}/{}", metadata.ino(), number(&disk.join("diskseq")).unwrap_or(0))
+        });
+        Self { persistent, attachment }
+    }
+}
+
+/// A regular file or block device, as far as it is known without reading it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskProbe {
+    /// The file or block device itself, with all links resolved.
+    pub target: PathBuf,
+    /// Whether it is a block device.
+    pub is_block: bool,
+    /// Its size in bytes; 0 for a block device without a medium.
+    pub size_bytes: u64,
+    /// How it can be recognised.
+    pub names: DiskNames,
+}
+
+impl DiskProbe {
+    /// Describes the disk at `path`. Sends no command to a block device.
+    ///
+    /// # Errors
+    /// [`io::ErrorKind::NotFound`] if nothing is there; another kind if it is no disk or cannot be examined.
+    pub fn at(path: &Path) -> io::Result<Self> {
+        let target = fs::canonicalize(path)?;
+        let metadata = fs::metadata(&target)?;
+        if let Some(disk) = passthrough::disk_of(&metadata) {
+            return Self::at(&disk);
+        }
+        if metadata.file_type().is_block_device() {
+            let sectors = number(&sysfs(metadata.rdev()).join("size"));
+            let sectors = sectors.ok_or_else(|| io::Error::other("sysfs does not describe the device"))?;
+            let names = DiskNames::of_block(metadata.rdev());
+            return Ok(Self { target, is_block: true, size_bytes: sectors * 512, names });
+        }
+        if !metadata.is_file() {
+            return Err(io::Error::other("neither a regular file nor a block device"));
+        }
+        let names = Self::of_file(&target)?;
+        Ok(Self { target, is_block: false, size_bytes: metadata.len(), names })
+    }
+
+    fn of_file(path: &Path) -> io::Result<DiskNames> {
+        let file = File::options().read(true).custom_flags(libc::O_PATH).open(path)?;
+        Ok(DiskNames::of_open(&file))
+    }
+
+    /// Reads the first and the last whole 4096 bytes. A shorter file is padded with zeros.
+    ///
+    /// # Errors
+    /// The disk cannot be opened for reading, or one of the reads fails.
+    pub fn read_ends(&self) -> io::Result<[Vec<u8>; 2]> {
+        // The page cache of a block device may be stale, and belongs to the device's other users.
+        let flags = libc::O_NONBLOCK | if self.is_block { libc::O_DIRECT } else { 0 };
+        let file = File::options().read(true).custom_flags(flags).open(&self.target)?;
+        let read = |offset| {
+            let mut memory = vec![0; 2 * PAGE_BYTES];
+            let aligned = memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
+            let page = &mut memory[aligned..aligned + PAGE_BYTES];
+            let len = self.size_bytes.min(PAGE_BYTES as u64) as usize;
+            // law: allows to_vec, because a probe reads no data for hosts
+            file.read_exact_at(&mut page[..len], offset).map(|()| page.to_vec())
+        };
+        let last = (self.size_bytes / PAGE_BYTES as u64).saturating_sub(1) * PAGE_BYTES as u64;
+        Ok([read(0)?, read(last)?])
+    }
+}
+
+/// Lists the machine's disks and partitions that could be a missing disk under another name.
+///
+/// Leaves out those that have no medium or are mounted, and the members of a RAID array or multipath
+/// device, which show the contents of the device that is built from them.
+#[must_use]
+pub fn unclaimed_block_devices() -> Vec<PathBuf> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    unclaimed_in(Path::new("/sys/class/block"), &mounts)
+}
+
+fn unclaimed_in(class: &Path, mounts: &str) -> Vec<PathBuf> {
+    let mounted: BTreeSet<_> = mounts.lines().filter_map(|line| line.split(' ').nth(2)).collect();
+    let is_unclaimed = |folder: &PathBuf| {
+        let is_set = |name| number(&folder.join(name)).is_some_and(|value| value > 0);
+        is_set("size")
+            && !is_set("hidden")
+            && !is_set("dm/suspended")
+            && !fs::read_dir(folder.join("holders")).is_ok_and(|mut holders| holders.next().is_some())
+            && text(&folder.join("dev")).is_some_and(|number| !mounted.contains(&*number))
+    };
+    let folders = fs::read_dir(class).into_iter().flatten().flatten().map(|entry| entry.path());
+    // sysfs writes `!` for the `/` of a name such as `cciss/c0d0`.
+    let path =
+        |folder: PathBuf| Some(Path::new("/dev").join(folder.file_name()?.to_str()?.replace('!', "/")));
+    let mut paths: Vec<_> = folders.filter(is_unclaimed).filter_map(path).collect();
+    paths.sort();
+    paths
+}
+
+fn sysfs(number: u64) -> PathBuf {
+    PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(number), libc::minor(number)))
+}
+
+fn text(path: &Path) -> Option<String> {
+    Some(fs::read_to_string(path).ok()?.trim().to_owned()).filter(|text| !text.is_empty())
+}
+
+fn number(path: &Path) -> Option<u64> {
+    text(path)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(root: &Path, files: &[(&str, &str)]) {
+        for (name, text) in files {
+            fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
+            fs::write(root.join(name), text).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_partition_is_named_by_its_disk_and_its_offset() {
+        let root = tempfile::tempdir().unwrap();
+        let files = [("sda/device/wwid", "naa.5\n"), ("sda/serial", "\n"), ("sda/sda2/start", "2048\n")];
+        write(root.path(), &files);
+        let [disk, part] = ["sda", "sda/sda2"].map(|name| DiskNames::in_folder(&root.path().join(name)));
+        assert_eq!(disk.persistent, ["wwid naa.5"]);
+        assert_eq!(part.persistent, ["wwid naa.5 at byte 1048576"]);
+        assert_ne!(disk.attachment, part.attachment);
+    }
+
+    #[test]
+    fn disks_that_others_use_are_not_listed() {
+        let root = tempfile::tempdir().unwrap();
+        for (minor, name) in ["free", "empty", "mounted", "member", "hidden"].into_iter().enumerate() {
+            write(&root.path().join(name), &[("size", "8\n"), ("dev", &format!("8:{minor}\n"))]);
+        }
+        write(root.path(), &[("empty/size", "0\n"), ("member/holders/md0", ""), ("hidden/hidden", "1\n")]);
+        let listed = unclaimed_in(root.path(), "22 1 8:2 / / rw - ext4 /dev/mounted rw\n");
+        assert_eq!(listed, [Path::new("/dev/free")]);
+    }
+}
