@@ -115,8 +115,8 @@ impl Client {
     }
 
     /// `POST /v1/volumes/{name}/reopen`
-    pub fn reopen_volume(&self, name: &str) -> Reply<VolumeView> {
-        self.send(Method::POST, &format!("/v1/volumes/{}/reopen", segment(name)), &ReopenVolumeRequest {})
+    pub fn reopen_volume(&self, name: &str, request: &ReopenVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, &format!("/v1/volumes/{}/reopen", segment(name)), request)
     }
 
     /// `DELETE /v1/volumes/{name}`

@@ -21,6 +21,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         copies: None,
         lanes: None,
         limits: QosLimits::default(),
+        force: false,
     }
 }
 

@@ -27,6 +27,8 @@ fn create(index: u64) -> Command {
         lanes: None,
         limits: ashlar_cluster::state::QosLimits::default(),
         lazy: false,
+        force: false,
+        identity: Default::default(),
     };
     Command { time_ms: index, action: Action::CreateVolume(new) }
 }

@@ -20,6 +20,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         copies: None,
         lanes: None,
         limits: QosLimits::default(),
+        force: false,
     }
 }
 

@@ -105,6 +105,8 @@ fn requests() -> Seeds {
             lanes: Some(4),
             limits: QosLimits::default(),
             lazy: false,
+            force: false,
+            identity: Default::default(),
         })
     };
     let cut = |text: &str, id: u64| Action::CreateSnapshot {
@@ -113,7 +115,13 @@ fn requests() -> Seeds {
     };
     let device = |number: u8, path: &str| {
         let size_bytes = Some(1 << 40);
-        Action::AddDevice(NewDevice { id: uuid(number), path: path.into(), size_bytes, force: false })
+        Action::AddDevice(NewDevice {
+            id: uuid(number),
+            path: path.into(),
+            size_bytes,
+            force: false,
+            identity: Default::default(),
+        })
     };
     let commands = [
         Action::InitNode { id: uuid(1), name: name("node") },
@@ -129,6 +137,8 @@ fn requests() -> Seeds {
             lanes: None,
             limits: QosLimits::default(),
             lazy: false,
+            force: false,
+            identity: Default::default(),
         }),
         Action::CreateTarget(NewTarget {
             id: uuid(3),

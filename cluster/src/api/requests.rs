@@ -40,6 +40,10 @@ pub struct CreateVolumeRequest {
     /// What all hosts together may do to it; by default as much as there can be.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
+    /// Serve an image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
+    /// another Ashlar node.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub force: bool,
 }
 
 fn thin() -> Backing {
@@ -184,4 +188,8 @@ pub struct ChapRequest {
 /// A volume whose disk is to be served again as it is now.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct ReopenVolumeRequest {}
+pub struct ReopenVolumeRequest {
+    /// Accept the disk or file at this path as the volume's from now on, even if it is not the recorded one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+}

@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use crate::api::{AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView};
 use crate::service::{ControlHandle, device_view, operation_view};
-use crate::state::{self, Action, DeviceState, NewDevice, Refusal, RefusalKind};
+use crate::state::{self, Action, DeviceState, Refusal, RefusalKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -74,22 +74,7 @@ async fn add(
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), ApiError> {
     let AddDeviceRequest { path, size_bytes, force } = request;
-    let state = control.state();
-    let known = state.device_at(&path).filter(|device| device.is_open());
-    let known = known.map(|device| (device.id, device.state == DeviceState::Failed));
-    let unused = match known {
-        Some((id, true)) => Some(id),
-        Some((id, false)) => control.live(&state).await.storage.faults.contains_key(&id).then_some(id),
-        None => None,
-    };
-    let (id, action) = match unused {
-        Some(device) => (device, Action::ReopenDevice { device, again: true }),
-        None => {
-            let id = Uuid::new_v4();
-            (id, Action::AddDevice(NewDevice { id, path, size_bytes, force }))
-        }
-    };
-    let done = control.submit(action).await?;
+    let (id, done) = control.add_device(path, size_bytes, force).await?;
     let live = control.live(&done.state).await;
     let device = done.state.devices().get(&id).expect("the state that was answered with holds the device");
     Ok((StatusCode::CREATED, Json(device_view(&done.state, &live, device))))

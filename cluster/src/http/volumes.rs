@@ -81,6 +81,8 @@ async fn create(
         copies: request.copies,
         lanes: request.lanes,
         limits: request.limits,
+        force: request.force,
+        identity: crate::state::DiskIdentity::default(),
     };
     let id = new.id;
     let done = control.submit(Action::CreateVolume(new)).await?;
@@ -135,11 +137,15 @@ async fn update(
 async fn reopen(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-    ApiJson(ReopenVolumeRequest {}): ApiJson<ReopenVolumeRequest>,
+    ApiJson(ReopenVolumeRequest { image }): ApiJson<ReopenVolumeRequest>,
 ) -> Result<Json<VolumeView>, ApiError> {
     let what = format!("serve volume {name} again");
     let name = parse(VolumeName::parse(&name), &what)?;
     let id = control.state().find_volume(&name).map_err(|reason| reason.refuse(what))?.id;
+    if let Some(path) = image {
+        let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
+        located.map_err(|refusal| Refusal { what: format!("serve volume {name} again"), ..refusal })?;
+    }
     let done = control.submit(Action::ReopenVolume { volume: id }).await?;
     view(&control, &done, id).await
 }

@@ -42,6 +42,8 @@ type Reply = oneshot::Sender<Result<Done, Refusal>>;
 struct Job {
     action: Action,
     reply: Reply,
+    /// See [`ControlHandle::for_startup`].
+    for_startup: bool,
 }
 
 /// Opens the control state in `path`, and gives the node its identity or its new name if need be. `portals`: where it listens
@@ -85,6 +87,7 @@ pub struct ControlHandle {
     metrics: ControlMetrics,
     /// What the data path was asked for metrics and has not answered in time.
     unanswered: Arc<Mutex<Option<JoinHandle<Live>>>>,
+    for_startup: bool,
 }
 
 impl std::fmt::Debug for ControlHandle {
@@ -103,7 +106,7 @@ impl ControlHandle {
         let (reply, answer) = oneshot::channel();
         let is_save = matches!(action, Action::SetReservation { .. } | Action::NoteLane { .. });
         let queue = if is_save { &self.saves } else { &self.jobs };
-        if queue.send(Job { action, reply }).await.is_err() {
+        if queue.send(Job { action, reply, for_startup: self.for_startup }).await.is_err() {
             return Err(stopped(what));
         }
         answer.await.unwrap_or_else(|_| Err(stopped(what)))
@@ -116,6 +119,13 @@ impl ControlHandle {
     /// every phase of the node.
     pub async fn save_reservation(&self, volume: VolumeId, blob: Vec<u8>) -> Result<(), Refusal> {
         self.submit(Action::SetReservation { volume, generation: NEXT_GENERATION, blob }).await.map(drop)
+    }
+
+    /// Returns a handle whose actions are also carried out while the node is starting. The node uses it for
+    /// the changes that must precede readiness, such as adding the configured devices.
+    #[must_use]
+    pub fn for_startup(&self) -> Self {
+        Self { for_startup: true, ..self.clone() }
     }
 
     /// The state that is in force.
@@ -201,8 +211,15 @@ impl ControlPlane {
         let (to_saves, saves) = mpsc::channel(QUEUE_MAX);
         let (publish, receiver) = watch::channel(Arc::new(state));
         let unanswered = Arc::default();
-        let handle =
-            ControlHandle { jobs: to_jobs, saves: to_saves, state: receiver, node, metrics, unanswered };
+        let handle = ControlHandle {
+            jobs: to_jobs,
+            saves: to_saves,
+            state: receiver,
+            node,
+            metrics,
+            unanswered,
+            for_startup: false,
+        };
         ControlPlane { handle, jobs, saves, publish, store: Some(store) }
     }
 
@@ -225,9 +242,9 @@ impl ControlPlane {
                     self.saves.close();
                 }
                 Some(job) = self.saves.recv() => self.save(job).await,
-                Some(Job { action, reply }) = self.jobs.recv() => {
+                Some(Job { action, reply, for_startup }) = self.jobs.recv() => {
                     let (what, label) = (action.describe(), action.label());
-                    let result = self.carry_out(action).await;
+                    let result = self.carry_out(action, for_startup).await;
                     self.answer(&what, label, reply, result);
                 }
                 else => return,
@@ -251,8 +268,8 @@ impl ControlPlane {
         let _ = reply.send(result);
     }
 
-    async fn carry_out(&mut self, mut action: Action) -> Result<Done, Refusal> {
-        self.check_phase(&action)?;
+    async fn carry_out(&mut self, mut action: Action, for_startup: bool) -> Result<Done, Refusal> {
+        self.check_phase(&action, for_startup)?;
         let before = self.handle.state();
         // What the state machine refuses anyway must not make the node open or grow a file first.
         let command = Command { time_ms: 0, action: provisional(&before, &action) };
@@ -305,7 +322,7 @@ impl ControlPlane {
 
     /// Saves a reservation, or what the engine must know. It has nothing to prepare, and the node need not be told what it
     /// asked for.
-    async fn save(&mut self, Job { mut action, reply }: Job) {
+    async fn save(&mut self, Job { mut action, reply, .. }: Job) {
         if let Action::SetReservation { volume, generation, .. } = &mut action
             && *generation == NEXT_GENERATION
         {
@@ -318,7 +335,7 @@ impl ControlPlane {
 
     /// A node that starts or stops takes no changes from people; what the node itself has to say, and hosts'
     /// reservations, are kept until the last command is answered.
-    fn check_phase(&self, action: &Action) -> Result<(), Refusal> {
+    fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), Refusal> {
         let own = matches!(
             action,
             Action::CatchUp { .. }
@@ -332,6 +349,7 @@ impl ControlPlane {
         }
         let why = match self.handle.node.phase() {
             Phase::Ready => return Ok(()),
+            Phase::Starting if for_startup => return Ok(()),
             Phase::Starting => "the node is starting",
             Phase::Draining => "the node is stopping",
         };

@@ -1,5 +1,6 @@
 //! The control plane of a node: what stands between requests and the state machine.
 
+mod add_device;
 mod check;
 mod control;
 mod health;
@@ -14,7 +15,7 @@ pub use check::{CheckedGroup, Damaged};
 pub use control::{ControlHandle, ControlPlane, Done, open};
 pub use metrics::ControlMetrics;
 pub use node::{BoxFuture, Live, LiveController, LiveSession, LiveTarget, Node, Unanswered};
-pub use storage::{Diff, DiffQuery, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
+pub use storage::{Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
 pub use storage_views::{device_view, volume_group_view};
 pub(crate) use storage_views::{operation_view, snapshot_view};
 pub use views::{host_view, load_view, status_view, target_view, volume_view};

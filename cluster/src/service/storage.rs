@@ -31,7 +31,8 @@ use uuid::Uuid;
 use super::{BoxFuture, CheckedGroup};
 use crate::api::{DeviceRoute, DeviceSpaceView, ExtentView, ScrubView, SpaceView};
 use crate::state::{
-    Action, Event, GroupId, Growth, NewDevice, Policy, Reason, Refusal, RefusalKind, State, Volume, VolumeId,
+    Action, DiskIdentity, Event, GroupId, Growth, NewDevice, Policy, Reason, Refusal, RefusalKind, State,
+    Volume, VolumeId,
 };
 
 /// A log-structured volume to be made.
@@ -83,6 +84,24 @@ pub struct Diff {
     pub extents: Vec<ExtentView>,
     /// Where to go on, in bytes, if there is more.
     pub next_offset_bytes: Option<u64>,
+}
+
+/// Whether a disk is a pool device, according to its superblock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DiskContents {
+    /// The disk is absent or unreadable, or its superblocks are corrupt.
+    Unknown,
+    /// The disk has no superblock.
+    Other,
+    /// The disk is a device of this node or of another, or a copy of one.
+    Device {
+        /// The id in the superblock.
+        device: Uuid,
+        /// The disk's path in the form that the control state records.
+        path: String,
+        /// How the disk is recognised.
+        identity: DiskIdentity,
+    },
 }
 
 /// How far an operation is.
@@ -159,6 +178,12 @@ pub trait Storage: Send + Sync {
         after: &'a State,
         new: &'a mut NewDevice,
     ) -> BoxFuture<'a, Result<(), Reason>>;
+
+    /// Reads the superblock of the disk at `path`, within a bounded time. May be called at any time.
+    fn inspect<'a>(&'a self, path: &'a str) -> BoxFuture<'a, DiskContents> {
+        let _ = path;
+        Box::pin(async { DiskContents::Unknown })
+    }
 
     /// From now on stores data on a device that was added.
     fn use_device(&self, device: Uuid) -> BoxFuture<'_, ()>;

@@ -40,6 +40,8 @@ impl State {
             Action::DeleteVolume { volume } => self.delete_volume(volume),
             Action::DenyHost { target, host } => self.deny_host(target, host),
             Action::DetachVolume { target, volume } => self.detach_volume(target, volume),
+            Action::DisplaceDisk { disk } => self.displace_disk(*disk),
+            Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
             Action::DrainDevice { device } => self.drain_device(*device, time_ms),
             Action::FailDevice { device, why } => self.fail_device(*device, why),
             Action::FinishOperation { operation, failure } => {

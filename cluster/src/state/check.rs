@@ -48,7 +48,9 @@ impl State {
                 .and_then(|()| check_limits(&volume.limits))
                 .map_err(|reason| format!("volume {name}: {}", reason.why))?;
             if let super::Backing::Image { path } = &volume.backing {
-                ensure(images.insert(path), || format!("volume {name}: another volume serves {path}"))?;
+                ensure(volume.displaced || images.insert(path), || {
+                    format!("volume {name}: another volume serves {path}")
+                })?;
             }
             ensure(self.groups.contains_key(&volume.group()), || format!("volume {name} has no group"))?;
         }

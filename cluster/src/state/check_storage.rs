@@ -42,8 +42,8 @@ impl State {
             ensure(*id == device.id, || format!("device {path} is filed under another identity"))?;
             check_device(path, device.size_bytes)
                 .map_err(|reason| format!("device {path}: {}", reason.why))?;
-            ensure(paths.insert(path), || format!("two devices are {path}"))?;
-            ensure(!device.is_open() || self.image_at(path).is_none(), || {
+            ensure(device.displaced || paths.insert(path), || format!("two devices are {path}"))?;
+            ensure(!device.claims_path() || self.image_at(path).is_none(), || {
                 format!("device {path} is served as an image, too")
             })?;
             let failed = device.failure.is_some();

@@ -11,6 +11,7 @@ use super::group::{Compression, GroupId};
 use super::growth::Growth;
 use super::lane::LaneNote;
 use super::limits::{QosChange, QosLimits};
+use super::location::DiskIdentity;
 use super::model::{AnaState, Backing, VolumeId};
 use super::name::{Iqn, Name, Nqn, VolumeName};
 use super::snapshot_name::{SnapshotName, SnapshotVolumeName};
@@ -60,6 +61,12 @@ pub struct NewVolume {
     /// the logged commands of earlier releases, whose groups are all on the devices.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lazy: bool,
+    /// Whether an image is served although it does not look like a raw disk. Only the node looks at it.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub force: bool,
+    /// How an image is recognised. The node fills it in.
+    #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
+    pub identity: DiskIdentity,
 }
 
 /// A volume to be made from what a snapshot holds.
@@ -88,6 +95,9 @@ pub struct NewDevice {
     /// Whether what the disk holds may be overwritten. Only the node looks at it.
     #[serde(default)]
     pub force: bool,
+    /// How the disk is told from a copy of it. The node fills it in.
+    #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
+    pub identity: DiskIdentity,
 }
 
 /// A target to be created.
@@ -212,6 +222,21 @@ pub enum Action {
         target: Name,
         /// The volume.
         volume: VolumeName,
+    },
+    /// Record that another disk is at the path of a device or pass-through volume. The node says so.
+    DisplaceDisk {
+        /// The device or volume.
+        disk: Uuid,
+    },
+    /// Record where the disk of a device or pass-through volume is now.
+    LocateDisk {
+        /// The device or volume.
+        disk: Uuid,
+        /// Absolute path on the node.
+        path: String,
+        /// How the disk is recognised from now on. `None` where an operator assigns a disk to a volume: the
+        /// node checks the disk and fills this in.
+        identity: Option<DiskIdentity>,
     },
     /// Begin to move what a device holds to others.
     DrainDevice {
@@ -432,6 +457,8 @@ impl Action {
             Action::DeleteVolume { volume } => format!("delete volume {volume}"),
             Action::DenyHost { target, host } => format!("deny host {host} on target {target}"),
             Action::DetachVolume { target, volume } => format!("detach volume {volume} from target {target}"),
+            Action::DisplaceDisk { disk } => format!("record that disk {disk} is not at its path"),
+            Action::LocateDisk { disk, path, .. } => format!("record {path} as the disk of {disk}"),
             Action::DrainDevice { device } => format!("drain device {device}"),
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
@@ -490,6 +517,8 @@ impl Action {
             Action::DeleteVolume { .. } => "delete_volume",
             Action::DenyHost { .. } => "deny_host",
             Action::DetachVolume { .. } => "detach_volume",
+            Action::DisplaceDisk { .. } => "displace_disk",
+            Action::LocateDisk { .. } => "locate_disk",
             Action::DrainDevice { .. } => "drain_device",
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",

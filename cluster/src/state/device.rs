@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::apply::Outcome;
 use super::model::{Backing, IMAGE_PATH_BYTES_MAX};
 use super::operation::OperationKind;
-use super::{Event, Group, Name, NewDevice, Reason, RefusalKind, State, Volume};
+use super::{DiskIdentity, Event, Group, Name, NewDevice, Reason, RefusalKind, State, Volume};
 
 /// Most devices of a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -62,12 +62,26 @@ pub struct Device {
     /// Why it failed, once it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// How the disk is told from a copy of it, which has the same superblock.
+    #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
+    pub identity: DiskIdentity,
+    /// Whether another disk was found at `path`.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub displaced: bool,
+    /// Paths that it had before, oldest first. A configuration that still names one means this device.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_paths: Vec<String>,
 }
 
 impl Device {
     /// Whether the node has it open.
     pub fn is_open(&self) -> bool {
         self.state != DeviceState::Removed
+    }
+
+    /// Returns true if no other device or volume may use its path.
+    pub fn claims_path(&self) -> bool {
+        self.is_open() && !self.displaced
     }
 }
 
@@ -120,17 +134,17 @@ impl State {
         })
     }
 
-    /// The device at `path`; one that was removed only where there is no other.
+    /// The device at `path`; one that was displaced or removed only where there is no other.
     pub fn device_at(&self, path: &str) -> Option<&Device> {
         let at = self.devices.values().filter(|device| is_same_disk(&device.path, path));
-        at.min_by_key(|device| !device.is_open())
+        at.min_by_key(|device| (device.displaced, !device.is_open()))
     }
 
     /// The paths of all disks in use: devices that are open, and images.
     pub fn disks(&self) -> impl Iterator<Item = &str> {
-        let devices = self.devices.values().filter(|device| device.is_open()).map(|device| &*device.path);
+        let devices = self.devices.values().filter(|device| device.claims_path()).map(|device| &*device.path);
         let images = self.volumes.values().filter_map(|volume| match &volume.backing {
-            Backing::Image { path } => Some(&**path),
+            Backing::Image { path } if !volume.displaced => Some(&**path),
             _ => None,
         });
         devices.chain(images)
@@ -138,7 +152,7 @@ impl State {
 
     /// Checks that no device that is open and no volume has the disk at `path`.
     pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
-        if self.device_at(path).is_some_and(Device::is_open) {
+        if self.device_at(path).is_some_and(Device::claims_path) {
             return Err(Reason::new(RefusalKind::InUse, format!("{path} is a device of this node"))
                 .next("leave --image out: the volume is then kept on the devices"));
         }
@@ -185,7 +199,8 @@ impl State {
                 .next("say how large the file is to be, e.g. --size 100GiB"));
         };
         check_device(&new.path, size_bytes)?;
-        let before = self.device_at(&new.path).map(|device| (device.id, device.is_open()));
+        let before = self.device_at(&new.path).filter(|device| !device.displaced);
+        let before = before.map(|device| (device.id, device.is_open()));
         if let Some((_, true)) = before {
             return Err(Reason::new(
                 RefusalKind::Exists,
@@ -209,6 +224,9 @@ impl State {
             added_ms: time_ms,
             state: DeviceState::Active,
             failure: None,
+            identity: new.identity.clone(),
+            displaced: false,
+            former_paths: Vec::new(),
         };
         self.devices.insert(new.id, device);
         Ok(vec![Event::DeviceAdded { device: new.id }])
@@ -218,6 +236,7 @@ impl State {
     pub(super) fn image_at(&self, path: &str) -> Option<&Volume> {
         self.volumes
             .values()
+            .filter(|volume| !volume.displaced)
             .find(|volume| matches!(&volume.backing, Backing::Image { path: own } if is_same_disk(own, path)))
     }
 
@@ -239,7 +258,7 @@ impl State {
             return Err(if device.state == DeviceState::Failed {
                 let why = format!("{why}, and {}", self.lost_with_a_device());
                 Reason::new(RefusalKind::InUse, why)
-                    .next(format!("{next}; or --force gives that up for lost"))
+                    .next(format!("{next}; only if the disk is beyond repair, --force abandons its data"))
             } else {
                 Reason::new(RefusalKind::InUse, why).next(next)
             });
@@ -332,7 +351,10 @@ impl State {
             }
             DeviceState::Failed => {
                 let why = format!("it failed, and {}", self.lost_with_a_device());
-                Err(Reason::new(RefusalKind::InUse, why).next("--force gives that up for lost"))
+                Err(Reason::new(RefusalKind::InUse, why).next(
+                    "without --force, `ashlar device remove` first moves the readable data to other devices; only \
+                     if the disk is beyond repair, --force abandons its data",
+                ))
             }
             DeviceState::Active | DeviceState::Draining => Err(Reason::new(
                 RefusalKind::InUse,

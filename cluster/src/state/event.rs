@@ -45,6 +45,11 @@ pub enum Event {
         /// The operation that does it.
         operation: u64,
     },
+    /// The recorded location of a disk has changed.
+    DiskLocated {
+        /// The device or pass-through volume.
+        disk: Uuid,
+    },
     /// A device has failed.
     DeviceFailed {
         /// Its identity.

@@ -18,6 +18,7 @@ mod hex;
 mod host;
 mod lane;
 mod limits;
+mod location;
 mod model;
 mod name;
 mod operation;
@@ -53,6 +54,7 @@ pub use group::{COPIES_MAX, Compression, Group, GroupId, LANES_MAX, Policy};
 pub use growth::Growth;
 pub use lane::{LANE_SEALS_MAX, LaneNote, LaneRecord, LaneSeal};
 pub use limits::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOS_MAX, QosChange, QosLimits};
+pub use location::DiskIdentity;
 pub use model::{
     Access, AnaState, Backing, FORMAT_VERSION, FORMAT_VERSION_MIN, HOSTS_MAX, Host, IMAGE_PATH_BYTES_MAX,
     LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, NodeIdentity, RESERVATION_BYTES_MAX, Reservation,

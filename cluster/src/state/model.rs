@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::chap::Chap;
 use super::limits::QosLimits;
+use super::location::DiskIdentity;
 use super::name::{Iqn, Name, Nqn, VolumeName};
 use super::port::PortNumbers;
 use super::snapshot::Origin;
@@ -192,6 +193,12 @@ pub struct Volume {
     /// Why its image is not served until somebody says so: it failed, or lost writes, and was taken away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// How its image is recognised; no other disk is served in its place.
+    #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
+    pub identity: DiskIdentity,
+    /// Whether another disk was found at the path of its image.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub displaced: bool,
 }
 
 impl Volume {

@@ -226,6 +226,8 @@ impl State {
             origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
             limits: QosLimits::default(),
             failure: None,
+            identity: super::DiskIdentity::default(),
+            displaced: false,
         };
         self.volume_names.insert(clone.name.clone(), clone.id);
         self.volumes.insert(clone.id, clone);

@@ -28,6 +28,8 @@ pub fn new_volume(text: &str) -> NewVolume {
         lanes: None,
         limits: QosLimits::default(),
         lazy: false,
+        force: false,
+        identity: Default::default(),
     }
 }
 
@@ -38,7 +40,13 @@ pub fn log_volume(text: &str) -> NewVolume {
 
 /// A device of 1 TiB whose identity is made from its path.
 pub fn new_device(path: &str) -> NewDevice {
-    NewDevice { id: id_of(path), path: path.into(), size_bytes: Some(1 << 40), force: false }
+    NewDevice {
+        id: id_of(path),
+        path: path.into(),
+        size_bytes: Some(1 << 40),
+        force: false,
+        identity: Default::default(),
+    }
 }
 
 pub fn snapshot_name(text: &str) -> SnapshotName {

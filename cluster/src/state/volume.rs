@@ -99,6 +99,8 @@ impl State {
                 origin: None,
                 limits: new.limits,
                 failure: None,
+                identity: new.identity.clone(),
+                displaced: false,
             },
         );
         Ok(vec![Event::VolumeCreated { volume: new.id }])
@@ -210,7 +212,7 @@ impl State {
     }
 
     /// The volume that serves an image.
-    fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
+    pub(super) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
         let volume = self.volumes.get_mut(&id).ok_or_else(|| {
             Reason::new(RefusalKind::NotFound, format!("there is no volume with the identity {id}"))
         })?;

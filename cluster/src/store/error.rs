@@ -104,10 +104,11 @@ impl StoreError {
             }
             StoreError::Damaged { .. } => {
                 "restore the file from a backup: volumes and snapshots that are newer stay on the devices, and `ashlar \
-                 status` says what to do; or move it away to start anew. Images are not touched by either"
+                 status` says what to do. Keep this file and do not format the devices: their volumes cannot be \
+                 served without a control state. Images are not touched"
             }
             StoreError::Version { .. } => {
-                "start the release that wrote it, or move the file away to start anew"
+                "start the release that wrote it, or a later one; the volumes on the devices depend on this file"
             }
             StoreError::Io { .. } => "check the disk and the permissions, then try again",
         };

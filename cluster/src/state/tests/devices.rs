@@ -44,6 +44,9 @@ fn adding_fills_every_field() {
         added_ms: TIME_MS,
         state: DeviceState::Active,
         failure: None,
+        identity: DiskIdentity::default(),
+        displaced: false,
+        former_paths: Vec::new(),
     };
     assert_eq!(state.device_at("/dev/x"), Some(&expected));
     assert_eq!(state.active_devices().count(), 1);

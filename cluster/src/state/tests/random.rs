@@ -57,6 +57,8 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 lanes,
                 limits: QosLimits::default(),
                 lazy: size_bytes != Some(512),
+                force: false,
+                identity: Default::default(),
             })
         },
     )
@@ -82,7 +84,13 @@ fn compressions() -> impl Strategy<Value = Compression> {
 fn new_devices() -> impl Strategy<Value = Action> {
     let sizes = prop::option::of(prop::sample::select(vec![1u64 << 40, 1 << 30, 4096]));
     (ids(), 0..4, sizes).prop_map(|(id, i, size_bytes)| {
-        Action::AddDevice(NewDevice { id, path: format!("/img{i}"), size_bytes, force: false })
+        Action::AddDevice(NewDevice {
+            id,
+            path: format!("/img{i}"),
+            size_bytes,
+            force: false,
+            identity: Default::default(),
+        })
     })
 }
 
@@ -240,6 +248,9 @@ fn event_fits(state: &State, event: &Event) -> bool {
         Event::DeviceFailed { device } => state.devices()[device].failure.is_some(),
         Event::DeviceReopened { device } => state.devices()[device].is_open(),
         Event::DeviceLost { device } | Event::DeviceGrown { device } => state.devices().contains_key(device),
+        Event::DiskLocated { disk } => {
+            state.devices().contains_key(disk) || state.volumes().contains_key(&VolumeId(*disk))
+        }
         Event::DeviceForgotten { device } => !state.devices().contains_key(device),
         Event::GroupPolicyChanged { group } => state.groups().contains_key(group),
         Event::LaneNoted { group, lane } => {

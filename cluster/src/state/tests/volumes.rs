@@ -54,6 +54,8 @@ fn creating_fills_every_field() {
         origin: None,
         limits: QosLimits::default(),
         failure: None,
+        identity: DiskIdentity::default(),
+        displaced: false,
     };
     assert_eq!(state.volume(&volume_name("shop/db")), Some(&expected));
     assert_eq!(state.groups().keys().collect::<Vec<_>>(), [&name("shop")]);
