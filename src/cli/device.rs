@@ -41,7 +41,7 @@ pub(crate) struct Add {
     /// Make a sparse file of this size, such as 100GiB, unless the file is there
     #[arg(long)]
     size: Option<Bytes>,
-    /// Use a disk that holds something; what it holds is lost
+    /// Erase a disk that holds something. A device of this node is never erased, but taken back
     #[arg(long)]
     force: bool,
 }
@@ -84,7 +84,10 @@ impl Add {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let path = volume::absolute(&self.path, "device")?;
         if self.force {
-            output::confirm(global.yes, &format!("What {path} holds is lost."))?;
+            output::confirm(
+                global.yes,
+                &format!("What {path} holds is lost, unless it is a device of this node."),
+            )?;
         }
         let request = AddDeviceRequest { path, size_bytes: self.size.map(Bytes::get), force: self.force };
         let device = global.client().add_device(&request)?;

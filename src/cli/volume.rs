@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use ashlar_cluster::api::{
-    Backing, Compression, CreateVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    Backing, Compression, CreateVolumeRequest, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
+    VolumeView,
 };
 use ashlar_config::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
@@ -53,6 +54,9 @@ pub(crate) enum VolumeCommand {
     Reopen {
         /// The volume
         volume: String,
+        /// Accept the disk or file at this path as the volume's from now on, even if it is not the one it had
+        #[arg(long, value_name = "PATH")]
+        image: Option<PathBuf>,
     },
     /// Delete a volume that is attached nowhere
     #[command(visible_alias = "rm")]
@@ -74,6 +78,10 @@ pub(crate) struct Create {
     /// that Ashlar drives itself (see `ashlar device bind`). /dev/ng0n1 is /dev/nvme0n1 by NVMe commands
     #[arg(long, value_name = "PATH")]
     image: Option<PathBuf>,
+    /// Serve the image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
+    /// another Ashlar node
+    #[arg(long, requires = "image")]
+    force: bool,
     /// Keep the data in the node's memory; lost when the node stops
     #[arg(long)]
     memory: bool,
@@ -163,7 +171,7 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), Failure
             let renamed = client.update_volume(&volume, &request)?;
             output::show(global.output, &renamed, |renamed| format!("renamed {volume} to {}", renamed.name))
         }
-        VolumeCommand::Reopen { volume } => reopen(&volume, global),
+        VolumeCommand::Reopen { volume, image } => reopen(&volume, image.as_deref(), global),
         VolumeCommand::Delete { volume } => delete(&volume, global),
     }
 }
@@ -194,6 +202,7 @@ impl Create {
             copies: self.copies,
             lanes: self.lanes,
             limits: self.limits.limits(),
+            force: self.force,
         })
     }
 }
@@ -235,12 +244,18 @@ impl Resize {
     }
 }
 
-fn reopen(name: &str, global: &Global) -> Result<(), Failure> {
+fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), Failure> {
     let client = global.client();
-    if let Some(fault) = client.volume(name)?.fault {
+    let image = image.map(|path| absolute(path, "image")).transpose()?;
+    if let Some(path) = &image {
+        output::confirm(
+            global.yes,
+            &format!("Hosts of volume {name} read and overwrite {path} from now on."),
+        )?;
+    } else if let Some(fault) = client.volume(name)?.fault {
         output::confirm(global.yes, &format!("Volume {name} is served again as it is now: {fault}."))?;
     }
-    let volume = client.reopen_volume(name)?;
+    let volume = client.reopen_volume(name, &ReopenVolumeRequest { image })?;
     output::show(global.output, &volume, |volume| format!("served again: {}", sentence(volume)))
 }
 

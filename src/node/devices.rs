@@ -1,34 +1,27 @@
-//! The devices of the configuration: each is added to the control state once.
+//! The devices of the configuration: each is added to the control state once, when it is there.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use ashlar_cluster::state::{Action, NewDevice, Refusal, RefusalKind};
+use ashlar_cluster::service::ControlHandle;
+use ashlar_cluster::state::{self, Refusal, RefusalKind, State};
 use ashlar_config::{Bytes, Device};
+use ashlar_env::Instant;
+use ashlar_runtime::{DiskProbe, PCI_PREFIX};
 use uuid::Uuid;
 
 use super::RunningNode;
+use super::locate::Locator;
 use super::paths::{kept, known_as};
+use super::probe::{Contents, Sighting};
+use super::returning::Tries;
 
 /// An embedded node's file is a multiple of this, and as large at least.
 const EMBEDDED_GRANULE: u64 = 1 << 30;
 
 impl RunningNode {
-    /// Adds the devices that the control state does not know yet. One that cannot be added is logged and shown by
-    /// `ashlar status`; the node serves what it has. `embedded`: the file may be smaller, where less fits.
-    pub fn add_configured(&self, devices: &[Device], embedded: bool) {
-        for device in devices {
-            if let Err(refusal) = self.add_one(device, embedded) {
-                let sentence = format!("device {} was not added: {}", device.path().display(), refusal.why);
-                tracing::error!(next = refusal.next, "{sentence}");
-                self.book.lock().expect("no panic while held").attention.push(sentence);
-            }
-        }
-        // An embedded node's file was sized to fit its file system; the default size is only an upper limit.
-        self.grow_devices(if embedded { &[] } else { devices });
-    }
-
     /// Extends device files whose size was raised in `configured`, and uses all devices in their current size.
-    fn grow_devices(&self, configured: &[Device]) {
+    pub(super) fn grow_devices(&self, configured: &[Device]) {
         let Some(control) = self.control.get() else { return };
         for device in control.state().devices().values() {
             let wanted = configured.iter().find_map(|entry| {
@@ -39,31 +32,175 @@ impl RunningNode {
             futures_lite::future::block_on(self.storage.grow_device(device.id, wanted.unwrap_or(0)));
         }
     }
+}
 
-    fn add_one(&self, device: &Device, embedded: bool) -> Result<(), Refusal> {
-        let path = device.path();
-        let refuse = |kind, why: String| Refusal::new(kind, format!("add device {}", path.display()), why);
-        let found = kept(path);
-        let found = found.map_err(|error| refuse(RefusalKind::NotFound, error.to_string()))?;
-        let text = found.to_str().ok_or_else(|| refuse(RefusalKind::Invalid, "it is not UTF-8".into()))?;
-        let control = self.control.get().expect("the control plane is there before devices are added");
-        // One that was taken out stays out: it may be pulled at any time.
+/// The `[[device]]` entries of the configuration.
+pub(super) struct ConfiguredDevices {
+    /// The paths of all entries, as the control state would record them.
+    paths: Vec<String>,
+    /// The entries that are not devices yet.
+    pending: Vec<Entry>,
+    tries: Tries<String>,
+    embedded: bool,
+}
+
+struct Entry {
+    path: String,
+    /// The size of the file to create, for a `file` entry.
+    size: Option<Bytes>,
+    /// Why it was not added.
+    warning: Option<String>,
+    /// The disk that was last refused as unsuitable. It is not opened again, since it may be another
+    /// program's.
+    unsuitable: Option<DiskProbe>,
+}
+
+impl ConfiguredDevices {
+    /// `embedded`: a file may be created smaller than configured, where less fits.
+    pub fn new(devices: &[Device], embedded: bool) -> Self {
+        let entry = |device: &Device| Entry {
+            path: kept(device.path()).unwrap_or_else(|_| device.path().into()).to_string_lossy().into_owned(),
+            size: match device {
+                Device::File { size, .. } => Some(*size),
+                Device::Path { .. } => None,
+            },
+            warning: None,
+            unsuitable: None,
+        };
+        let pending: Vec<_> = devices.iter().map(entry).collect();
+        let paths = pending.iter().map(|entry| entry.path.clone()).collect();
+        Self { paths, pending, tries: Tries::default(), embedded }
+    }
+
+    pub fn paths(&self) -> Vec<String> {
+        self.paths.clone()
+    }
+
+    /// Returns a sentence for each entry that is not a device yet.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        self.pending.iter().filter_map(|entry| entry.warning.clone())
+    }
+
+    /// Adds the entries that can be added now. `missing`: the known devices that are not open. Blocks.
+    pub fn add_pending(
+        &mut self,
+        control: &ControlHandle,
+        locator: &Locator,
+        missing: &BTreeSet<Uuid>,
+        now: Instant,
+    ) {
+        let mut pending = std::mem::take(&mut self.pending);
+        // This includes devices that were removed: they stay out, and may be pulled at any time.
         let state = control.state();
-        if known_as(state.devices().values().map(|device| &*device.path), text).is_some() {
-            return Ok(());
+        pending.retain(|entry| state.device_at(&entry.path).is_none());
+        let survey = locator.survey(pending.iter().map(|entry| &*entry.path));
+        pending.retain_mut(|entry| {
+            let seen = survey.get(&entry.path);
+            let added = match self.is_new(&control.state(), entry, seen, missing) {
+                Ok(true) if self.is_due(entry, seen, now) => self.add(control, entry, seen),
+                Ok(true) => return true,
+                known => known.map(drop),
+            };
+            let Err(Refusal { why, next, .. }) = added else { return false };
+            let separator = if next.is_empty() { "" } else { "; " };
+            let warning = format!("device {} was not added: {why}{separator}{next}", entry.path);
+            if entry.warning.as_ref() != Some(&warning) {
+                tracing::error!("{warning}");
+            }
+            entry.warning = Some(warning);
+            true
+        });
+        self.pending = pending;
+    }
+
+    /// Returns whether `entry` names a new disk, and not a known one under another name. `seen` is its entry
+    /// in a survey.
+    ///
+    /// # Errors
+    /// Only an operator can tell.
+    fn is_new(
+        &self,
+        state: &State,
+        entry: &Entry,
+        seen: Option<&Option<Sighting>>,
+        missing: &BTreeSet<Uuid>,
+    ) -> Result<bool, Refusal> {
+        let (path, devices) = (&entry.path, || state.devices().values());
+        let refuse = |why, next| Err(Refusal::new(RefusalKind::Conflict, "add a device", why).next(next));
+        let (is_absent, seen) = (matches!(seen, Some(None)), seen.and_then(Option::as_ref));
+        if let Some(seen) = seen {
+            if let Contents::Device(id) = seen.contents
+                && let Some(device) = state.devices().get(&id)
+            {
+                // The search for missing devices covers the configured paths, except for controllers.
+                if missing.contains(&id) && device.path.starts_with(PCI_PREFIX) {
+                    return Ok(true);
+                }
+                let is_same = device.identity.matches(&seen.identity) == Some(true)
+                    || known_as([&*device.path].into_iter(), path).is_some();
+                if is_same || missing.contains(&id) || !device.is_open() {
+                    return Ok(false);
+                }
+                let why = format!("it is a copy of device {id}, which is in use at {}", device.path);
+                return refuse(why, "correct the configuration; the copy was left as it is".to_owned());
+            }
+            if known_as(devices().map(|device| &*device.path), path).is_some() {
+                return Ok(false);
+            }
         }
-        let size = match device {
-            Device::File { size, .. } if embedded && !found.exists() => Some(fitting(*size, &found)?),
-            Device::File { size, .. } => Some(*size),
-            Device::Path { .. } => None,
+        if let Some(device) = devices().find(|device| device.former_paths.contains(path)) {
+            if path.starts_with(PCI_PREFIX) && missing.contains(&device.id) {
+                return Ok(true);
+            }
+            if seen.is_none() || known_as(state.disks(), path).is_some() {
+                return Ok(false);
+            }
+            let why = format!("this path named device {}, which is now at {}", device.id, device.path);
+            let next =
+                format!("correct the configuration, or add the new disk there: `ashlar device add {path}`");
+            return refuse(why, next);
+        }
+        // The entry may be the new place of a missing device, on a file system that is not mounted yet.
+        let has_entry = |device: &state::Device| self.paths.contains(&device.path);
+        if is_absent
+            && entry.size.is_some()
+            && let Some(device) = devices().find(|device| missing.contains(&device.id) && !has_entry(device))
+        {
+            let why = format!("the file does not exist, and may be the missing device {}", device.path);
+            let next = format!("if it is meant to be a new device: `ashlar device add {path} --size SIZE`");
+            return refuse(why, next);
+        }
+        Ok(true)
+    }
+
+    /// Returns true for the first attempt, as soon as a disk appears, and otherwise with exponential backoff.
+    fn is_due(&mut self, entry: &Entry, seen: Option<&Option<Sighting>>, now: Instant) -> bool {
+        let is_there = match seen {
+            Some(Some(seen)) => entry.unsuitable.as_ref() != Some(&seen.disk),
+            Some(None) => entry.size.is_some() && Path::new(&entry.path).parent().is_some_and(Path::exists),
+            None => super::locate::may_be_there(&entry.path),
         };
-        let new = NewDevice {
-            id: Uuid::new_v4(),
-            path: text.to_owned(),
-            size_bytes: size.map(Bytes::get),
-            force: false,
+        self.tries.is_due(entry.path.clone(), is_there, now) || entry.warning.is_none()
+    }
+
+    fn add(
+        &self,
+        control: &ControlHandle,
+        entry: &mut Entry,
+        seen: Option<&Option<Sighting>>,
+    ) -> Result<(), Refusal> {
+        let size = match entry.size {
+            Some(size) if self.embedded && matches!(seen, Some(None)) => {
+                Some(fitting(size, Path::new(&entry.path))?)
+            }
+            size => size,
         };
-        futures_lite::future::block_on(control.submit(Action::AddDevice(new))).map(drop)
+        let added = control.add_device(entry.path.clone(), size.map(Bytes::get), false);
+        let added = futures_lite::future::block_on(added).map(drop);
+        if added.as_ref().is_err_and(|refusal| refusal.kind == RefusalKind::Invalid) {
+            entry.unsuitable = seen.and_then(|seen| Some(seen.as_ref()?.disk.clone()));
+        }
+        added
     }
 }
 

@@ -10,8 +10,11 @@ use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId;
 use ashlar_runtime::{OpenDevice, OpenError, OpenOptions, PCI_PREFIX, Road};
 
+use super::locate::{image_advice, image_mismatch};
 use super::paths::kept;
+use super::probe::{Contents, Sighting, identity_of};
 use super::reactor::{Backing, here};
+use super::storage::check_not_member;
 use super::{PREDECESSOR_TIME_MAX, RunningNode, kind_of, once_free_in_time, unhurried};
 
 /// What can be done about a disk that lost writes, or failed.
@@ -38,6 +41,15 @@ impl RunningNode {
         };
         let (device, read_only) = opened.map_err(|error| refuse(kind_of(&error), error.to_string()))?;
         new.read_only |= read_only;
+        let opened = device.clone();
+        new.identity = identity_of(unhurried(move || opened.names()).await);
+        if new.identity.names.is_empty() {
+            tracing::warn!(
+                path = found,
+                "the disk has no serial number or WWID: unless its path is a link, such as those in \
+                 /dev/disk/by-path, it needs `ashlar volume reopen --image` after a reboot"
+            );
+        }
         fit(new, &device, &found).map_err(|why| refuse(RefusalKind::Invalid, why))?;
         self.book.lock().expect("no panic while held").prepared = Some((VolumeId(new.id.0), device));
         Ok(())
@@ -66,6 +78,7 @@ impl RunningNode {
         let open = move || open_image(&at, read_only);
         let opened = unhurried(move || once_free_in_time(deadline, open.clone())).await;
         let (device, read_only) = opened?;
+        self.check_identity(volume, path, &device).await?;
         if read_only && !volume.read_only {
             return Err(format!("{path} cannot be written any more"));
         }
@@ -76,6 +89,37 @@ impl RunningNode {
         // It may have been made smaller than its disk.
         device.narrow(volume.size_bytes);
         Ok(Backing::Device(device))
+    }
+
+    /// Reports `volume` as unavailable at startup, without opening its path. Returns `why`.
+    pub(super) fn skip_image(&self, volume: &Volume, why: &str) -> String {
+        let id = VolumeId(volume.id.0);
+        self.images.miss(id, false);
+        self.book.lock().expect("no panic while held").faults.insert(id, why.to_owned());
+        why.to_owned()
+    }
+
+    /// Checks that `device`, just opened at `path`, is the disk of `volume`. The search that found the path
+    /// held no lock, so this is the check that counts.
+    async fn check_identity(&self, volume: &Volume, path: &str, device: &OpenDevice) -> Result<(), String> {
+        let (opened, at, is_first) = (device.clone(), path.to_owned(), volume.identity.is_unknown());
+        let examine = move || {
+            let seen = Sighting::at(&at).ok();
+            (identity_of(opened.names()), if is_first { seen.map(Sighting::read) } else { seen })
+        };
+        let (found, seen) = unhurried(examine).await;
+        let is_trusted = is_first || seen.as_ref().is_none_or(|seen| !seen.is_kernel_name);
+        let state = self.control.get().map(|control| control.state());
+        let why = match seen.map(|seen| seen.contents) {
+            Some(Contents::Device(id))
+                if state.is_some_and(|it| check_not_member(it.devices(), id).is_err()) =>
+            {
+                format!("{path}: another disk is there now (device {id} of this node)")
+            }
+            _ if volume.identity.matches(&found).unwrap_or(is_trusted) => return Ok(()),
+            _ => image_mismatch(path, &volume.identity, &found),
+        };
+        Err(format!("{why}. Nothing was changed; {}", image_advice(volume)))
     }
 
     /// Lets go of the disk of a volume: it was taken out, or is to be opened anew. Why it must not be served again before somebody
@@ -117,8 +161,10 @@ impl RunningNode {
             Ok(()) => drop(book.faults.remove(&id)),
             Err(why) => {
                 book.faults.insert(id, why.clone());
-                return Err(Reason::new(RefusalKind::Conflict, why)
-                    .next("bring back the disk that it had; a restart of the node serves what is there"));
+                return Err(Reason::new(RefusalKind::Conflict, why).next(
+                    "reconnect the volume's disk; one with another size or block size needs `--image PATH` and \
+                     a restart of the node",
+                ));
             }
         }
         Ok(())
@@ -130,7 +176,7 @@ impl RunningNode {
         let (at, read_only) = (PathBuf::from(path), volume.read_only);
         let opened = self.storage.once_closed(Path::new(path), move || open_image(&at, read_only)).await;
         let (device, _) = opened.map_err(|error| error.to_string())?;
-        self.images.check(id, &device).map_err(|why| format!("{path}: {why}"))?;
+        self.check_identity(volume, path, &device).await?;
         device.narrow(volume.size_bytes);
         let given = device.clone();
         let put_in = self.reactors[home].call(move |_, _| async move { here().put_in(id, given) }).await;
@@ -163,7 +209,7 @@ impl RunningNode {
 }
 
 /// The path of what is there, as the control state keeps it.
-fn find(path: &str) -> Result<String, (RefusalKind, String)> {
+pub(super) fn find(path: &str) -> Result<String, (RefusalKind, String)> {
     let found = kept(Path::new(path)).map_err(|error| (RefusalKind::Invalid, format!("{path}: {error}")))?;
     if !path.starts_with(PCI_PREFIX) {
         std::fs::metadata(path).map_err(|error| match error.kind() {

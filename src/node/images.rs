@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::state::{self, Action, Backing, GroupId, State};
+use ashlar_cluster::state::{self, Action, GroupId, State, Volume};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::{OpenDevice, ReactorEnv};
 
 use super::reservations::Control;
-use super::returning::{LOOK, Looks, Tries};
+use super::returning::{LOOK, Tries};
 
 /// The disks of the volumes that have one to themselves.
 #[derive(Default)]
@@ -20,8 +20,6 @@ pub(super) struct Images(Mutex<BTreeMap<VolumeId, Image>>);
 struct Image {
     /// None while it is out.
     device: Option<OpenDevice>,
-    /// What it called itself when it was last seen.
-    identity: Option<String>,
     /// It is not to be served again before somebody says so.
     has_failed: bool,
 }
@@ -29,8 +27,7 @@ struct Image {
 impl Images {
     /// The volume's disk is in use.
     pub fn note(&self, volume: VolumeId, device: &OpenDevice) {
-        let image =
-            Image { device: Some(device.clone()), identity: Some(device.identity()), has_failed: false };
+        let image = Image { device: Some(device.clone()), has_failed: false };
         self.0.lock().expect("no panic while held").insert(volume, image);
     }
 
@@ -40,7 +37,7 @@ impl Images {
         self.0.lock().expect("no panic while held").insert(volume, image);
     }
 
-    /// Lets go of a disk that is out, and remembers which it was.
+    /// Closes a disk that was hot-removed.
     pub fn let_go(&self, volume: VolumeId, has_failed: bool) {
         let device = match self.0.lock().expect("no panic while held").get_mut(&volume) {
             Some(image) => {
@@ -71,14 +68,20 @@ impl Images {
         device.is_some_and(|device| !device.is_gone())
     }
 
-    /// Whether `device` is the disk that the volume had.
-    ///
-    /// # Errors
-    /// A clause that says how it is not.
-    pub fn check(&self, volume: VolumeId, device: &OpenDevice) -> Result<(), String> {
-        let before =
-            self.0.lock().expect("no panic while held").get(&volume).and_then(|it| it.identity.clone());
-        is_same(before.as_deref(), &device.identity())
+    /// Returns the volumes whose disks are not open.
+    pub fn missing(&self) -> Vec<VolumeId> {
+        let images = self.0.lock().expect("no panic while held");
+        images.iter().filter(|(_, image)| image.device.is_none()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the volumes of `state` that are served from a disk whose identity it does not record.
+    pub fn unidentified<'a>(&self, state: &'a State) -> Vec<(&'a Volume, OpenDevice)> {
+        let images = self.0.lock().expect("no panic while held");
+        let unidentified = |(id, image): (&VolumeId, &Image)| {
+            let volume = state.volumes().get(&state::VolumeId(id.0)).filter(|it| it.identity.is_unknown())?;
+            Some((volume, image.device.clone()?))
+        };
+        images.iter().filter_map(unidentified).collect()
     }
 
     /// The groups all of whose volumes have their disks out: no path reaches them.
@@ -114,30 +117,18 @@ impl Images {
         failed.filter(is_unknown).collect()
     }
 
-    /// The volumes whose disks are out and may come back by themselves.
-    fn awaited(&self) -> Vec<VolumeId> {
+    /// Returns true if the volume's disk is out and is served again as soon as it is back.
+    pub fn is_awaited(&self, volume: VolumeId) -> bool {
         let images = self.0.lock().expect("no panic while held");
-        let is_awaited = |image: &Image| image.device.is_none() && !image.has_failed;
-        images.iter().filter(|(_, image)| is_awaited(image)).map(|(id, _)| *id).collect()
+        images.get(&volume).is_some_and(|image| image.device.is_none() && !image.has_failed)
     }
 }
 
-/// Whether two disks are one, by what they call themselves.
-fn is_same(before: Option<&str>, now: &str) -> Result<(), String> {
-    match before {
-        Some(before) if before != now => {
-            Err(format!("another disk is there now: {now}, and it was {before}"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Has disks that were taken out let go of, and taken back when they are there again, for as long as the reactor runs.
+/// Releases disks that were hot-removed, for as long as the reactor runs. The monitor takes them back.
 pub(super) fn watch(env: &ReactorEnv, images: Arc<Images>, control: Control) {
     let own = env.clone();
     env.spawn(async move {
-        let (mut tries, mut tries_to_keep) = (Tries::default(), Tries::default());
-        let mut looks = Looks::default();
+        let mut tries_to_keep = Tries::default();
         loop {
             own.sleep_until(own.now().plus(LOOK)).await;
             let Some(control) = control.get() else { continue };
@@ -150,30 +141,13 @@ pub(super) fn watch(env: &ReactorEnv, images: Arc<Images>, control: Control) {
                     tracing::warn!(volume = %id.0, "a disk that is gone is not let go of yet: {}", refusal.why);
                 }
             }
-            let state = control.state();
-            for id in images.awaited() {
-                let volume = state::VolumeId(id.0);
-                let path = state.volumes().get(&volume).and_then(|volume| match &volume.backing {
-                    Backing::Image { path } => Some(path),
-                    _ => None,
-                });
-                let Some(path) = path else { continue };
-                let is_there = looks.is_there(id, path).await;
-                if !tries.is_due(id, is_there, own.now()) {
-                    continue;
-                }
-                // Why not is logged, and a fault of the volume.
-                if control.submit(Action::ReopenVolume { volume }).await.is_ok() {
-                    tracing::info!(volume = %id.0, "the disk of a volume is there again, and served");
-                }
-            }
         }
     });
 }
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{Command, NewVolume, QosLimits, VolumeName};
+    use ashlar_cluster::state::{Backing, Command, NewVolume, QosLimits, VolumeName};
     use uuid::Uuid;
 
     use super::*;
@@ -198,6 +172,8 @@ mod tests {
             lanes: None,
             limits: QosLimits::default(),
             lazy: false,
+            force: false,
+            identity: Default::default(),
         };
         let served = apply(Action::CreateVolume(new));
         let (images, own) = (Images::default(), VolumeId(id.0));
@@ -208,14 +184,6 @@ mod tests {
         let failure = Some("writes are lost".into());
         let known = apply(Action::LoseVolume { volume: id, failure });
         assert!(images.not_kept(&known).is_empty());
-        assert!(images.awaited().is_empty());
-    }
-
-    #[test]
-    fn another_disk_is_told_by_its_names() {
-        assert_eq!(is_same(Some("naa.1"), "naa.1"), Ok(()));
-        assert_eq!(is_same(None, "naa.1"), Ok(()));
-        let why = is_same(Some("naa.1"), "naa.2").unwrap_err();
-        assert_eq!(why, "another disk is there now: naa.2, and it was naa.1");
+        assert!(!images.is_awaited(own));
     }
 }

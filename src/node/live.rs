@@ -87,7 +87,7 @@ impl RunningNode {
         live.nvme_listen = book.ports.iter().map(|port| port.listen).collect();
         live.iscsi_listen = book.portals.iter().map(|portal| portal.listen).collect();
         live.faults = book.faults.iter().map(|(id, why)| (state::VolumeId(id.0), why.clone())).collect();
-        live.attention.clone_from(&book.attention);
+        live.attention.clone_from(&book.pending);
         live.io = book.open.keys().map(|id| (state::VolumeId(id.0), VolumeCounts::default())).collect();
     }
 }

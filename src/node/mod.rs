@@ -3,6 +3,7 @@
 //! The control thread holds no part of the data path. It keeps the book of open volumes, and asks reactors to open,
 //! resize and close them and to follow the configuration.
 
+mod admit;
 mod budget;
 mod busy;
 mod capacity;
@@ -12,10 +13,13 @@ mod image;
 mod images;
 mod listen;
 mod live;
+mod locate;
 mod message;
 mod metrics;
+mod monitor;
 mod paths;
 mod placement;
+mod probe;
 mod qos;
 mod reactor;
 mod refusals;
@@ -54,9 +58,10 @@ use budget::Budget;
 use busy::surely;
 use images::Images;
 
-pub(crate) use listen::CannotListen;
+pub(crate) use listen::{CannotListen, UnassignedAddress};
 use message::NodeMessage;
 pub(crate) use metrics::{EngineCounts, NodeMetrics, ReactorStats};
+pub(crate) use monitor::Monitor;
 use qos::WaitsByName;
 use reactor::{Backing, Common, HUB_REACTOR, Place, TargetLimits, VolumeSpec, here};
 use reservations::{Control, restore};
@@ -118,8 +123,8 @@ struct Book {
     faults: BTreeMap<VolumeId, String>,
     ports: Vec<Port>,
     portals: Vec<Portal>,
-    /// What an operator should look at, one sentence each.
-    attention: Vec<String>,
+    /// Configured devices and addresses that are not in use yet, one sentence each.
+    pending: Vec<String>,
     next_home: u16,
     /// The image of a volume that is being made.
     prepared: Option<(VolumeId, OpenDevice)>,
@@ -201,11 +206,20 @@ impl RunningNode {
     }
 
     /// Opens the devices and volumes of `state`; one that cannot be opened is a fault, and the others are served. `drop_newer`: what
-    /// devices have beyond the state is deleted, though that was restored from a backup.
-    pub fn open_all(&self, state: &State, drop_newer: bool) {
+    /// devices have beyond the state is deleted, though that was restored from a backup. `refused`: the devices and
+    /// volumes whose paths must not be opened, each with the reason.
+    pub fn open_all(&self, state: &State, refused: &BTreeMap<uuid::Uuid, String>, drop_newer: bool) {
+        for (device, why) in refused.iter().filter(|(id, _)| state.devices().contains_key(id)) {
+            tracing::error!(path = state.devices()[device].path, "a device cannot be used: {why}");
+            self.storage.skip_device(*device, why.clone());
+        }
         self.storage.start(state, self.started + PREDECESSOR_TIME_MAX, drop_newer);
         for volume in state.volumes().values() {
-            if let Err(why) = futures_lite::future::block_on(self.open(state, volume)) {
+            let opened = match refused.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
+                Some(why) => Err(self.skip_image(volume, why)),
+                None => futures_lite::future::block_on(self.open(state, volume)),
+            };
+            if let Err(why) = opened {
                 tracing::error!(volume = %volume.name, why, "a volume cannot be served");
             }
         }
@@ -588,22 +602,8 @@ impl Node for RunningNode {
                 }
                 _ => {}
             }
-            // What the state cannot see: another name of a disk that is in use.
-            let path = match &*action {
-                Action::AddDevice(new) => Some(&new.path),
-                Action::CreateVolume(new) => match &new.backing {
-                    Stored::Image { path } => Some(path),
-                    _ => None,
-                },
-                _ => None,
-            };
-            if let Some(path) = path.cloned() {
-                let disks = Arc::clone(state);
-                let known = move || paths::known_as(disks.disks(), &path).map(str::to_owned);
-                if let Some(known) = unhurried(known).await {
-                    state.check_unused(&known).map_err(|reason| reason.refuse(action.describe()))?;
-                }
-            }
+            let what = action.describe();
+            self.admit_disk(state, action).await.map_err(|reason| reason.refuse(what))?;
             self.prepare_image(action).await
         })
     }
@@ -629,7 +629,7 @@ impl Node for RunningNode {
             let mut follow = false;
             let mut closing = Vec::new();
             for event in events {
-                follow |= !matches!(event, Event::ReservationSaved { .. });
+                follow |= !matches!(event, Event::ReservationSaved { .. } | Event::DiskLocated { .. });
                 match event {
                     Event::VolumeCreated { volume } => {
                         if let Some(volume) = state.volumes().get(volume)

@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
 
-use crate::node::{CannotListen, NodeMetrics, RunningNode};
+use crate::node::{CannotListen, Monitor, NodeMetrics, RunningNode, UnassignedAddress};
 
 /// The control state's file in the data directory.
 const CONTROL_FILE: &str = "control.redb";
@@ -70,7 +70,10 @@ fn serve(
     std::fs::create_dir_all(data).map_err(|error| failed(&what, &error))?;
     let name = node_name(config)?;
     let (store, state) = service::open(&data.join(CONTROL_FILE), &name, &config.iscsi.listen)?;
-    let api = http::bind(config.api.listen)?;
+    let unassigned_api = UnassignedAddress::of_api(config.api.listen);
+    let early =
+        unassigned_api.as_ref().and_then(|_| ashlar_runtime::listen_before_assigned(config.api.listen).ok());
+    let api = early.map_or_else(|| http::bind(config.api.listen), Ok)?;
     let api_address = api.local_addr().unwrap_or(config.api.listen);
 
     let open_to_all = embedded && config.is_loopback_only();
@@ -90,7 +93,9 @@ fn serve(
     let api_connections = node.api_connections();
     let serving = serving.spawn(move || http::serve(api, plane, names, api_connections, shutdown));
     let serving = serving.map_err(|error| failed("start the control thread", &error))?;
-    node.open_all(&opened, drop_newer);
+    let mut monitor = Monitor::new(&node, &config.devices, embedded);
+    let (opened, refused) = monitor.locate_all(&opened);
+    node.open_all(&opened, &refused, drop_newer);
     let bound = match node.listen(&opened) {
         Ok(bound) => bound,
         Err(failed) => {
@@ -102,8 +107,13 @@ fn serve(
     if !config.is_loopback_only() {
         tell_of_open_targets(&opened);
     }
+    // An embedded node's file was sized to fit its file system; the default size is only an upper limit.
+    let sized = if embedded { &[] } else { &config.devices[..] };
+    monitor.finish_startup(bound.unassigned.into_iter().chain(unassigned_api).collect(), sized);
     node.set_phase(Phase::Ready);
-    node.add_configured(&config.devices, embedded);
+    // It is not joined: it may be waiting for a disk that hangs.
+    let monitoring = std::thread::Builder::new().name("monitor".into()).spawn(move || monitor.run());
+    monitoring.map_err(|error| failed("start the monitor thread", &error))?;
     let (nvme, iscsi) = (&bound.nvme, &bound.iscsi);
     tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
 

@@ -147,11 +147,11 @@ fn an_image_that_does_not_answer_keeps_nobody_else_waiting() {
 }
 
 /// A block device over a file, for as long as this value lives.
-struct Loop(PathBuf);
+pub struct Loop(pub PathBuf);
 
 impl Loop {
     /// `None` where this process may have none, as for [`Small`].
-    fn over(place: &Place, file: &Path) -> Option<Self> {
+    pub fn over(place: &Place, file: &Path) -> Option<Self> {
         drop(Small::mount(place.path("small"), "1m")?);
         let made = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
         assert!(made.status.success(), "{made:?}");

@@ -9,6 +9,7 @@ mod devices;
 mod discovery;
 mod drain;
 mod faults;
+mod identity;
 mod idle;
 mod initiator;
 mod iscsi;

@@ -303,6 +303,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         copies: None,
         lanes: None,
         limits: QosLimits::default(),
+        force: false,
     }
 }
 

@@ -53,13 +53,17 @@ fn a_port_in_use_is_4_and_named() {
 }
 
 #[test]
-fn an_address_of_another_machine_is_told_from_one_in_use() {
+fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
     let place = Place::new();
     // Of the block for documentation (RFC 5737): no machine has it.
-    place.configure(&["192.0.2.1:4420"], "127.0.0.1:0");
-    assert_says(&place.refuses(2), &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
-    place.configure(&["127.0.0.1:0"], "192.0.2.1:7070");
-    assert_says(&place.refuses(2), &["API", "192.0.2.1:7070", "no such address"]);
+    place.configure(&["127.0.0.1:0", "192.0.2.1:4420"], "127.0.0.1:0");
+    let node = place.start();
+    let attention = node.client.status().unwrap().attention.join("\n");
+    assert_says(&attention, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
+    node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
+    node.target("vm", &["ram"]);
+    node.connect("vm").controller.namespace(1).unwrap();
+    node.stop();
 }
 
 #[test]

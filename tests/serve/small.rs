@@ -12,7 +12,7 @@ impl Small {
     /// `None` where this process may not mount, which needs root. In the gate that is a failure: nobody would notice there that
     /// nothing was tested.
     pub fn mount(at: PathBuf, size: &str) -> Option<Self> {
-        fs::create_dir(&at).unwrap();
+        fs::create_dir_all(&at).unwrap();
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={size}"), "ashlar-test"]).arg(&at);
         let is_mounted = mount.output().is_ok_and(|output| output.status.success());

@@ -41,7 +41,8 @@ impl Home {
         let Some((used, room)) = self.room_beside(device) else {
             let why = "it is missing, so what it holds cannot be moved";
             return Err(Reason::new(RefusalKind::NotFound, why)
-                .next("bring it back; or, if it is gone for good, --force gives up what it held"));
+                .next("reconnect it, under any name: `ashlar device add PATH` takes it back with its data. Only if it is \
+                 gone for good, --force abandons the data that has no other replica"));
         };
         let takes = pool.devices_that_take() - usize::from(pool.takes(device));
         if takes < copies {

@@ -10,20 +10,21 @@ use std::time::Duration;
 
 use ashlar_cluster::api::ScrubView;
 use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
-use ashlar_cluster::state::{Compression, Reason, RefusalKind};
+use ashlar_cluster::state::{self, Compression, Reason, RefusalKind};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::groups::{Groups, UnwrittenGroup};
 use ashlar_engine::ids::{BLOCK_BYTES, GroupId};
 use ashlar_engine::lane::{self, Copies, LaneConfig, LaneError, SnapshotNumber, SnapshotReport};
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
-use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenOptions as StoreOptions};
+use ashlar_engine::store::{ChunkStore, FormatOptions, OpenError, OpenOptions as StoreOptions};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Disk, Instant, Spawn};
 use ashlar_runtime::{Device, OpenDevice, ReactorEnv};
 use uuid::Uuid;
 
+use super::inspect::{check_not_member, not_formatted};
 use super::keep::KeptDecisions;
 use super::scrub::Scrubs;
 use super::seats::Seats;
@@ -287,9 +288,16 @@ impl Home {
         id: Uuid,
         force: bool,
         node: Uuid,
-        known: &BTreeSet<Uuid>,
+        known: &BTreeMap<Uuid, state::Device>,
     ) -> Result<(), Reason> {
         let device = device.attach(&self.env).map_err(failed)?;
+        if force {
+            match self.read_device_id(device.clone()).await {
+                Ok(found) => check_not_member(known, found)?,
+                Err(error @ OpenError::Silent) => return Err(failed(error)),
+                Err(_) => {}
+            }
+        }
         let like = FormatOptions::new(id, node);
         let groups = device.info().size_bytes / (GROUP_SLOTS * u64::from(like.slot_bytes));
         let options = FormatOptions {
@@ -299,23 +307,24 @@ impl Home {
             fence_entries: (groups.min(GROUPS_MAX) as u32).max(like.fence_entries),
             ..like
         };
-        let store =
-            ChunkStore::format(self.env.clone(), device, options).await.map_err(|error| match error {
-                FormatError::Silent => failed(error),
-                _ => Reason::new(RefusalKind::Invalid, error.to_string())
-                    .next("to use it all the same, and lose what is on it: --force"),
-            })?;
+        let store = ChunkStore::format(self.env.clone(), device, options).await;
+        let store = store.map_err(|error| not_formatted(&error, known))?;
         self.groups.add(store).await.map_err(failed)?;
         self.groups.pool().close(id).map_err(failed)
     }
 
     /// Whether `node` ended between the formatting of a device and its being kept: it has nothing then. One that another node has
     /// formatted may be in use there.
-    async fn was_being_added(&self, device: &Device, node: Uuid, known: &BTreeSet<Uuid>) -> bool {
+    async fn was_being_added(
+        &self,
+        device: &Device,
+        node: Uuid,
+        known: &BTreeMap<Uuid, state::Device>,
+    ) -> bool {
         let options =
             StoreOptions { cluster: Some(node), answer_max: Some(RETURN_MAX), ..StoreOptions::default() };
         let store = ChunkStore::open_with(self.env.clone(), device.clone(), options).await;
-        store.is_ok_and(|store| !known.contains(&store.device()) && store.list(None).is_empty())
+        store.is_ok_and(|store| !known.contains_key(&store.device()) && store.list(None).is_empty())
     }
 
     /// Takes a device that is known into the pool; one that `failed` before is read only.
@@ -332,7 +341,11 @@ impl Home {
         failed: bool,
     ) -> Result<(), String> {
         if store.device() != id {
-            return Err(format!("it is device {}, not {id}: disks were exchanged", store.device()));
+            return Err(format!(
+                "another disk is there now (device {}, not {id}). Nothing was changed; `ashlar device add PATH` \
+                 takes each disk back with its data",
+                store.device()
+            ));
         }
         self.groups.add(store).await.map_err(|error| error.to_string())?;
         if failed {

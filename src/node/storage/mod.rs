@@ -15,6 +15,7 @@ mod backing;
 mod check;
 mod drain;
 mod home;
+mod inspect;
 mod keep;
 mod lanes;
 mod report;
@@ -55,6 +56,7 @@ use super::reservations::Control;
 use super::{OPENING_TIME_MAX, unhurried};
 pub(crate) use home::take_in;
 use home::{Home, SetUp};
+pub(super) use inspect::check_not_member;
 use lanes::Lane;
 use report::Faults;
 use roads::Roads;
@@ -178,7 +180,8 @@ impl NodeStorage {
     /// that does not answer.
     pub fn start(&self, state: &State, deadline: Instant, drop_newer: bool) {
         futures_lite::future::block_on(async {
-            for device in state.devices().values().filter(|device| device.is_open()) {
+            let skipped = self.missing_devices();
+            for device in state.devices().values().filter(|it| it.is_open() && !skipped.contains(&it.id)) {
                 // One that failed may be being emptied.
                 let (id, failed) = (device.id, device.failure.is_some());
                 let (roads, path) = (Arc::clone(&self.roads), PathBuf::from(&device.path));
@@ -519,7 +522,8 @@ impl NodeStorage {
             }
             Err(why) => {
                 faults.insert(id, why.clone());
-                Err(Reason::new(RefusalKind::Conflict, why).next("restart the node to take it back"))
+                Err(Reason::new(RefusalKind::Conflict, why)
+                    .next("nothing on it was changed; a restart of the node looks for it again"))
             }
         }
     }

@@ -53,6 +53,11 @@ impl Roads {
         self.taken.lock().expect("no panic while held").remove(&id);
     }
 
+    /// Returns true if the device, or the image of the volume, with this id is open.
+    pub fn is_open(&self, id: Uuid) -> bool {
+        self.taken.lock().expect("no panic while held").contains_key(&id)
+    }
+
     /// Whether an open device, or the image of a volume, is a disk and no file.
     pub fn is_disk(&self, id: Uuid) -> bool {
         let taken = self.taken.lock().expect("no panic while held");

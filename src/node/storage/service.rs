@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use ashlar_cluster::service::{
-    BoxFuture, CheckedGroup, Diff, DiffQuery, LiveStorage, LogVolume, SnapshotSpace, Storage,
+    BoxFuture, CheckedGroup, Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, SnapshotSpace, Storage,
 };
 use ashlar_cluster::state::{
     DeviceState, GroupId, Growth, NewDevice, Policy, Reason, RefusalKind, State, VolumeId,
@@ -20,21 +21,26 @@ use super::home::Home;
 use super::lanes::{self, Lane};
 use super::roads::Roads;
 use super::whole::first_failure;
-use super::{NodeStorage, SILENT, check, report};
-use crate::node::kind_of;
+use super::{CLOSING, NodeStorage, SILENT, check, report};
 use crate::node::paths::kept;
+use crate::node::probe::identity_of;
 use crate::node::reservations::Control;
+use crate::node::{kind_of, once_free, unhurried};
 
 /// Opens a new device, or makes the file that it is to be.
 fn open_new(new: &NewDevice, roads: &Roads) -> Result<OpenDevice, Reason> {
     let path = Path::new(&new.path);
-    let there = path.exists() || new.path.starts_with(PCI_PREFIX);
-    let opened = match (there, new.size_bytes) {
+    let opened = match (path.exists(), new.size_bytes) {
+        // It may still be closing after its superblock was inspected.
+        _ if new.path.starts_with(PCI_PREFIX) => once_free(Instant::now() + CLOSING, || roads.open(path)),
         (true, _) => roads.open(path),
         (false, Some(size_bytes)) => OpenDevice::create(path, size_bytes, OpenOptions::default()),
         (false, None) => {
             let why = format!("{} does not exist, and no size was given to make it", new.path);
-            return Err(Reason::new(RefusalKind::NotFound, why).next("say how large, e.g. --size 100GiB"));
+            return Err(Reason::new(RefusalKind::NotFound, why).next(
+                "check that the disk is connected or its file system mounted; to create a new file, say how \
+                 large, e.g. --size 100GiB",
+            ));
         }
     };
     opened.map_err(|error| Reason::new(kind_of(&error), error.to_string()))
@@ -72,7 +78,9 @@ impl Storage for NodeStorage {
             self.roads.note(new.id, &device);
             new.size_bytes = Some(device.size_bytes());
             let (id, force, lent) = (new.id, new.force, device.clone());
-            let known: BTreeSet<_> = after.devices().keys().copied().collect();
+            let opened = device.clone();
+            new.identity = identity_of(unhurried(move || opened.names()).await);
+            let known = after.devices().clone();
             let node = after.node().expect("a node has its identity before it takes changes").id;
             let format =
                 move |home: Rc<Home>| async move { home.format(device, id, force, node, &known).await };
@@ -89,6 +97,10 @@ impl Storage for NodeStorage {
             }
             added
         })
+    }
+
+    fn inspect<'a>(&'a self, path: &'a str) -> BoxFuture<'a, DiskContents> {
+        Box::pin(async move { self.contents_of(path).await.unwrap_or(DiskContents::Unknown) })
     }
 
     fn use_device(&self, device: Uuid) -> BoxFuture<'_, ()> {
@@ -125,7 +137,7 @@ impl Storage for NodeStorage {
                     if self.groups_on(state, id).await?.iter().any(|group| group.policy.copies > 1) {
                         let why = "groups with copies went on without it, and still read what it has of them";
                         return Err(Reason::new(RefusalKind::Conflict, why).next(
-                            "`ashlar device remove` makes that again elsewhere; a restart of the node takes it back",
+                            "a restart of the node takes it back; `ashlar device remove` moves its data elsewhere",
                         ));
                     }
                     self.lose_device(state, id).await?;

@@ -19,15 +19,14 @@ use uuid::Uuid;
 use super::home::Home;
 use crate::node::reactor::here;
 use crate::node::reservations::Control;
-use crate::node::returning::{LOOK, Looks, Tries};
+use crate::node::returning::{LOOK, Tries};
 
 /// How long after copies could not be made it is tried again.
 const REBUILD_AGAIN: Duration = Duration::from_secs(60);
 
 /// Watches for as long as the reactor runs.
 pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
-    let (mut tries, mut tries_to_serve) = (Tries::default(), Tries::default());
-    let mut looks = Looks::default();
+    let mut tries_to_serve = Tries::default();
     let mut refused = BTreeSet::new();
     // How many devices took data, and which were missing, when all groups were last served that can be.
     let mut served_by = (home.groups.pool().devices_that_take(), BTreeSet::new(), 0);
@@ -52,16 +51,6 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
         for device in home.lost_devices() {
             if let Err(refusal) = control.submit(Action::LoseDevice { device }).await {
                 tracing::warn!(%device, "a device that is gone is not given up yet: {}", refusal.why);
-            }
-        }
-        for (device, path) in home.missing_devices(&control.state()) {
-            let is_there = looks.is_there(device, &path).await;
-            if !tries.is_due(device, is_there, env.now()) {
-                continue;
-            }
-            // Why not is logged, and a fault of the device.
-            if control.submit(Action::ReopenDevice { device, again: false }).await.is_ok() {
-                tracing::info!(%device, "a device that was missing is in use again");
             }
         }
         for device in home.recovered_devices(&control.state()) {

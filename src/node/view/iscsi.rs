@@ -190,6 +190,8 @@ mod tests {
             lanes: None,
             limits: state::QosLimits::default(),
             lazy: false,
+            force: false,
+            identity: Default::default(),
         })
     }
 

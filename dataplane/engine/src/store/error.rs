@@ -9,10 +9,7 @@ use super::format::VERSION;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// it is a store already
-    #[error(
-        "the device is formatted already, as {device} of cluster {cluster}; nothing was changed. \
-         To lose all that it holds and format it anew, say so explicitly"
-    )]
+    #[error("the device is formatted already, as {device} of cluster {cluster}; nothing was changed")]
     AlreadyFormatted {
         /// its identity
         device: Uuid,
@@ -62,19 +59,13 @@ pub enum FormatError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// blank
-    #[error("the device is not formatted: it is blank where a store begins. Add it to a pool to format it")]
+    #[error("the device is not formatted: it is blank where a store begins")]
     NotFormatted,
     /// holds something that is not ours
-    #[error(
-        "the device is not formatted and not blank: it holds something that Ashlar did not write. If that may be \
-         lost, format the device; if not, check that this is the right device"
-    )]
+    #[error("the device is not formatted and not blank: it holds something that Ashlar did not write")]
     Foreign,
     /// of another cluster
-    #[error(
-        "the device {device} belongs to cluster {found}, not to {wanted}. It was left as it is; if what it holds may \
-         be lost, format it anew"
-    )]
+    #[error("the device {device} belongs to cluster {found}, not to {wanted}. It was left as it is")]
     OtherCluster {
         /// its identity
         device: Uuid,
@@ -141,8 +132,8 @@ pub enum OpenError {
     Silent,
     /// both superblocks are damaged
     #[error(
-        "both superblocks of the device are damaged ({first}; {second}). It was left as it is. If its chunks have \
-         replicas elsewhere, remove the device from its pool and let them be rebuilt"
+        "both superblocks of the device are damaged ({first}; {second}). It was left as it is. Check its \
+         connection and the kernel's log, and copy the disk before anything else: the data on it may be intact"
     )]
     Damaged {
         /// what is wrong with the first
