@@ -425,11 +425,17 @@ impl<E: Env, D: Disk> Groups<E, D> {
         groups
     }
 
-    /// Returns the open groups that have live data without a replica on any device in the pool.
+    /// Returns the open groups that need a segment without a replica on any device in the pool.
     pub async fn with_unreachable_data(&self) -> Vec<GroupId> {
         self.inner.pool.look().await;
-        let lanes = self.inner.lanes.borrow();
-        lanes.iter().filter(|(_, lane)| lane.has_unreachable_data()).map(|(group, _)| *group).collect()
+        let lanes = self.inner.lanes.borrow().clone();
+        let mut groups = Vec::new();
+        for (group, lane) in lanes {
+            if lane.has_unreachable_data().await {
+                groups.push(group);
+            }
+        }
+        groups
     }
 
     /// A volume as a disk of blocks of `block_bytes`. `None` in a group that was never written: see

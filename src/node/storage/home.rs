@@ -367,13 +367,10 @@ impl Home {
         let options = StoreOptions { answer_max: Some(RETURN_MAX), ..StoreOptions::default() };
         let store = ChunkStore::open_with(self.env.clone(), device, options).await;
         let store = store.map_err(|error| error.to_string())?;
-        // What it has of these may be older than what they have now: a start finds out which counts.
-        let stale = store.list(None).iter().filter(|stat| open.contains(&stat.id.lane.group)).count();
-        if stale > 0 {
-            return Err(format!(
-                "groups with copies are in use without it, and {stale} segments of theirs on it would have to be \
-                 compared first: that is done when the node starts"
-            ));
+        // Another device is refused below, and must not be changed.
+        if store.device() == id {
+            let deleted = self.groups.pool().delete_obsolete(&store, open).await;
+            deleted.map_err(|error| format!("its obsolete segments cannot be deleted: {error}"))?;
         }
         self.take_in(store, id, failed).await
     }

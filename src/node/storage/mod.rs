@@ -508,6 +508,7 @@ impl NodeStorage {
         self.roads.note(id, &opened);
         let lent = opened.clone();
         let failed = device.state == DeviceState::Failed;
+        self.close_unreachable().await?;
         let open = self.open_groups().await?;
         let reopen = move |home: Rc<Home>| async move { home.reopen(opened, id, failed, &open).await };
         let reopened = self.seats.run(reopen).await?;
@@ -523,7 +524,7 @@ impl NodeStorage {
             Err(why) => {
                 faults.insert(id, why.clone());
                 Err(Reason::new(RefusalKind::Conflict, why)
-                    .next("nothing on it was changed; a restart of the node looks for it again"))
+                    .next("no data was lost; a restart of the node looks for the device again"))
             }
         }
     }

@@ -159,11 +159,8 @@ impl Storage for NodeStorage {
             }
             self.close(id).await?;
             self.roads.forget(id);
-            // Hosts of a closed group wait for its path, where an open one would fail their reads.
-            let unreachable = |home: Rc<Home>| async move { home.groups.with_unreachable_data().await };
-            for lane in self.seats.run_on_all(unreachable).await.unwrap_or_default().concat() {
-                self.leave(self.seats.lane(lane).of).await;
-            }
+            // If a reactor is too busy to answer, this is repeated before the device rejoins.
+            let _ = self.close_unreachable().await;
             let why = "it was taken away; what it holds is served again when it is back";
             tracing::error!(device = %id, "a device is not there any more: {why}");
             self.faults.lock().expect("no panic while held").insert(id, why.to_owned());

@@ -44,6 +44,16 @@ impl NodeStorage {
         self.away.lock().expect("no panic while held").insert(GroupId(group.0));
     }
 
+    /// Closes the groups that have data only on devices outside the pool. Hosts of a closed group wait for
+    /// its path, where an open one would fail their reads.
+    pub(super) async fn close_unreachable(&self) -> Result<(), Reason> {
+        let unreachable = |home: Rc<Home>| async move { home.groups.with_unreachable_data().await };
+        for lane in self.seats.run_on_all(unreachable).await?.concat() {
+            self.leave(self.seats.lane(lane).of).await;
+        }
+        Ok(())
+    }
+
     /// Closes a volume group as it is.
     async fn shut(&self, group: EngineGroup) {
         let shut = |home: Rc<Home>, lane: Lane| async move { home.groups.shut(lane.group).await };

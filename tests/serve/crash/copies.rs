@@ -149,6 +149,32 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
 }
 
 #[test]
+fn a_missing_device_rejoins_under_load_without_a_restart() {
+    let place = tempfile::tempdir().unwrap();
+    let (second, away) = (place.path().join("disk1"), place.path().join("away"));
+    let mut bench = bench(48, &second);
+    let node = create(&bench);
+    load_and_kill(&mut bench, node);
+
+    fs::rename(&second, &away).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    let load = bench.load(&node);
+    load.wait_for(200);
+    assert!(is_degraded(&node));
+    fs::rename(&away, &second).unwrap();
+    wait_until_rebuilt(&node);
+    load.end();
+    assert_eq!(node.client.status().unwrap().health, Health::Ok);
+    node.crash();
+
+    fs::rename(bench.place.path("disk0"), bench.place.path("away")).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    node.stop();
+}
+
+#[test]
 fn a_device_that_fails_under_load_is_left_behind() {
     let place = tempfile::tempdir().unwrap();
     let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };

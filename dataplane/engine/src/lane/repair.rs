@@ -92,15 +92,22 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         copies
     }
 
-    /// Returns true if some segment with live data has no replica on any device that is present.
-    #[must_use]
-    pub fn has_unreachable_data(&self) -> bool {
-        let (core, segments) = (self.0.core(), &self.0.segments);
-        core.table.all().any(|(id, segment)| {
-            let is_present =
-                |shard| segments.store(shard).stat(segments.find(id, segment.kind, shard)).is_some();
-            core.table.is_here(id) && !core.table.is_empty(id) && !segments.shards(id).iter().any(is_present)
-        })
+    /// Returns true if devices left the pool with every replica of a segment that is in use. That includes the
+    /// segments that only a recovery would read.
+    pub async fn has_unreachable_data(&self) -> bool {
+        let inner = &*self.0;
+        for segment in inner.segments.ids() {
+            let replicas = inner.segments.replicas(segment);
+            let mut is_reachable = replicas.is_empty() || !inner.sound(segment).is_empty();
+            for replica in &replicas {
+                // A failed device can still be read.
+                is_reachable = is_reachable || replica.chunk.place().await.is_some();
+            }
+            if !is_reachable && inner.segments.contains(segment) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Makes every replica that is missing, or is on a device that failed, as far as there are devices for it. `progress` is

@@ -401,6 +401,14 @@ impl<C: Chunks> Segments<C> {
         count
     }
 
+    /// Returns all known segments, in ascending order.
+    #[must_use]
+    pub fn ids(&self) -> Vec<SegmentId> {
+        let mut ids: Vec<_> = self.inner.known.borrow().keys().copied().collect();
+        ids.sort_unstable();
+        ids
+    }
+
     /// Whether the segment is known.
     #[must_use]
     pub fn contains(&self, segment: SegmentId) -> bool {

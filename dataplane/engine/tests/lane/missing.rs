@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_engine::lane::LaneError;
+use ashlar_engine::remote::AnyPool;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
@@ -16,7 +17,7 @@ use super::life::{self, Kind, Life};
 use super::replicas::{keep, make_whole};
 use super::rules::{filled, id, read, write};
 use super::seeds::seeds;
-use super::world::{SimLane, World};
+use super::world::{LANE, SimLane, World};
 
 /// Outages per seed.
 const OUTAGES: u32 = 4;
@@ -64,7 +65,8 @@ impl Life {
         let must_open = has_all_replicas && missing.len() < world.copies;
         let exceeds_redundancy = missing.len() >= world.copies;
         *world.absent.borrow_mut() = missing;
-        let lane = match world.open().await {
+        let pool = world.open_pool().await;
+        let lane = match world.open_on(&pool).await {
             Ok((lane, _)) => lane,
             Err(error) => {
                 if must_open {
@@ -84,6 +86,19 @@ impl Life {
         }
         story.admin.reconcile(&lane).await;
         self.read_all(&lane).await;
+        if env.random_below(3) == 0 {
+            let busy = story.work(&lane);
+            keep(story, &lane);
+            sleep_below(env, 60_000).await;
+            assert!(!lane.has_unreachable_data().await);
+            let missing = world.absent.borrow().clone();
+            for device in missing {
+                world.rejoin(&pool, device).await;
+            }
+            story.rest(env, &lane, &busy).await;
+            self.mark("devices rejoined an open lane");
+        }
+        drop(pool);
         self.work_and_crash(lane).await;
         true
     }
@@ -230,4 +245,20 @@ fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
             });
         }
     }
+}
+
+#[test]
+fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
+    gone::run(2, |world, _| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Here(pool.clone()).enter(LANE, Some(2)).await).await;
+        fill(&lane, 40).await;
+        let devices: Vec<_> = pool.stores().iter().map(|store| store.device()).collect();
+        pool.remove(devices[0], true).unwrap();
+        assert!(!lane.has_unreachable_data().await);
+        // The lane does not read the returned replicas until they have been rebuilt.
+        world.rejoin(&pool, 0).await;
+        pool.remove(devices[1], true).unwrap();
+        assert!(lane.has_unreachable_data().await);
+    });
 }

@@ -382,6 +382,14 @@ impl World {
         pool
     }
 
+    /// Returns disk `at`, which was absent, to `pool` while [`LANE`] is open.
+    pub async fn rejoin(&self, pool: &Pool<SimEnv, TestDisk>, at: usize) {
+        self.absent.borrow_mut().remove(&at);
+        let store = ChunkStore::open(self.disk_env(), self.disk(at)).await.expect("the store was formatted");
+        pool.delete_obsolete(&store, &BTreeSet::from([LANE.group])).await.expect("the disk works");
+        self.add(pool, store).await;
+    }
+
     pub async fn open(&self) -> Result<(SimLane, Recovery), LaneError> {
         let pool = self.open_pool().await;
         self.open_on(&pool).await

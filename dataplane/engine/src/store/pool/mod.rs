@@ -18,6 +18,7 @@ mod help;
 mod patience;
 mod placement;
 mod promise;
+mod rejoin;
 mod whole;
 
 use std::cell::{Cell, RefCell};

@@ -1,0 +1,47 @@
+//! A device returns while groups that have chunks on it are open.
+//!
+//! Those groups continued without the device, so some of its chunks are obsolete. Recovery would sort them
+//! out, but an open lane must not be interrupted. The obsolete chunks are therefore deleted before the device
+//! rejoins the pool. The others stay as they are: recovery validates them, and until then the rebuild
+//! replaces them one by one.
+
+use std::collections::BTreeSet;
+
+use ashlar_env::{Disk, Env};
+
+use super::Pool;
+use crate::chunks::{ChunkStat, Chunks, StoreError};
+use crate::ids::{ChunkId, GroupId};
+use crate::segment::SHARDS_MAX;
+use crate::store::ChunkStore;
+
+impl<E: Env, D: Disk> Pool<E, D> {
+    /// Deletes the obsolete chunks of the `open` groups from `store`, which is about to rejoin the pool.
+    ///
+    /// No group in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because the
+    /// pool's chunks are taken as the complete list of its segments.
+    ///
+    /// # Errors
+    /// The store's error. The call can be repeated.
+    pub async fn delete_obsolete(
+        &self,
+        store: &ChunkStore<E, D>,
+        open: &BTreeSet<GroupId>,
+    ) -> Result<(), StoreError> {
+        for stat in store.list(None) {
+            if open.contains(&stat.id.lane.group) && self.is_obsolete(&stat) {
+                store.give_up(stat.id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the chunk missed appends, if its segment was deleted, or if it has been replaced.
+    fn is_obsolete(&self, stat: &ChunkStat) -> bool {
+        let replica_index = |id: &ChunkId| usize::from(id.shard) % SHARDS_MAX;
+        let places = self.inner.places.borrow();
+        let segment = ChunkId { shard: 0, ..stat.id }..=ChunkId { shard: u8::MAX, ..stat.id };
+        let present: Vec<_> = places.range(segment).map(|(id, _)| replica_index(id)).collect();
+        stat.sealed.is_none() || present.is_empty() || present.contains(&replica_index(&stat.id))
+    }
+}
