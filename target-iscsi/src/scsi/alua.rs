@@ -13,13 +13,13 @@ use super::units::{Context, GroupChange, MappedUnit};
 use super::{Data, Status, Step};
 use crate::view::{AluaState, Portal, Target};
 
-/// How long a change by itself may take, in seconds (IMPLICIT TRANSITION TIME).
+/// IMPLICIT TRANSITION TIME, in seconds.
 const TRANSITION_S: u8 = 60;
 
 /// T_SUP, U_SUP, AN_SUP, AO_SUP.
 const STATES: u8 = 0x8B;
 
-/// The ports by which a target is reached.
+/// Returns the portals through which `target` is reachable.
 pub(super) fn ports<'a>(target: &'a Target, portals: &'a [Portal]) -> impl Iterator<Item = &'a Portal> {
     portals.iter().filter(|portal| {
         let at = |listen: &core::net::SocketAddr| {
@@ -30,7 +30,7 @@ pub(super) fn ports<'a>(target: &'a Target, portals: &'a [Portal]) -> impl Itera
     })
 }
 
-/// A target port group by which a unit is reached.
+/// A target port group through which a logical unit is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PortGroup {
     /// The target's name, in lower case.
@@ -42,21 +42,22 @@ pub(super) struct PortGroup {
 }
 
 impl PortGroup {
-    /// Whether the target is offered anywhere. A group without ports is none.
+    /// Returns true if the group has at least one port. A group without ports is not reported.
     pub(super) fn is_reached(&self) -> bool {
         !self.ports.is_empty()
     }
 
-    /// Group `number` of `target`, which is called `name`.
+    /// Builds port group `number` of `target`, whose iSCSI name is `name`.
     pub(super) fn of(name: &str, target: &Target, portals: &[Portal], number: u16) -> Self {
         let state = target.port_groups.get(&number).copied().unwrap_or_default();
         let ports = ports(target, portals).map(|portal| target.port_at(portal.tag));
-        // Their number is told in one byte.
+        // TARGET PORT COUNT is a 1-byte field.
         Self { target: name.to_owned(), number, state, ports: ports.take(255).collect() }
     }
 }
 
-/// All target port groups by which the initiator may reach the unit, by number. Each target that has the volume has one for it.
+/// Returns all target port groups through which the initiator may reach the unit, sorted by number. Each
+/// target that exports the volume contributes one group.
 fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<PortGroup> {
     let name = command.nexus.name();
     let (target, portals) = (command.units.target(), command.units.portals());
@@ -66,7 +67,8 @@ fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<Port
     groups
 }
 
-/// REPORT TARGET PORT GROUPS: hosts with paths by several targets compare their states by one answer.
+/// Executes REPORT TARGET PORT GROUPS. The response covers all targets that export the volume, so that a
+/// multipath host can compare the states of all its paths.
 pub(super) fn report<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let mut data = match cdb.head[1] >> 5 {
@@ -76,7 +78,7 @@ pub(super) fn report<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) 
     };
     for group in groups(command, unit) {
         let [high, low] = group.number.to_be_bytes();
-        // STATUS CODE: how the state came about is not kept.
+        // STATUS CODE is 0: the cause of the last state change is not recorded.
         data.extend([group.state as u8, STATES, high, low, 0, 0x00, 0, group.ports.len() as u8]);
         for port in group.ports {
             let [high, low] = port.to_be_bytes();
@@ -89,8 +91,8 @@ pub(super) fn report<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) 
     Ok(data)
 }
 
-/// SET TARGET PORT GROUPS: asks the node for other states, of any groups by which the unit is reached, and answers when they are
-/// in force. The nexus that asked hears of it by the answer, all others by a unit attention.
+/// Executes SET TARGET PORT GROUPS for any groups through which the unit is reachable. The command completes
+/// once the node has applied the new states. Every nexus except the requesting one gets a unit attention.
 pub(super) fn set<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,

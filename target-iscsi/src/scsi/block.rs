@@ -14,7 +14,7 @@ use super::units::{Context, MappedUnit, TRANSFER_BYTES_MAX};
 use super::vpd::{atomic_blocks_max, compare_blocks_max, write_same_blocks_max};
 use super::{Answer, Cdb, Data, Finish, Step};
 
-/// Which blocks a CDB means: LOGICAL BLOCK ADDRESS and TRANSFER LENGTH (or what it is called), by the length of the CDB.
+/// Decodes LOGICAL BLOCK ADDRESS and TRANSFER LENGTH (or the command's equivalent) for any CDB length.
 pub(super) fn addressed(entry: &Entry, cdb: &Cdb) -> (u64, u64) {
     match entry.code {
         Code::CompareAndWrite => return (cdb.u64(2), u64::from(cdb.head[13])),
@@ -32,7 +32,7 @@ pub(super) fn addressed(entry: &Entry, cdb: &Cdb) -> (u64, u64) {
     }
 }
 
-/// Where the number of blocks is in the CDB.
+/// Returns the byte offset of the block count in the CDB.
 fn length_field(entry: &Entry) -> u16 {
     match (entry.code, entry.usage.len()) {
         (Code::CompareAndWrite, _) => 13,
@@ -44,17 +44,17 @@ fn length_field(entry: &Entry) -> u16 {
     }
 }
 
-/// BYTCHK of VERIFY and WRITE AND VERIFY.
+/// Returns the BYTCHK field of VERIFY and WRITE AND VERIFY.
 fn byte_check(cdb: &Cdb) -> u8 {
     cdb.head[1] >> 1 & 0x03
 }
 
-/// NDOB of WRITE SAME (16): no data come, the blocks become zeros.
+/// Returns the NDOB bit of WRITE SAME (16): there is no Data-Out buffer and the blocks are zeroed.
 fn without_data(entry: &Entry, cdb: &Cdb) -> bool {
     entry.usage.len() == 16 && cdb.head[1] & 0x01 != 0
 }
 
-/// How many bytes of data a block command takes.
+/// Returns the Data-Out length of a block command in bytes, or 0 if it exceeds the transfer limit.
 pub(super) fn wanted(entry: &Entry, cdb: &Cdb, info: &VolumeInfo) -> u32 {
     let (_, blocks) = addressed(entry, cdb);
     let units = match entry.code {
@@ -72,7 +72,7 @@ pub(super) fn wanted(entry: &Entry, cdb: &Cdb, info: &VolumeInfo) -> u32 {
     if bytes > TRANSFER_BYTES_MAX { 0 } else { bytes as u32 }
 }
 
-/// A block command for a unit.
+/// A block command with its logical unit and validated LBA range.
 pub(super) struct Block<'a, V> {
     pub command: &'a Context<'a, V>,
     pub unit: &'a MappedUnit<V>,
@@ -80,7 +80,7 @@ pub(super) struct Block<'a, V> {
     pub range: BlockRange,
 }
 
-/// Does what a block command asks.
+/// Validates and starts a block command.
 pub(super) fn start<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -97,7 +97,7 @@ pub(super) fn start<V: Volume>(
         Code::GetLbaStatus => (cdb.u64(2), info.blocks.saturating_sub(cdb.u64(2)).max(1)),
         _ => addressed(entry, cdb),
     };
-    // An empty range may begin at the end.
+    // A zero-length range may start just past the last block.
     let range = BlockRange::new(Lba(lba), blocks)
         .filter(|range| range.end().0 <= info.blocks)
         .ok_or(Sense::illegal(Asc::LBA_RANGE))?;
@@ -113,12 +113,12 @@ pub(super) fn start<V: Volume>(
         Code::WriteSame => block.write_same(&data),
         Code::GetLbaStatus => Ok(block.lba_status()),
         Code::SynchronizeCache => Ok(block.operate(Operation::Flush)),
-        // There is no cache to fetch into: GOOD says that not all blocks are in it.
+        // PRE-FETCH: there is no read cache. GOOD means that not all blocks were cached.
         _ => Ok(nothing()),
     }
 }
 
-/// GOOD at once.
+/// Completes a command immediately with GOOD status.
 pub(super) fn nothing<V>() -> Step<V> {
     Step::Done(Answer::good(Data::None))
 }
@@ -144,13 +144,13 @@ impl<V: Volume> Block<'_, V> {
         Step::Operate { volume: self.unit.volume.clone(), operation, finish: self.finish(Kind::Plain) }
     }
 
-    /// FUA.
+    /// Returns the durability that the FUA bit requests.
     fn durability(&self) -> Durability {
         let forced = self.command.entry.usage.len() > 6 && self.cdb().head[1] & 0x08 != 0;
         if forced { Durability::Fua } else { Durability::Cached }
     }
 
-    /// Whether the transfer is one that is served at all.
+    /// Fails if the transfer exceeds [`TRANSFER_BYTES_MAX`].
     fn bounded(&self) -> Result<(), Failure> {
         if self.bytes() > TRANSFER_BYTES_MAX {
             return Err(Sense::cdb(length_field(self.command.entry)).into());
@@ -158,8 +158,8 @@ impl<V: Volume> Block<'_, V> {
         Ok(())
     }
 
-    /// The blocks for which data are here, where the initiator had fewer to send than the command takes: whole blocks
-    /// are taken, part of one is not, and then none are.
+    /// Returns the blocks that `data` covers. If the initiator sent less than the CDB specifies, the range
+    /// shrinks to match. A partial block fails the whole command.
     fn covered(&self, data: &Data) -> Result<BlockRange, Failure> {
         let (bytes, size) = (data.bytes() as u64, self.info.block_size);
         if bytes == self.bytes() {
@@ -170,7 +170,7 @@ impl<V: Volume> Block<'_, V> {
             .ok_or(Sense::illegal(Asc::INFORMATION_UNIT).into())
     }
 
-    /// Whether exactly so many bytes are here.
+    /// Fails unless `data` is exactly `bytes` long.
     fn complete(&self, data: &Data, bytes: u64) -> Result<(), Failure> {
         if data.bytes() as u64 == bytes { Ok(()) } else { Err(Sense::illegal(Asc::INFORMATION_UNIT).into()) }
     }
@@ -210,13 +210,13 @@ impl<V: Volume> Block<'_, V> {
 
     fn write_atomic(&self, data: Data) -> Result<Step<V>, Failure> {
         if self.cdb().u16(10) != 0 {
-            // Boundaries are not supported, as the block limits say.
+            // ATOMIC BOUNDARY is not supported, as the Block Limits VPD page reports.
             return Err(Sense::cdb(10).into());
         }
         if self.range.blocks() > u64::from(atomic_blocks_max(self.info)) {
             return Err(Sense::cdb(12).into());
         }
-        // All of it or nothing.
+        // An atomic write must not be shortened to the data received.
         self.complete(&data, self.bytes())?;
         self.write(data)
     }
@@ -257,7 +257,7 @@ impl<V: Volume> Block<'_, V> {
         }))
     }
 
-    /// Whether a block repeated so often is repeated no more often than WRITE SAME does.
+    /// Checks that the range is within MAXIMUM WRITE SAME LENGTH and that `data` is exactly one block.
     fn repeats(&self, data: &Data) -> Result<(), Failure> {
         if self.range.blocks() > write_same_blocks_max(self.info) {
             return Err(Sense::cdb(length_field(self.command.entry)).into());
@@ -293,7 +293,7 @@ impl<V: Volume> Block<'_, V> {
             return Ok(nothing());
         }
         Ok(long::step(self.unit, async move {
-            // What is verified is what lies on the medium.
+            // Write with FUA, because verification applies to the medium.
             io.write(range, &data, Durability::Fua).await?;
             if compares {
                 io.compare(range, &data).await?;
@@ -308,7 +308,8 @@ impl<V: Volume> Block<'_, V> {
         if self.range.blocks() > u64::from(compare_blocks_max(self.info)) {
             return Err(Sense::cdb(13).into());
         }
-        // Neither less nor more: the two halves must be known. Hosts expect to hear that the number is wrong.
+        // The length must be exact to split the buffer into compare data and write data. Initiators expect
+        // the error to point at the block count.
         let bytes = 2 * self.bytes();
         if data.bytes() as u64 != bytes || u64::from(self.command.request.out_bytes) != bytes {
             return Err(Sense::cdb(13).into());
@@ -347,7 +348,7 @@ impl<V: Volume> Block<'_, V> {
             return Err(Sense::cdb_bit(1, 3).into());
         }
         if flags & 0x06 != 0 {
-            // PBDATA and LBDATA of old: logical block addresses written into the blocks.
+            // The obsolete PBDATA and LBDATA bits, which stamp each block with its address.
             return Err(Sense::cdb_bit(1, 2).into());
         }
         if self.range.blocks() == 0 {

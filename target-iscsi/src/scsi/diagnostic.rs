@@ -1,4 +1,4 @@
-//! SEND DIAGNOSTIC, RECEIVE DIAGNOSTIC RESULTS, LOG SENSE, START STOP UNIT: what they must do at least.
+//! Minimal implementations of SEND DIAGNOSTIC, RECEIVE DIAGNOSTIC RESULTS, LOG SENSE and START STOP UNIT.
 
 use ashlar_env::Volume;
 
@@ -7,10 +7,11 @@ use super::sense::{Asc, Failure, Sense};
 use super::space::Space;
 use super::units::Context;
 
-/// The diagnostic page that lists the diagnostic pages: itself.
+/// The Supported Diagnostic Pages page, which lists only itself.
 const SUPPORTED_PAGES: [u8; 5] = [0x00, 0, 0, 1, 0x00];
 
-/// SEND DIAGNOSTIC (SPC-4, section 6.42): the default self-test finds nothing wrong; others are not there.
+/// Executes SEND DIAGNOSTIC (SPC-4, section 6.42). The default self-test always passes; other self-tests are
+/// not supported.
 pub(super) fn send<V: Volume>(command: &Context<'_, V>, data: &Data) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let (code, self_test, len) = (cdb.head[1] >> 5, cdb.head[1] & 0x04 != 0, usize::from(cdb.u16(3)));
@@ -33,7 +34,7 @@ pub(super) fn send<V: Volume>(command: &Context<'_, V>, data: &Data) -> Result<V
     }
 }
 
-/// RECEIVE DIAGNOSTIC RESULTS (SPC-4, section 6.32).
+/// Executes RECEIVE DIAGNOSTIC RESULTS (SPC-4, section 6.32).
 pub(super) fn receive<V: Volume>(command: &Context<'_, V>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     if cdb.head[1] & 0x01 != 0 && cdb.head[2] != 0 {
@@ -44,18 +45,19 @@ pub(super) fn receive<V: Volume>(command: &Context<'_, V>) -> Result<Vec<u8>, Fa
     Ok(data)
 }
 
-/// Informational exceptions: none, and no temperature.
+/// Informational Exceptions log parameter: no exception, temperature not available.
 const EXCEPTIONS: [u8; 8] = [0x00, 0x00, 0x03, 0x04, 0x00, 0x00, 0xFF, 0x00];
 
 /// The logical block provisioning log page (SBC-3, section 6.3.4).
 const PROVISIONING: u8 = 0x0C;
 
-/// LOG SENSE (SPC-4, section 6.9): which pages there are, the space that is shared, and informational exceptions.
+/// Executes LOG SENSE (SPC-4, section 6.9) for the supported pages list, Logical Block Provisioning and
+/// Informational Exceptions.
 pub(super) fn log<V: Volume>(command: &Context<'_, V>, space: Option<Space>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let (page, subpage) = (cdb.head[2] & 0x3F, cdb.head[3]);
     if cdb.head[1] & 0x01 != 0 {
-        // SP: nothing is saved.
+        // SP: saving parameters is not supported.
         return Err(Sense::cdb_bit(1, 0).into());
     }
     let pages: &[u8] = if space.is_some() { &[0x00, PROVISIONING, 0x2F] } else { &[0x00, 0x2F] };
@@ -79,11 +81,12 @@ pub(super) fn log<V: Volume>(command: &Context<'_, V>, space: Option<Space>) -> 
     Ok(data)
 }
 
-/// START STOP UNIT (SBC-3, section 5.25): there is nothing to start, and stopping would hurt other initiators.
+/// Executes START STOP UNIT (SBC-3, section 5.25) as a no-op: the unit is always started, and stopping it
+/// would disrupt other initiators.
 pub(super) fn start_stop<V: Volume>(command: &Context<'_, V>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     match (cdb.head[4] >> 4, cdb.head[4] & 0x02 != 0) {
-        // LOEJ: there is nothing to load or to eject.
+        // LOEJ: the medium is not removable.
         (_, true) => Err(Sense::cdb_bit(4, 1).into()),
         // START_VALID or STOP, ACTIVE, IDLE, STANDBY, LU_CONTROL.
         (0..=3 | 7, false) => Ok(Vec::new()),

@@ -1,4 +1,4 @@
-//! What an operation's outcome becomes: status, sense data, Data-In.
+//! Converts the outcome of a volume operation into status, sense data and Data-In.
 
 use ashlar_env::VolumeError;
 use ashlar_env::volume::Outcome;
@@ -6,7 +6,7 @@ use ashlar_env::volume::Outcome;
 use super::sense::{Asc, Failure, Key, Sense};
 use super::{Answer, Data, Status};
 
-/// What makes the answer to a command of its operation's outcome.
+/// The context needed to complete a command once its volume operation has finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finish {
     /// Sense data in descriptor format.
@@ -16,16 +16,16 @@ pub struct Finish {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// The data read, if there are any.
+    /// Returns the data read, if any.
     Plain,
-    /// These data, now that the command is permitted.
+    /// Returns this data once the reservation check has passed.
     Give(Data),
-    /// The parameter data of GET LBA STATUS, cut to an allocation length.
+    /// Returns GET LBA STATUS parameter data, truncated to the allocation length.
     LbaStatus { allocation_bytes: u32 },
 }
 
 impl Finish {
-    /// The answer.
+    /// Builds the command's completion from the result of its volume operation.
     #[must_use]
     pub fn answer(self, ended: Result<Outcome, VolumeError>) -> Answer {
         match ended {
@@ -47,7 +47,7 @@ impl Finish {
     }
 }
 
-/// What a volume's error means to the initiator: the one place where this is decided.
+/// Maps a volume error to SCSI status and sense data. This is the only general mapping.
 #[must_use]
 pub fn failure(error: &VolumeError) -> Failure {
     use VolumeError as E;

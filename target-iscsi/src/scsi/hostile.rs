@@ -1,5 +1,5 @@
-//! Commands and parameter lists that no sound host sends, through the whole device server. Rows of the list of hostile inputs
-//! have their number in their name; after each, the unit is as it was, and serves.
+//! Device server tests with malformed CDBs and parameter lists. Test names carry their row number in the list
+//! of hostile inputs. After each test the unit must be unmodified and still serve commands.
 
 use super::copy::list::tests::{block_segment, list, naa_cscd};
 use super::reservation::transport_id;
@@ -19,7 +19,7 @@ const BAD_CDB: Verdict = Some((5, 0x24, 0));
 const NO_UNIT: Verdict = Some((5, 0x25, 0));
 const BAD_LIST: Verdict = Some((5, 0x26, 0));
 
-/// A unit full of a pattern, which nothing here may change.
+/// Logical units filled with a pattern that no test may change.
 struct Arena {
     bench: Bench,
     host: Host,
@@ -43,10 +43,10 @@ impl Arena {
         answer.data.gather().to_vec()
     }
 
-    /// The unit is as it was, and serves.
+    /// Asserts that the data is unmodified and that the unit still serves commands.
     fn unharmed(self) {
         for store in &self.bench.stores {
-            assert!(store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)), "written to");
+            assert!(store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)), "the unit was modified");
         }
         assert_eq!(self.send(1, &[0; 6], &[]), None);
     }
@@ -56,7 +56,7 @@ fn pattern(at: usize) -> u8 {
     (at / 512 * 31 + at) as u8
 }
 
-/// A CDB of 16 bytes with an LBA and a number of blocks.
+/// Builds a 16-byte CDB with an LBA and a block count.
 fn ranged(opcode: u8, flags: u8, lba: u64, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (opcode, flags);
@@ -80,8 +80,8 @@ fn i20_unmap_lists() {
     for len in 1..8 {
         assert_eq!(unmap(&one(16, 0, 1)[..len]), BAD_LENGTH, "{len}");
     }
-    assert_eq!(unmap(&one(32, 0, 1)), BAD_LIST, "beyond the list");
-    assert_eq!(unmap(&one(15, 0, 1)), None, "a part of a descriptor is none");
+    assert_eq!(unmap(&one(32, 0, 1)), BAD_LIST, "descriptor length exceeds the list");
+    assert_eq!(unmap(&one(15, 0, 1)), None, "a partial descriptor is ignored");
     assert_eq!(unmap(&one(16, 0, u32::MAX)), BAD_LIST);
     for (lba, blocks) in [(u64::MAX, 1), (u64::MAX - 1, 8), (8191, 2), (8192, 1)] {
         assert_eq!(unmap(&one(16, lba, blocks)), BAD_RANGE, "{lba}");
@@ -104,7 +104,7 @@ fn i21_reservation_lists() {
     let mut list = [&[0; 15][..], &[1, 0, 0, 0, 0, 0x08, 0, 0, 0]].concat();
     list.extend([0, 0, 0, 255, 0x45, 0, 0xFF, 0xFF]);
     assert_eq!(out(0, &list), BAD_LIST);
-    // REGISTER AND MOVE by who is not registered; to names without an ISID, or with half of one.
+    // REGISTER AND MOVE from an unregistered nexus, then to names with a missing or truncated ISID.
     let nexus = Nexus::new("iqn.2026-01.test:b", [2; 6], 1).unwrap();
     let whole = transport_id::of_nexus(&nexus);
     let to = |id: &[u8]| {
@@ -120,7 +120,7 @@ fn i21_reservation_lists() {
         id[cut..].fill(0);
         assert_eq!(out(7, &to(&id)), BAD_LIST, "{cut}");
     }
-    // More registrants than there may be: those there are stay.
+    // Exceed the registrant limit: existing registrations must survive.
     let hosts: Vec<_> = (0..1000).map(|n| arena.bench.login(&format!("h{n}"))).collect();
     let register = [&[0; 15][..], &[1], &[0; 8]].concat();
     let told = |host| verdict(&arena.bench.send(host, 1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &register));
@@ -144,7 +144,7 @@ fn i22_copies_from_and_to_nowhere() {
     };
     let own = naa_cscd(&vpd::naa(arena.bench.stores[0].info().id));
     let segment = || block_segment(0, 1, 8, 0, 0);
-    // A unit that another target has.
+    // A logical unit of another target.
     let foreign = Store::new(77, BlockSize::B512, 8192);
     let _tenant = Bench::of(std::sync::Arc::clone(&arena.bench.shared), vec![foreign.clone()]);
     let theirs = naa_cscd(&vpd::naa(foreign.info().id));
@@ -225,7 +225,7 @@ fn i24b_write_same_of_other_lengths() {
     let arena = Arena::new();
     let send = |flags, blocks, bytes| arena.send(1, &ranged(0x93, flags, 0, blocks), &vec![0; bytes]);
     assert_eq!(send(0, 0, 512), BAD_CDB, "WSNZ");
-    assert_eq!(send(1, 8, 512), BAD_CDB, "NDOB, and data all the same");
+    assert_eq!(send(1, 8, 512), BAD_CDB, "NDOB with Data-Out");
     for bytes in [0, 511, 513, 1024] {
         assert!(send(0, 8, bytes).is_some(), "{bytes}");
     }
@@ -290,7 +290,7 @@ fn i27_tokens_and_list_identifiers_that_are_none() {
         cdb
     };
     let told = |id: u8| [0x84, 7, 0, 0, 0, id, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
-    assert_eq!(arena.send(1, &told(1), &[]), BAD_CDB, "nobody began it");
+    assert_eq!(arena.send(1, &told(1), &[]), BAD_CDB, "unknown list identifier");
     let made = populate_list(0, &[(0, 8)]);
     assert_eq!(arena.send(1, &cdb(0x10, made.len()), &made), None);
     let good = arena.data(&told(1))[38..].to_vec();
@@ -304,13 +304,13 @@ fn i27_tokens_and_list_identifiers_that_are_none() {
         token
     };
     assert_eq!(write(&changed(100)), Some((5, 0x23, 5)), "forged");
-    assert_eq!(write(&changed(7)), Some((5, 0x23, 0x0A)), "not of 512 bytes");
+    assert_eq!(write(&changed(7)), Some((5, 0x23, 0x0A)), "wrong token length");
     let tenant =
         Bench::of(std::sync::Arc::clone(&arena.bench.shared), vec![Store::new(77, BlockSize::B512, 8192)]);
     let stranger = tenant.login("b");
     let list = write_list(0, 0, &good, &[(64, 8)]);
     let stolen = tenant.send(&stranger, 1, &cdb(0x11, list.len()), &list);
-    assert_eq!(verdict(&stolen), Some((5, 0x23, 4)), "another tenant's");
+    assert_eq!(verdict(&stolen), Some((5, 0x23, 4)), "token of another tenant");
     arena.bench.now_s.set(61);
     assert_eq!(write(&good), Some((5, 0x23, 7)), "expired");
     arena.unharmed();

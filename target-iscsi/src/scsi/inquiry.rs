@@ -1,4 +1,4 @@
-//! INQUIRY (SPC-4, section 6.6): standard data. Vital product data are in `vpd`.
+//! INQUIRY (SPC-4, section 6.6): standard data. The VPD pages are in `vpd`.
 
 use ashlar_env::Volume;
 use ashlar_env::volume::VolumeInfo;
@@ -11,16 +11,18 @@ use super::vpd;
 /// T10 VENDOR IDENTIFICATION.
 pub(super) const VENDOR: &[u8; 8] = b"ASHLAR  ";
 
-/// PRODUCT IDENTIFICATION: one for all units, because hosts copy between units by themselves only where it is the same.
+/// PRODUCT IDENTIFICATION. Identical for all units, because hosts offload copies only between units of the
+/// same product.
 const PRODUCT: &[u8; 16] = b"Virtual Disk    ";
 
 /// The size of standard INQUIRY data, in bytes.
 const STANDARD_BYTES: usize = 96;
 
-/// SAM-5, iSCSI, SPC-4 and SBC-3, of no particular version (SPC-4, table 145).
+/// SAM-5, iSCSI, SPC-4 and SBC-3, no version claimed (SPC-4, table 145).
 const VERSION_DESCRIPTORS: [u16; 4] = [0x00A0, 0x0960, 0x0460, 0x04C0];
 
-/// Peripheral qualifier and device type where there is no unit: LUN 0 might have one, others may not.
+/// Peripheral qualifier and device type of an unmapped LUN: 001b (not connected) at LUN 0, 011b (not
+/// supported) elsewhere.
 const NONE_AT_ZERO: u8 = 0x3F;
 const NONE_ELSEWHERE: u8 = 0x7F;
 
@@ -53,10 +55,10 @@ fn standard(mapped: bool, lun: u64) -> Vec<u8> {
     // SPC-4; hierarchical LUNs, response data format 2.
     data[2..4].copy_from_slice(&[0x06, 0x12]);
     data[4] = (STANDARD_BYTES - 5) as u8;
-    // Both ways of changing asymmetric access states; third-party copy where there is EXTENDED COPY.
+    // TPGS: implicit and explicit ALUA. 3PC if EXTENDED COPY is supported.
     let copies = !matches!(lookup(0x83, None, None), Found::NoCode);
     data[5] = 0x30 | if copies { 0x08 } else { 0 };
-    // More than one port; command queuing.
+    // MULTIP and CMDQUE.
     data[6..8].copy_from_slice(&[0x10, 0x02]);
     data[8..16].copy_from_slice(VENDOR);
     data[16..32].copy_from_slice(PRODUCT);

@@ -1,4 +1,4 @@
-//! Commands of more than one operation: transfers beyond one buffer, patterns, read-modify-write.
+//! Commands that need several volume operations: multi-buffer transfers, patterns, read-modify-write.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -18,26 +18,27 @@ use super::sense::Failure;
 use super::units::{Context, MappedUnit};
 use super::{Answer, Data, Status, Step};
 
-/// How many reads beyond one buffer a reactor serves at once for one target: their data lie outside the pool.
+/// Maximum concurrent multi-buffer reads per reactor and target. Their data is held on the heap, outside the
+/// buffer pool.
 const LONG_READS_MAX: usize = 8;
 
-/// How often ORWRITE tries again where others write the same blocks.
+/// Maximum attempts of ORWRITE when concurrent writes hit the same blocks.
 const OR_TRIES: usize = 100;
 
-/// The most that one operation verifies. A command may ask for terabytes: each part takes its share of limits by itself, and
-/// whoever gives the command up has it end after the part at hand.
+/// Maximum bytes per verify operation. A command may cover terabytes; splitting it subjects each part to the
+/// I/O limits separately and lets an abort take effect after the current part.
 pub(super) const VERIFY_BYTES_MAX: usize = 16 << 20;
 
-/// A volume, as one nexus uses it.
+/// Issues the volume operations of one command on behalf of its nexus.
 pub(super) struct Io<V> {
     pub volume: V,
     pub issuer: Issuer,
     pub size: BlockSize,
-    /// Nobody waits for the command any more.
+    /// Set when the command is aborted.
     given_up: Rc<Cell<bool>>,
 }
 
-/// The operations' answer, when they have ended.
+/// Wraps `work` in a [`Step::Long`] that converts its result into a completion.
 pub(super) fn step<V: Volume>(
     unit: &MappedUnit<V>,
     work: impl Future<Output = Result<Data, Failure>> + 'static,
@@ -51,7 +52,7 @@ pub(super) fn step<V: Volume>(
     }))
 }
 
-/// `range` in parts of at most `most_bytes`.
+/// Splits `range` into parts of at most `most_bytes`.
 fn parts(range: BlockRange, size: BlockSize, most_bytes: usize) -> impl Iterator<Item = BlockRange> {
     let most = most_bytes as u64 >> size.shift();
     let mut first = range.first().0;
@@ -72,7 +73,7 @@ impl<V: Volume> Io<V> {
         Self { volume, issuer, size, given_up }
     }
 
-    /// One operation. Where data differ, `before_bytes` came before these.
+    /// Executes one operation unless the command was aborted. `before_bytes` is added to a miscompare offset.
     pub async fn run(&self, operation: Operation, before_bytes: u64) -> Result<Outcome, Failure> {
         if self.given_up.get() {
             return Err(failure(&VolumeError::Aborted));
@@ -86,7 +87,7 @@ impl<V: Volume> Io<V> {
         })
     }
 
-    /// Fails where reservations forbid such a command.
+    /// Fails if a reservation denies `access`.
     pub async fn permit(&self, access: Access) -> Result<(), Failure> {
         self.run(Operation::Permit(access), 0).await.map(|_| ())
     }
@@ -102,7 +103,8 @@ impl<V: Volume> Io<V> {
         }
     }
 
-    /// Reads more than one buffer. What was read leaves the pool before more of it is asked for.
+    /// Reads a range larger than one buffer. Each part is copied out of the buffer pool before the next is
+    /// read.
     pub async fn read(self, range: BlockRange, turn: Turn) -> Result<Data, Failure> {
         let mut pieces = Vec::new();
         for part in parts(range, self.size, MAX_BYTES) {
@@ -156,7 +158,7 @@ impl<V: Volume> Io<V> {
         Ok(())
     }
 
-    /// Sets the bits that are set in `data`: each part at once, towards whatever else changes it.
+    /// ORs `data` into the blocks. Each part is atomic with respect to other writes.
     pub async fn or(&self, range: BlockRange, data: &Data, durability: Durability) -> Result<(), Failure> {
         for (part, bits) in self.cut(range, data) {
             self.or_part(part, &bits, durability).await?;
@@ -166,7 +168,7 @@ impl<V: Volume> Io<V> {
 
     async fn or_part(&self, range: BlockRange, bits: &[u8], durability: Durability) -> Result<(), Failure> {
         for _ in 0..OR_TRIES {
-            // On the heap, so that nothing of the pool is held while the volume asks for some.
+            // Copy to the heap, so that no pool buffer is held while the volume allocates one.
             let old: Arc<[u8]> = Arc::from(&self.read_part(range).await?[..]);
             let new: Arc<[u8]> = old.iter().zip(bits).map(|(old, bits)| old | bits).collect();
             let (expected, data) = (Buf::from_heap(old), Buf::from_heap(new));
@@ -180,7 +182,7 @@ impl<V: Volume> Io<V> {
         Err(Status::Busy.into())
     }
 
-    /// The parts of `range`, each with its data.
+    /// Splits `range` and `data` into matching parts of at most one buffer.
     fn cut(&self, range: BlockRange, data: &Data) -> Vec<(BlockRange, Buf)> {
         let whole = data.gather_unless_cut(MAX_BYTES);
         let mut out = Vec::new();
@@ -195,18 +197,18 @@ impl<V: Volume> Io<V> {
     }
 }
 
-/// What to do with a block, for every block.
+/// The operation to apply with one block of data to every block of a range.
 #[derive(Clone, Copy)]
 pub(super) enum Repeat {
     Write(Durability),
     Compare,
 }
 
-/// One of the long reads that may be at once.
+/// A permit for one multi-buffer read; see [`LONG_READS_MAX`].
 pub(super) struct Turn(Rc<Cell<usize>>);
 
 impl Turn {
-    /// One, unless all are taken: then the initiator is told to come again.
+    /// Takes a permit. Fails with BUSY if none is free, so that the initiator retries.
     pub fn take(taken: &Rc<Cell<usize>>) -> Result<Self, Failure> {
         if taken.get() >= LONG_READS_MAX {
             return Err(Status::Busy.into());

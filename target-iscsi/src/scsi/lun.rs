@@ -1,12 +1,12 @@
 //! Logical unit numbers (SAM-5, section 4.7).
 
-/// The number a LUN of eight bytes means, in the peripheral device or the flat space addressing method of a single
-/// level; `None` for all others.
+/// Decodes a single-level 8-byte LUN in peripheral device or flat space addressing. Returns `None` for any
+/// other format.
 #[must_use]
 pub fn decode(lun: u64) -> Option<u16> {
     let (first, rest) = ((lun >> 48) as u16, lun & 0x0000_FFFF_FFFF_FFFF);
     let number = match first >> 14 {
-        // A bus other than 0 means nothing here.
+        // Only bus 0 exists.
         0b00 => (first <= 0xFF).then_some(first),
         0b01 => Some(first & 0x3FFF),
         _ => None,
@@ -14,14 +14,14 @@ pub fn decode(lun: u64) -> Option<u16> {
     number.filter(|_| rest == 0)
 }
 
-/// The eight bytes for a number: peripheral device addressing below 256, flat space addressing above.
+/// Encodes an 8-byte LUN: peripheral device addressing below 256, flat space addressing from 256.
 #[must_use]
 pub fn encode(number: u16) -> u64 {
     let first = if number < 256 { number } else { 0x4000 | (number & 0x3FFF) };
     u64::from(first) << 48
 }
 
-/// Whether two LUNs of eight bytes, however they are written, mean the same unit.
+/// Returns true if two 8-byte LUNs address the same logical unit, in either addressing method.
 #[must_use]
 pub fn same(a: u64, b: u64) -> bool {
     a == b || decode(a).is_some_and(|number| decode(b) == Some(number))

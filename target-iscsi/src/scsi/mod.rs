@@ -1,19 +1,23 @@
 //! The SCSI device server: SAM-5, SPC-4 and SBC-3 for direct-access units.
 //!
-//! It knows nothing of iSCSI but the names of its ports. Between it and the session stand three steps:
+//! It is independent of iSCSI except for port names. The session drives a command in three steps:
 //!
-//! 1. A command arrives: [`Request`] says which, and how much the initiator is ready to send or to take. The device
-//!    server answers how many bytes of Data-Out it wants; the session fetches them (or fewer, where the initiator
-//!    expects to send fewer) and computes the residual from the two figures.
-//! 2. With the data here, the device server gives a [`Step`].
-//! 3. What ends the command is an [`Answer`]; the session cuts its data to what the initiator takes, and computes the
-//!    residual.
+//! 1. A [`Request`] carries the CDB and the initiator's expected transfer lengths. The device server returns
+//!    the Data-Out length it needs. The session fetches that much (less if the initiator expects to send
+//!    less) and computes the residual from the two lengths.
+//! 2. Given the Data-Out, the device server returns a [`Step`].
+//! 3. The command ends with a [`Completion`]. The session truncates its Data-In to the expected length and
+//!    computes the residual.
 //!
-//! Beside commands, whoever serves sessions has to: give the environment to [`Units::set_world`], or there are no copies
-//! by token; run [`reservation::end_session`] when a session ends, however it does, and wait for [`reservation::reset`]
-//! with a reset of units, or what RESERVE reserved stays so; before either, [stop](copy::registry::Registry::stop) the copies
-//! concerned, or they write after it; connect [`Shared::carry_notices`] and [`Shared::tell`] with
-//! the other targets of the node, or hosts do not learn of what the others' commands did to their reservations.
+//! The server that runs the sessions must also:
+//!
+//! * call [`Units::set_env`], or token copies are unavailable;
+//! * run [`reservation::end_session`] whenever a session ends and await [`reservation::reset`] on a logical
+//!   unit reset, or RESERVE reservations are never released;
+//! * [stop](copy::registry::Registry::stop) the affected copies before either of these, or they keep writing
+//!   afterwards;
+//! * connect [`Shared::set_notice_forwarder`] and [`Shared::notify`] to the node's other targets, or hosts
+//!   miss reservation changes made through another protocol.
 
 mod alua;
 mod block;
@@ -55,7 +59,8 @@ pub use nexus::{Nexus, NexusName};
 pub use shared::Shared;
 pub use units::Units;
 
-/// Takes a lock. A panic while it was held left nothing half done: every critical section is a few assignments.
+/// Locks `mutex`, ignoring poisoning: critical sections are a few assignments, so a panic leaves no partial
+/// update.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -64,17 +69,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Status {
-    /// done
+    /// The command succeeded.
     Good = 0x00,
-    /// sense data tell why not
+    /// The command failed; the sense data gives the reason.
     CheckCondition = 0x02,
-    /// not now; again at once
+    /// The logical unit is temporarily busy; the initiator should retry.
     Busy = 0x08,
-    /// another's reservation forbids it
+    /// A reservation held by another nexus denies the command.
     ReservationConflict = 0x18,
-    /// the initiator has too many commands here
+    /// The initiator has too many commands outstanding.
     TaskSetFull = 0x28,
-    /// ended by another nexus
+    /// Another nexus aborted the command.
     TaskAborted = 0x40,
 }
 
@@ -82,20 +87,20 @@ pub enum Status {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Attribute {
-    /// none given
+    /// No attribute specified.
     Untagged = 0,
-    /// in any order
+    /// May run in any order.
     #[default]
     Simple = 1,
-    /// after all before it, before all after it
+    /// Runs after all earlier commands and before all later ones.
     Ordered = 2,
-    /// before all others
+    /// Runs ahead of all queued commands.
     HeadOfQueue = 3,
-    /// ACA
+    /// Auto contingent allegiance; not supported.
     Aca = 4,
 }
 
-/// A command as the session has it.
+/// A SCSI command as received by the session.
 #[derive(Clone, Debug)]
 pub struct Request {
     /// The logical unit number, as its eight bytes on the wire read big-endian (SAM-5, section 4.7).
@@ -104,61 +109,61 @@ pub struct Request {
     pub cdb: Cdb,
     /// The task attribute.
     pub attribute: Attribute,
-    /// The session's number for the command, by which it is called back where it is aborted.
+    /// The session's task number for the command, used to abort it.
     pub task: u16,
-    /// How many bytes the initiator is ready to send; 0 where it writes none.
+    /// Expected Data-Out length in bytes; 0 if the initiator sends no data.
     pub out_bytes: u32,
-    /// How many bytes the initiator is ready to take; 0 where it reads none.
+    /// Expected Data-In length in bytes; 0 if the initiator expects no data.
     pub in_bytes: u32,
 }
 
-/// A command descriptor block, at most 16 bytes in place and longer ones beside.
+/// A command descriptor block. The first 16 bytes are stored inline, any others on the heap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cdb {
-    /// The first 16 bytes, zeros after a shorter one.
+    /// The first 16 bytes, zero-padded if the CDB is shorter.
     pub head: [u8; 16],
-    /// What follows them; empty but for variable length CDBs.
+    /// The remaining bytes of a variable-length CDB; otherwise empty.
     pub rest: Box<[u8]>,
 }
 
-/// What a command came to with its data here.
+/// The work that remains after a command has been started with its Data-Out.
 pub enum Step<V> {
-    /// Finished, without a volume.
+    /// The command completed without a volume operation.
     Done(Answer),
-    /// One operation of a volume. Its outcome makes the answer, by `Finish`. Nothing is allocated for it: reads and
-    /// writes take this way.
+    /// The command needs one volume operation. This is the path of reads and writes, and it does not
+    /// allocate.
     Operate {
-        /// the volume
+        /// The volume to operate on.
         volume: V,
-        /// what to do, for the nexus' issuer
+        /// The operation, to be executed with the nexus's issuer.
         operation: Operation,
-        /// what makes the answer of its outcome
+        /// Converts the outcome into a completion.
         finish: Finish,
     },
-    /// Several operations, or waiting: reservations, copies, patterns.
+    /// The command needs several operations or has to wait: reservations, copies, patterns.
     Long(Pin<Box<dyn Future<Output = Answer>>>),
 }
 
-/// How a command ended.
+/// The status, sense data and Data-In of a completed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
     /// The status.
     pub status: Status,
-    /// Sense data in the format in force (fixed or descriptor), with CHECK CONDITION.
+    /// Sense data for CHECK CONDITION, in the unit's current format (fixed or descriptor).
     pub sense: Option<Box<[u8]>>,
-    /// Data-In, in order; the session cuts it to what the initiator takes.
+    /// Data-In. The session truncates it to the initiator's expected length.
     pub data: Data,
 }
 
-/// Data-In of an answer.
+/// The Data-In or Data-Out of a command.
 #[derive(Clone, Debug, Default)]
 pub enum Data {
-    /// none
+    /// No data.
     #[default]
     None,
-    /// one buffer
+    /// One buffer.
     One(Buf),
-    /// several, in order: reads beyond the largest buffer
+    /// Several buffers in order, for transfers larger than the largest buffer.
     Many(Vec<Buf>),
 }
 
@@ -171,7 +176,7 @@ impl PartialEq for Data {
 impl Eq for Data {}
 
 impl Answer {
-    /// Done, with these data.
+    /// Creates a completion with GOOD status and `data`.
     #[must_use]
     pub fn good(data: Data) -> Self {
         Self { status: Status::Good, sense: None, data }
@@ -179,7 +184,7 @@ impl Answer {
 }
 
 impl Cdb {
-    /// A descriptor block of up to 16 bytes, or of more.
+    /// Creates a CDB from bytes of any length.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
         let mut head = [0; 16];
@@ -188,24 +193,24 @@ impl Cdb {
         Self { head, rest: rest.into() }
     }
 
-    /// The 16 bits at byte `at` of the head.
+    /// Reads the big-endian 16-bit field at byte `at`.
     pub(crate) fn u16(&self, at: usize) -> u16 {
         u16::from_be_bytes([self.head[at], self.head[at + 1]])
     }
 
-    /// The 32 bits at byte `at` of the head.
+    /// Reads the big-endian 32-bit field at byte `at`.
     pub(crate) fn u32(&self, at: usize) -> u32 {
         u32::from(self.u16(at)) << 16 | u32::from(self.u16(at + 2))
     }
 
-    /// The 64 bits at byte `at` of the head.
+    /// Reads the big-endian 64-bit field at byte `at`.
     pub(crate) fn u64(&self, at: usize) -> u64 {
         u64::from(self.u32(at)) << 32 | u64::from(self.u32(at + 4))
     }
 }
 
 impl Data {
-    /// The pieces, in order.
+    /// Returns the buffers in order.
     pub fn pieces(&self) -> impl Iterator<Item = &Buf> {
         let (one, many) = match self {
             Self::None => (None, &[][..]),
@@ -215,19 +220,19 @@ impl Data {
         one.into_iter().chain(many)
     }
 
-    /// These bytes.
+    /// Wraps `bytes` in a heap buffer.
     #[must_use]
     pub fn from_bytes(bytes: Vec<u8>) -> Self {
         if bytes.is_empty() { Self::None } else { Self::One(Buf::from_heap(bytes.into())) }
     }
 
-    /// Whether it has no bytes.
+    /// Returns true if the length is 0.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes() == 0
     }
 
-    /// All of it in one piece of memory: a copy, but where it is one piece already.
+    /// Returns the data as one contiguous buffer. Copies only if there are several.
     #[must_use]
     pub fn gather(&self) -> Buf {
         let mut pieces = self.pieces();
@@ -241,7 +246,8 @@ impl Data {
         }
     }
 
-    /// All of it in one piece, unless it is in pieces of `piece_bytes` each, of which the last alone is shorter.
+    /// Gathers the data into one buffer. Returns `None` if it is already split into buffers of `piece_bytes`,
+    /// of which only the last may be shorter.
     fn gather_unless_cut(&self, piece_bytes: usize) -> Option<Buf> {
         let bytes = self.bytes();
         let fits = |(at, piece): (usize, &Buf)| piece.len() == piece_bytes.min(bytes - at * piece_bytes);
@@ -249,7 +255,7 @@ impl Data {
         (!cut).then(|| self.gather())
     }
 
-    /// Bytes in all.
+    /// Returns the total length in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.pieces().map(|piece| piece.len()).sum()

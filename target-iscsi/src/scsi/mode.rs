@@ -11,7 +11,7 @@ use super::space::{self, Space};
 use super::table::Code;
 use super::units::{Context, MappedUnit};
 
-/// What of a page is asked for.
+/// The page control (PC) field: which values of a page are requested.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Values {
     Current,
@@ -19,7 +19,7 @@ pub(super) enum Values {
     Default,
 }
 
-/// Every page there is: page code, subpage code, and its length beyond the header.
+/// The supported pages: page code, subpage code, and length in bytes without the header.
 const PAGES: [(u8, u8, usize); 5] =
     [(0x08, 0x00, 0x12), (0x0A, 0x00, 0x0A), (0x0A, 0x01, 0x1C), (0x1C, 0x00, 0x0A), (0x1C, 0x02, 0x14)];
 
@@ -29,7 +29,7 @@ pub(super) const D_SENSE: u8 = 0x04;
 /// Control page: SWP, in byte 4 of the page.
 pub(super) const SWP: u8 = 0x08;
 
-/// What the pages of a unit are made of.
+/// The inputs from which a unit's mode pages are built.
 #[derive(Clone, Copy)]
 pub(super) struct Facts<'a> {
     state: &'a UnitState,
@@ -42,13 +42,13 @@ impl<'a> Facts<'a> {
         Self { state: &unit.state, info, space: space::of(command, unit, info) }
     }
 
-    /// The pages that the unit has.
+    /// Returns the entries of [`PAGES`] that this unit supports.
     pub fn pages(self) -> impl Iterator<Item = (u8, u8, usize)> {
         PAGES.into_iter().filter(move |page| self.space.is_some() || (page.0, page.1) != (0x1C, 0x02))
     }
 }
 
-/// A page with its header.
+/// Builds a mode page, including its header.
 pub(super) fn page(code: u8, subpage: u8, values: Values, facts: Facts<'_>) -> Vec<u8> {
     let Facts { state, info, space } = facts;
     let len = PAGES.iter().find(|page| (page.0, page.1) == (code, subpage)).map_or(0, |page| page.2);
@@ -66,7 +66,7 @@ pub(super) fn page(code: u8, subpage: u8, values: Values, facts: Facts<'_>) -> V
             out[2] = if d_sense { D_SENSE } else { 0 };
             out[4] = if swp { SWP } else { 0 };
             if !change {
-                // GLTSD; commands may be reordered without restriction; TAS; busy for as long as it takes.
+                // GLTSD; unrestricted reordering; TAS; unlimited BUSY TIMEOUT PERIOD.
                 out[2] |= 0x02;
                 out[3] = 0x10;
                 out[5] = 0x40;
@@ -84,7 +84,7 @@ pub(super) fn page(code: u8, subpage: u8, values: Values, facts: Facts<'_>) -> V
     out
 }
 
-/// MODE SENSE (6) and (10).
+/// Executes MODE SENSE (6) or (10).
 pub(super) fn sense<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -125,7 +125,7 @@ pub(super) fn sense<V: Volume>(
     Ok(data)
 }
 
-/// The pages that a page code and a subpage code mean.
+/// Returns the pages that a page code and a subpage code select.
 fn chosen(code: u8, subpage: u8, facts: Facts<'_>) -> Result<Vec<(u8, u8)>, Failure> {
     let all = facts.pages().map(|page| (page.0, page.1));
     let pages: Vec<_> = match (code, subpage) {
@@ -142,7 +142,7 @@ fn chosen(code: u8, subpage: u8, facts: Facts<'_>) -> Result<Vec<(u8, u8)>, Fail
     Err(if known { Sense::cdb(3) } else { Sense::cdb_bit(2, 5) }.into())
 }
 
-/// The block descriptor: how many blocks, of how many bytes.
+/// Builds the block descriptor: block count and block length.
 pub(super) fn block_descriptor(info: &VolumeInfo, long: bool) -> Vec<u8> {
     let bytes = info.block_size.bytes().to_be_bytes();
     if long {

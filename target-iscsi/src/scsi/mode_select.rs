@@ -15,7 +15,7 @@ use super::table::Code;
 use super::units::{Context, MappedUnit};
 use super::{Data, Step};
 
-/// Where a parameter list is read, and what of it is left.
+/// A cursor over a parameter list.
 struct List<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -29,13 +29,13 @@ impl<'a> List<'a> {
         Ok(some)
     }
 
-    /// The byte `back` bytes before where we are is wrong.
+    /// Returns INVALID FIELD IN PARAMETER LIST for the byte `back` bytes before the cursor.
     fn wrong(&self, back: usize) -> Failure {
         Sense::parameter((self.at - back) as u16).into()
     }
 }
 
-/// MODE SELECT (6) and (10): all of the list, or nothing of it.
+/// Executes MODE SELECT (6) or (10). The parameter list is applied entirely or not at all.
 pub(super) fn start<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -56,7 +56,7 @@ pub(super) fn start<V: Volume>(
     }))
 }
 
-/// The control page of the list, if it has one.
+/// Validates the parameter list and returns its Control page, if any.
 fn parse<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -67,11 +67,11 @@ fn parse<V: Volume>(
     let long = command.entry.code == Code::ModeSelect10;
     let len = if long { usize::from(cdb.u16(7)) } else { usize::from(cdb.head[4]) };
     if cdb.head[1] & 0x10 == 0 {
-        // PF: pages in the format of the standard.
+        // PF: only the standard page format is supported.
         return Err(Sense::cdb_bit(1, 4).into());
     }
     if cdb.head[1] & 0x01 != 0 {
-        // SP: nothing is saved.
+        // SP: saving pages is not supported.
         return Err(Sense::cdb_bit(1, 0).into());
     }
     if len == 0 {
@@ -90,7 +90,7 @@ fn parse<V: Volume>(
     Ok(control)
 }
 
-/// The header and the block descriptor: neither changes anything.
+/// Validates the header and the block descriptor, neither of which may change anything.
 fn header(list: &mut List<'_>, long: bool, info: &VolumeInfo) -> Result<(), Failure> {
     let (descriptor_bytes, long_lba) = if long {
         let header = list.take(8)?;
@@ -107,7 +107,7 @@ fn header(list: &mut List<'_>, long: bool, info: &VolumeInfo) -> Result<(), Fail
     }
     let descriptor = list.take(descriptor_bytes)?;
     let (blocks, size) = if long_lba { (0..8, 12..16) } else { (0..4, 5..8) };
-    // 0 is "as it is", all ones "as many as there are".
+    // 0 keeps the current capacity; all ones selects the maximum.
     let given = &descriptor[blocks.clone()];
     let same_blocks =
         given == &now[blocks] || [0x00, 0xFF].iter().any(|all| given.iter().all(|byte| byte == all));
@@ -121,7 +121,7 @@ fn header(list: &mut List<'_>, long: bool, info: &VolumeInfo) -> Result<(), Fail
     Ok(())
 }
 
-/// One page: its bytes, where it is the control page.
+/// Validates the next page. Returns its bytes if it is the Control page.
 fn next_page(list: &mut List<'_>, facts: Facts<'_>) -> Result<Option<Vec<u8>>, Failure> {
     let head = list.take(2)?;
     let (code, long) = (head[0] & 0x3F, head[0] & 0x40 != 0);
@@ -149,7 +149,7 @@ fn next_page(list: &mut List<'_>, facts: Facts<'_>) -> Result<Option<Vec<u8>>, F
     Ok(is_control.then(|| [&now[..header], given].concat()))
 }
 
-/// Takes over what may be changed. Whether it changed.
+/// Applies the changeable fields of the Control page. Returns true if any of them changed.
 fn apply(state: &UnitState, control: &[u8]) -> bool {
     let (d_sense, swp) = (control[2] & D_SENSE != 0, control[4] & SWP != 0);
     let before = state.descriptor_sense.swap(d_sense, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! I_T nexuses, and the unit attentions that wait for them (SAM-5, section 5.14).
+//! I_T nexuses and their pending unit attentions (SAM-5, section 5.14).
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,38 +14,39 @@ use super::lock;
 use super::sense::Asc;
 use super::shared::Shared;
 
-/// The most unit attentions that wait for one nexus and unit; further ones are joined into POWER ON, RESET.
+/// Maximum pending unit attentions per nexus and unit. On overflow they collapse into POWER ON, RESET.
 const WAITING_MAX: usize = 8;
 
-/// The ports a nexus is between.
+/// The initiator port and the target port of an I_T nexus.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NexusName {
     /// The initiator's iSCSI name, in lower case.
     pub initiator: String,
-    /// The session's ISID: with the name, the initiator port.
+    /// The session's ISID. Together with `initiator` it names the initiator port.
     pub isid: [u8; 6],
     /// The target's iSCSI name, in lower case.
     pub target: String,
-    /// The portal group tag: with the name, the target port.
+    /// The portal group tag. Together with `target` it names the target port.
     pub portal_tag: u16,
 }
 
-/// A nexus as all reactors see it.
+/// The state of a nexus that all reactors share.
 #[derive(Debug)]
 pub struct NexusState {
     /// The ports.
     pub name: NexusName,
-    /// The nexus as reservations know it.
+    /// The identity of the nexus for reservations.
     pub reservation: Arc<reservation::Nexus>,
-    /// Whom reservations are keyed by, and the session.
+    /// The host ID that keys reservations, and the session.
     pub issuer: Issuer,
-    /// Whether any unit attention waits: what the fast path looks at.
+    /// True if any unit attention is pending. Lets the fast path skip the lock.
     any: AtomicBool,
     waiting: Mutex<BTreeMap<VolumeId, Vec<Asc>>>,
 }
 
 impl NexusState {
-    /// `port`: the relative target port identifier. `None` where the initiator's name is none.
+    /// Creates the state for relative target port identifier `port`. Returns `None` if the initiator name is
+    /// invalid.
     pub(super) fn new(name: NexusName, port: u16, session: u64) -> Option<Self> {
         let reservation = reservation::Nexus::new(&name.initiator, name.isid, port)?;
         let initiator = InitiatorKey::of(reservation.initiator());
@@ -59,8 +60,8 @@ impl NexusState {
         })
     }
 
-    /// Adds a unit attention for a unit. One that waits already does not wait twice, and POWER ON, RESET stands for all
-    /// before it.
+    /// Establishes a unit attention for `unit`. Duplicates are dropped, and POWER ON, RESET supersedes all
+    /// earlier ones.
     pub fn raise(&self, unit: VolumeId, what: Asc) {
         let mut waiting = lock(&self.waiting);
         let queue = waiting.entry(unit).or_default();
@@ -73,13 +74,13 @@ impl NexusState {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Whether a unit attention waits for any unit.
+    /// Returns true if a unit attention is pending for any unit.
     #[must_use]
     pub fn any(&self) -> bool {
         self.any.load(Ordering::Acquire)
     }
 
-    /// Takes the unit attention of `unit` that is to be told next.
+    /// Removes and returns the next unit attention to report for `unit`.
     #[must_use]
     pub fn take(&self, unit: VolumeId) -> Option<Asc> {
         let mut waiting = lock(&self.waiting);
@@ -90,12 +91,12 @@ impl NexusState {
         first
     }
 
-    /// Forgets a unit attention for every unit: the initiator has learned of it in another way.
+    /// Clears unit attention `what` on all units, after the initiator has learned of the change another way.
     pub fn clear(&self, what: Asc) {
         self.forget_where(|_| true, what);
     }
 
-    /// The same for one unit.
+    /// Clears unit attention `what` on `unit`.
     pub fn forget(&self, unit: VolumeId, what: Asc) {
         self.forget_where(|of| of == unit, what);
     }
@@ -118,7 +119,7 @@ pub struct Nexus {
     long: RefCell<Vec<LongCommand>>,
 }
 
-/// A command of several operations.
+/// An in-flight command that consists of several volume operations.
 #[derive(Debug)]
 struct LongCommand {
     unit: VolumeId,
@@ -131,7 +132,8 @@ impl Nexus {
         Self { state, shared, long: RefCell::default() }
     }
 
-    /// A command of several operations begins. It is to look whether it was given up before each of them.
+    /// Registers a multi-operation command. Returns its abort flag, which it must check before each
+    /// operation.
     pub(super) fn begin_long(&self, unit: VolumeId, issuer: Issuer) -> Rc<Cell<bool>> {
         let mut long = self.long.borrow_mut();
         long.retain(|command| Rc::strong_count(&command.given_up) > 1);
@@ -140,8 +142,8 @@ impl Nexus {
         given_up
     }
 
-    /// Ends the command of several operations that `issuer` stands for (or all of them, with [`Issuer::ANY_QUEUE`]) after the operation
-    /// at hand, if it is for `unit`.
+    /// Aborts the multi-operation command of `issuer` on `unit`, or all of them with [`Issuer::ANY_QUEUE`].
+    /// The abort takes effect after the current operation.
     pub fn give_up(&self, unit: VolumeId, issuer: Issuer) {
         for command in self.long.borrow().iter() {
             if command.unit == unit && issuer.gives_up(command.issuer) {
@@ -150,25 +152,25 @@ impl Nexus {
         }
     }
 
-    /// The ports.
+    /// Returns the initiator and target ports.
     #[must_use]
     pub fn name(&self) -> &NexusName {
         &self.state.name
     }
 
-    /// Who issues this nexus' operations.
+    /// Returns the issuer for this nexus's volume operations.
     #[must_use]
     pub fn issuer(&self) -> Issuer {
         self.state.issuer
     }
 
-    /// The nexus as all reactors see it.
+    /// Returns the nexus state that all reactors share.
     #[must_use]
     pub fn state(&self) -> &Arc<NexusState> {
         &self.state
     }
 
-    /// The state that all targets share.
+    /// Returns the state that all targets share.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared

@@ -1,4 +1,4 @@
-//! What is supported: operation codes and task management functions (SPC-4, sections 6.35 and 6.36).
+//! Reports the supported operation codes and task management functions (SPC-4, sections 6.35 and 6.36).
 
 use ashlar_env::Volume;
 use ashlar_env::volume::VolumeInfo;
@@ -10,10 +10,10 @@ use super::units::Context;
 /// SUPPORT: not supported.
 const NOT_SUPPORTED: u8 = 0x01;
 
-/// SUPPORT: supported as the standard says.
+/// SUPPORT: supported in conformance with the standard.
 const SUPPORTED: u8 = 0x03;
 
-/// REPORT SUPPORTED OPERATION CODES.
+/// Executes REPORT SUPPORTED OPERATION CODES.
 pub(super) fn commands<V: Volume>(command: &Context<'_, V>, info: &VolumeInfo) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let (timeouts, options) = (cdb.head[2] & 0x80 != 0, cdb.head[2] & 0x07);
@@ -41,7 +41,7 @@ fn all(timeouts: bool, info: &VolumeInfo) -> Vec<u8> {
     data
 }
 
-/// The command asked for; `None` where it is not supported.
+/// Looks up the requested command. Returns `None` if it is not supported.
 fn find(options: u8, opcode: u8, action: u16, info: &VolumeInfo) -> Result<Option<&'static Entry>, Failure> {
     let small = u8::try_from(action).ok().filter(|action| *action < 0x20);
     let has_actions = match lookup(opcode, None, Some(info)) {
@@ -50,7 +50,7 @@ fn find(options: u8, opcode: u8, action: u16, info: &VolumeInfo) -> Result<Optio
         Found::Command(_) => false,
     };
     match options {
-        // The operation code alone, of a command with service actions; a service action of one without.
+        // Option 1 is invalid for an operation code with service actions, option 2 for one without.
         1 if has_actions => return Err(Sense::cdb(3).into()),
         2 if !has_actions => return Err(Sense::cdb(3).into()),
         3 if !has_actions && action != 0 => return Ok(None),
@@ -73,7 +73,7 @@ fn one(entry: Option<&Entry>, timeouts: bool) -> Vec<u8> {
     data
 }
 
-/// A command timeouts descriptor: what is usual is not told, only what to wait for.
+/// Builds a command timeouts descriptor with the recommended timeout. The nominal timeout is unspecified.
 fn timeout(entry: &Entry) -> [u8; 12] {
     let mut out = [0; 12];
     out[1] = 0x0A;
@@ -81,8 +81,8 @@ fn timeout(entry: &Entry) -> [u8; 12] {
     out
 }
 
-/// REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS: abort task, abort task set, clear task set, logical unit reset, target
-/// reset.
+/// Executes REPORT SUPPORTED TASK MANAGEMENT FUNCTIONS: ABORT TASK, ABORT TASK SET, CLEAR TASK SET, LOGICAL
+/// UNIT RESET and TARGET RESET.
 pub(super) fn task_management<V: Volume>(command: &Context<'_, V>) -> Vec<u8> {
     let cdb = &command.request.cdb;
     let extended = cdb.head[2] & 0x80 != 0;

@@ -7,8 +7,8 @@ use super::lun;
 use super::sense::{Asc, Failure, Key, Sense};
 use super::units::Context;
 
-/// REQUEST SENSE (SPC-4, section 6.39). Sense data are the command's Data-In: `instead`, or the unit attention that
-/// waits, which is then told, or that there is nothing to tell.
+/// Executes REQUEST SENSE (SPC-4, section 6.39). Returns `instead` if given, else the next pending unit
+/// attention (which is cleared), else NO SENSE.
 pub(super) fn request_sense<V: Volume>(command: &Context<'_, V>, instead: Option<Sense>) -> Vec<u8> {
     let cdb = &command.request.cdb;
     let attention = || {
@@ -21,7 +21,7 @@ pub(super) fn request_sense<V: Volume>(command: &Context<'_, V>, instead: Option
     data
 }
 
-/// REPORT LUNS (SPC-4, section 6.33). There are no well known and no administrative units.
+/// Executes REPORT LUNS (SPC-4, section 6.33). There are no well known or administrative logical units.
 pub(super) fn luns<V: Volume>(command: &Context<'_, V>) -> Result<Vec<u8>, Failure> {
     let cdb = &command.request.cdb;
     let all = match cdb.head[2] {
@@ -39,13 +39,13 @@ pub(super) fn luns<V: Volume>(command: &Context<'_, V>) -> Result<Vec<u8>, Failu
     Ok(data)
 }
 
-/// READ CAPACITY (10) (SBC-3, section 5.15).
+/// Executes READ CAPACITY (10) (SBC-3, section 5.15).
 pub(super) fn capacity_10(info: &VolumeInfo) -> Vec<u8> {
     let last = u32::try_from(info.blocks - 1).unwrap_or(u32::MAX);
     [last.to_be_bytes(), info.block_size.bytes().to_be_bytes()].concat()
 }
 
-/// READ CAPACITY (16) (SBC-3, section 5.16).
+/// Executes READ CAPACITY (16) (SBC-3, section 5.16).
 pub(super) fn capacity_16<V: Volume>(command: &Context<'_, V>, info: &VolumeInfo) -> Vec<u8> {
     let mut data = (info.blocks - 1).to_be_bytes().to_vec();
     data.extend(info.block_size.bytes().to_be_bytes());
@@ -60,10 +60,10 @@ pub(super) fn capacity_16<V: Volume>(command: &Context<'_, V>, info: &VolumeInfo
     data
 }
 
-/// The most descriptors in the answer to one GET LBA STATUS.
+/// Maximum number of descriptors in one GET LBA STATUS response.
 const LBA_STATUS_MAX: usize = 1024;
 
-/// The parameter data of GET LBA STATUS (SBC-3, section 5.4.2).
+/// Builds the parameter data of GET LBA STATUS (SBC-3, section 5.4.2).
 pub(super) fn lba_status(extents: &[Extent]) -> Vec<u8> {
     let mut data = vec![0; 8];
     for extent in extents {

@@ -1,4 +1,4 @@
-//! Sense data (SPC-4, section 4.5), and why a command ends without success.
+//! Sense data (SPC-4, section 4.5) and command failures.
 
 use super::{Answer, Data, Status};
 
@@ -6,25 +6,25 @@ use super::{Answer, Data, Status};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Key {
-    /// nothing to report
+    /// There is nothing to report.
     NoSense = 0x0,
-    /// not accessible now
+    /// The logical unit is not accessible.
     NotReady = 0x2,
-    /// the medium failed
+    /// A read or write of the medium failed.
     MediumError = 0x3,
-    /// the device failed
+    /// The device failed.
     HardwareError = 0x4,
-    /// the command is wrong
+    /// The CDB or parameter list is invalid.
     IllegalRequest = 0x5,
-    /// something changed since the last command
+    /// A unit attention condition was established.
     UnitAttention = 0x6,
-    /// the blocks are protected
+    /// The blocks are protected.
     DataProtect = 0x7,
-    /// a copy was ended
+    /// A third-party copy was aborted.
     CopyAborted = 0xA,
-    /// the device server ended the command
+    /// The device server aborted the command.
     AbortedCommand = 0xB,
-    /// the data differ
+    /// The data did not match the medium.
     Miscompare = 0xE,
 }
 
@@ -47,7 +47,7 @@ impl Asc {
     pub const THIRD_PARTY_FAILURE: Self = Self(0x0D, 0x01);
     /// COPY TARGET DEVICE NOT REACHABLE
     pub const COPY_TARGET_NOT_REACHABLE: Self = Self(0x0D, 0x02);
-    /// INVALID FIELD IN COMMAND INFORMATION UNIT: the initiator sends another number of bytes than the command needs
+    /// INVALID FIELD IN COMMAND INFORMATION UNIT: the Data-Out length does not match the CDB
     pub const INFORMATION_UNIT: Self = Self(0x0E, 0x03);
     /// UNRECOVERED READ ERROR
     pub const READ_ERROR: Self = Self(0x11, 0x00);
@@ -123,65 +123,65 @@ impl Asc {
     pub const SET_GROUPS_FAILED: Self = Self(0x67, 0x0A);
 }
 
-/// Where the wrong field is (SPC-4, section 4.5.2.4.2).
+/// The location of an invalid field (SPC-4, section 4.5.2.4.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FieldPointer {
-    /// In the CDB, or in the parameter list.
+    /// True if the field is in the CDB, false if it is in the parameter list.
     pub in_cdb: bool,
-    /// Which byte.
+    /// The byte offset of the field.
     pub byte: u16,
-    /// Its leftmost wrong bit; `None` for a field of bytes.
+    /// The most significant bit of the field; `None` if it consists of whole bytes.
     pub bit: Option<u8>,
 }
 
-/// What sense data say.
+/// Sense data, independent of its format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sense {
     /// The sense key.
     pub key: Key,
     /// The additional sense code.
     pub asc: Asc,
-    /// INFORMATION, where it is valid.
+    /// The INFORMATION field, if valid.
     pub information: Option<u64>,
-    /// The wrong field, where it is known.
+    /// The invalid field, if known.
     pub field: Option<FieldPointer>,
 }
 
 impl Sense {
-    /// Sense data without further information.
+    /// Creates sense data without INFORMATION or a field pointer.
     #[must_use]
     pub const fn new(key: Key, asc: Asc) -> Self {
         Self { key, asc, information: None, field: None }
     }
 
-    /// ILLEGAL REQUEST.
+    /// Creates ILLEGAL REQUEST with `asc`.
     #[must_use]
     pub const fn illegal(asc: Asc) -> Self {
         Self::new(Key::IllegalRequest, asc)
     }
 
-    /// INVALID FIELD IN CDB, at `byte`.
+    /// Creates INVALID FIELD IN CDB, pointing at `byte`.
     #[must_use]
     pub const fn cdb(byte: u16) -> Self {
         let field = FieldPointer { in_cdb: true, byte, bit: None };
         Self { field: Some(field), ..Self::illegal(Asc::CDB_FIELD) }
     }
 
-    /// INVALID FIELD IN CDB, at `bit` of `byte`.
+    /// Creates INVALID FIELD IN CDB, pointing at `bit` of `byte`.
     #[must_use]
     pub const fn cdb_bit(byte: u16, bit: u8) -> Self {
         let field = FieldPointer { in_cdb: true, byte, bit: Some(bit) };
         Self { field: Some(field), ..Self::illegal(Asc::CDB_FIELD) }
     }
 
-    /// INVALID FIELD IN PARAMETER LIST, at `byte`.
+    /// Creates INVALID FIELD IN PARAMETER LIST, pointing at `byte`.
     #[must_use]
     pub const fn parameter(byte: u16) -> Self {
         let field = FieldPointer { in_cdb: false, byte, bit: None };
         Self { field: Some(field), ..Self::illegal(Asc::PARAMETER_FIELD) }
     }
 
-    /// The bytes, for `descriptor` format or fixed format (18 bytes).
+    /// Encodes the sense data in descriptor format if `descriptor` is set, else in fixed format (18 bytes).
     #[must_use]
     pub fn bytes(&self, descriptor: bool) -> Box<[u8]> {
         if descriptor { self.descriptor_bytes().into() } else { Box::from(self.fixed_bytes()) }
@@ -191,7 +191,7 @@ impl Sense {
         let mut out = [0; 18];
         out[0] = 0x70;
         out[2] = self.key as u8;
-        // A field of 32 bits: what does not fit is left out, and so is VALID.
+        // INFORMATION has 32 bits here. A larger value is omitted and VALID stays 0.
         if let Some(Ok(information)) = self.information.map(u32::try_from) {
             out[0] |= 0x80;
             out[3..7].copy_from_slice(&information.to_be_bytes());
@@ -228,12 +228,12 @@ impl FieldPointer {
     }
 }
 
-/// Why a command ends without success.
+/// The status of a failed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// CHECK CONDITION
     Check(Sense),
-    /// another status, without sense data
+    /// Any other status, without sense data
     Status(Status),
 }
 
@@ -250,7 +250,8 @@ impl From<Status> for Failure {
 }
 
 impl Failure {
-    /// The answer, with sense data in `descriptor` or fixed format.
+    /// Builds the completion, with sense data in descriptor format if `descriptor` is set, else in fixed
+    /// format.
     #[must_use]
     pub fn answer(self, descriptor: bool) -> Answer {
         let (status, sense) = match self {

@@ -1,7 +1,7 @@
-//! What the sessions of all reactors share: nexuses, and the state of each logical unit.
+//! State shared by the sessions of all reactors: nexuses and per logical unit state.
 //!
-//! A logical unit is a volume, by whichever target it is reached. Its state is behind a lock that rare commands take;
-//! what reads and writes look at is atomic.
+//! A logical unit corresponds to a volume, regardless of the target that exports it. Only infrequent commands
+//! take locks; the fields that reads and writes check are atomic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,24 +29,24 @@ pub struct UnitState {
 }
 
 impl UnitState {
-    /// Whether sense data are in descriptor format.
+    /// Returns true if sense data uses descriptor format.
     #[must_use]
     pub fn descriptor_sense(&self) -> bool {
         self.descriptor_sense.load(Ordering::Relaxed)
     }
 
-    /// What a reset undoes here.
+    /// Restores the default mode parameters.
     fn reset(&self) {
         self.descriptor_sense.store(false, Ordering::Relaxed);
         self.write_protect.store(false, Ordering::Relaxed);
     }
 }
 
-/// The configuration announced last.
+/// The most recently announced configuration.
 #[derive(Debug, Default)]
 struct Announced {
     targets: Targets,
-    /// By which targets each volume is reached, and by which port group of theirs.
+    /// For each volume, the targets that export it and its port group in each.
     reached_by: BTreeMap<VolumeId, Vec<(String, u16)>>,
 }
 
@@ -62,25 +62,26 @@ impl Announced {
     }
 }
 
-/// All of it, for one node.
+/// The SCSI state of one node, shared by all targets and reactors.
 #[derive(Debug, Default)]
 pub struct Shared {
     nexuses: Mutex<BTreeMap<u64, Arc<NexusState>>>,
     units: Mutex<BTreeMap<VolumeId, Arc<UnitState>>>,
     announced: Mutex<Announced>,
-    /// The space that thin units share, as it was told last.
+    /// The last reported usage of the space that thin units share.
     space: Mutex<Option<Space>>,
-    /// What carries notices of reservations to other protocols.
+    /// Forwards reservation notices to other protocols.
     pub(super) elsewhere: Elsewhere,
-    /// Copies under way, and those that may be asked for.
+    /// Copies in flight and retained copy results.
     pub copies: Copies,
     /// ROD tokens.
     pub tokens: Tokens,
 }
 
 impl Shared {
-    /// Begins a nexus. `session` is unique in the node's life. Every unit of `target` gets POWER ON, RESET. `None` where
-    /// the initiator's name is too long, or has a sign that no name has.
+    /// Creates a nexus and raises POWER ON, RESET on every unit of `target`. `session` must be unique for the
+    /// lifetime of the node. Returns `None` if the initiator name is too long or contains an invalid
+    /// character.
     #[must_use]
     pub fn begin(self: &Arc<Self>, name: NexusName, session: u64, target: &Target) -> Option<Nexus> {
         let port = target.port_at(name.portal_tag);
@@ -97,20 +98,20 @@ impl Shared {
         self.copies.end_session(session);
     }
 
-    /// The state of a logical unit; made when first asked for.
+    /// Returns the state of a logical unit, creating it on first use.
     #[must_use]
     pub fn unit(&self, volume: VolumeId) -> Arc<UnitState> {
         Arc::clone(lock(&self.units).entry(volume).or_default())
     }
 
-    /// The nexuses now, by session.
+    /// Returns the current nexuses, ordered by session.
     #[must_use]
     pub fn nexuses(&self) -> Vec<Arc<NexusState>> {
         lock(&self.nexuses).values().cloned().collect()
     }
 
-    /// Raises a unit attention of a unit for the nexuses that `concerns` chooses, among those whose target has the
-    /// unit as far as was announced.
+    /// Raises a unit attention on `volume` for each nexus that matches `concerns` and whose target exports
+    /// the volume in the announced configuration.
     pub fn raise(&self, volume: VolumeId, what: Asc, concerns: impl Fn(&NexusState) -> bool) {
         let targets = self.targets_with(volume);
         for nexus in self.nexuses() {
@@ -120,8 +121,8 @@ impl Shared {
         }
     }
 
-    /// Takes note of the space that thin units share, and tells the nexuses that have some when it becomes low. Any
-    /// reactor may call it, as often as it likes.
+    /// Records the usage of the space that thin units share. When it becomes low, raises THIN PROVISIONING
+    /// SOFT THRESHOLD REACHED on those units. Any reactor may call this at any rate.
     pub fn set_space(&self, space: Space) {
         let before = lock(&self.space).replace(space);
         if !space.is_low || before.is_some_and(|before| before.is_low) {
@@ -137,7 +138,7 @@ impl Shared {
         }
     }
 
-    /// The space that thin units share, once it was told.
+    /// Returns the usage of the space that thin units share, or `None` before the first report.
     pub(super) fn space(&self) -> Option<Space> {
         *lock(&self.space)
     }
@@ -147,21 +148,21 @@ impl Shared {
         announced.reached_by.get(&volume).into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
-    /// The target port groups by which the initiator of a nexus may reach a volume beside the nexus's own target.
+    /// Returns the port groups of other targets through which the nexus's initiator may reach `volume`.
     pub(super) fn port_groups_beside(&self, volume: VolumeId, nexus: &NexusName) -> Vec<PortGroup> {
         let announced = lock(&self.announced);
         let Targets { targets, portals } = &announced.targets;
         let others = announced.reached_by.get(&volume).into_iter().flatten();
         let others = others.filter(|(name, _)| *name != nexus.target).filter_map(|(name, number)| {
             let target = &targets[name];
-            // Of what it may not use it need not know, and least of all may it change that.
+            // An initiator must not see, let alone change, the groups of a target that it cannot access.
             target.access.of(&nexus.initiator)?;
             Some(PortGroup::of(name, target, portals, *number))
         });
         others.filter(PortGroup::is_reached).collect()
     }
 
-    /// The volumes that are reached by a port group.
+    /// Returns the volumes in a port group.
     pub(super) fn members(&self, target: &str, port_group: u16) -> Vec<VolumeId> {
         let announced = lock(&self.announced);
         let units =
@@ -169,15 +170,16 @@ impl Shared {
         units.filter(|unit| unit.port_group == port_group).map(|unit| unit.volume.id).collect()
     }
 
-    /// LOGICAL UNIT RESET: mode parameters are as they were at first, and all nexuses learn of it, the one that asked for
-    /// it among them (SAM-5, section 6.3.3). Ending the unit's commands and copies, and an SPC-2 reservation, is the sessions'
-    /// part.
+    /// Performs LOGICAL UNIT RESET: restores the default mode parameters and raises a unit attention for all
+    /// nexuses, including the requesting one (SAM-5, section 6.3.3). The sessions are responsible for
+    /// aborting commands and copies and for releasing an SPC-2 reservation.
     pub fn reset_unit(&self, volume: VolumeId) {
         self.unit(volume).reset();
         self.raise(volume, Asc::DEVICE_RESET, |_| true);
     }
 
-    /// Target reset (warm or cold): every unit of the target is reset, and all learn of it.
+    /// Performs a warm or cold target reset: resets every unit and raises POWER ON, RESET for all its
+    /// nexuses.
     pub fn reset_target(&self, target: &Target) {
         for unit in target.units.values() {
             self.unit(unit.volume.id).reset();
@@ -185,8 +187,8 @@ impl Shared {
         }
     }
 
-    /// Takes note of the configuration in force, and raises the unit attentions for what changed since the last one.
-    /// Any reactor may call it, in any order with the others; a configuration announced twice changes nothing.
+    /// Records the current configuration and raises unit attentions for the changes since the previous one.
+    /// Reactors may call this in any order; announcing a configuration twice has no further effect.
     pub fn announce(&self, targets: &Targets) {
         let before = {
             let mut announced = lock(&self.announced);
@@ -206,14 +208,14 @@ impl Shared {
             }
             changed_paths.extend(paths.into_iter().map(|(volume, _)| volume));
         }
-        // Who reaches the volume by another target was told the state of this path, too.
+        // Nexuses of other targets that export the volume also see this path in REPORT TARGET PORT GROUPS.
         for volume in changed_paths {
             self.raise(volume, Asc::ALUA_CHANGED, |_| true);
         }
     }
 }
 
-/// What the initiators of a target must be told.
+/// Returns the unit attentions that a change in a target's configuration requires.
 fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
     let mut raised = Vec::new();
     let luns = |target: &Target| -> Vec<(u16, VolumeId)> {
@@ -232,7 +234,7 @@ fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
         if (old.volume.blocks, old.volume.block_size) != (unit.volume.blocks, unit.volume.block_size) {
             raised.push((id, Asc::CAPACITY_CHANGED));
         }
-        // What the pages of vital product data have of a volume beside its size, and of its place.
+        // The volume properties and the port group that the VPD pages report; capacity is handled above.
         let told = |unit: &Unit| {
             let info = unit.volume;
             let writes = (info.thin, info.unmap_granularity_blocks, info.atomic_write_blocks);
@@ -242,7 +244,7 @@ fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
             raised.push((id, Asc::INQUIRY_CHANGED));
         }
         if old.volume.read_only != unit.volume.read_only {
-            // WP, in the header of mode parameters.
+            // The WP bit in the mode parameter header.
             raised.push((id, Asc::MODE_CHANGED));
         }
         if before.port_groups.get(&old.port_group) != after.port_groups.get(&unit.port_group) {

@@ -1,5 +1,5 @@
-//! Thresholds of thin provisioning (SBC-3, section 4.7.3.7): units whose space others use as well tell how much of it is
-//! left, and their hosts hear when it becomes low. Hosts act on that: ESXi and Windows warn those who look after them.
+//! Thin provisioning thresholds (SBC-3, section 4.7.3.7). Units that share their space report how much is
+//! free, and raise a unit attention when it becomes low. ESXi and Windows then warn their administrators.
 
 use ashlar_env::Volume;
 use ashlar_env::units::BlockSize;
@@ -7,23 +7,23 @@ use ashlar_env::volume::VolumeInfo;
 
 use super::units::{Context, MappedUnit};
 
-/// Bytes of a threshold set, in which resources are counted: 32 bits of them are 64 PiB.
+/// Log2 of the threshold set size in bytes. Resources are counted in sets; a 32-bit count covers 64 PiB.
 const SET_SHIFT: u8 = 24;
 
 /// The space that thin units share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All of it, in bytes.
+    /// Total capacity in bytes.
     pub total_bytes: u64,
-    /// What hosts can still fill, in bytes.
+    /// Capacity still available for host writes, in bytes.
     pub free_bytes: u64,
-    /// Space is low when less than this is free. 0: it never is.
+    /// Space is low if fewer bytes than this are free. 0 disables the threshold.
     pub threshold_bytes: u64,
-    /// Whether it is low, as everybody else is told.
+    /// True if space is low, consistent with what the node reports elsewhere.
     pub is_low: bool,
 }
 
-/// The space that this unit shares with others, where it does and where that is known.
+/// Returns the usage of the space that this unit shares, or `None` if it shares none or the usage is unknown.
 pub(super) fn of<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -33,7 +33,7 @@ pub(super) fn of<V: Volume>(
     if shares { command.units.shared().space() } else { None }
 }
 
-/// THRESHOLD EXPONENT: the logical blocks of a threshold set.
+/// Returns THRESHOLD EXPONENT: log2 of the number of logical blocks per threshold set.
 pub(super) fn exponent(size: BlockSize) -> u8 {
     SET_SHIFT - size.shift()
 }
@@ -43,7 +43,8 @@ fn sets(bytes: u64) -> [u8; 4] {
 }
 
 impl Space {
-    /// The logical block provisioning log page: available and used resources, neither of the unit alone.
+    /// Builds the Logical Block Provisioning log page: available and used resources, neither dedicated to the
+    /// unit.
     pub(super) fn log_page(self) -> Vec<u8> {
         let used = self.total_bytes.saturating_sub(self.free_bytes);
         let parameter =
@@ -51,8 +52,8 @@ impl Space {
         [parameter(1, self.free_bytes), parameter(2, used)].concat()
     }
 
-    /// What follows the header of the logical block provisioning mode page: all initiators are told, and one soft threshold,
-    /// reached when the available resources decrease.
+    /// Builds the body of the Logical Block Provisioning mode page: all initiators are notified, and there is
+    /// one soft threshold, armed for decreasing available resources.
     pub(super) fn mode_page(self) -> [u8; 20] {
         let mut page = [0; 20];
         (page[12], page[13]) = (0x80, 0x01);

@@ -1,11 +1,11 @@
-//! The commands there are: one table, by which CDBs are decoded and which REPORT SUPPORTED OPERATION CODES reports.
+//! The table of supported commands, used both to decode CDBs and for REPORT SUPPORTED OPERATION CODES.
 
 use ashlar_env::volume::VolumeInfo;
 
 use super::Cdb;
 use super::vpd::ATOMIC_BLOCKS_MIN;
 
-/// Which command.
+/// Identifies a command, regardless of its CDB length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Code {
     /// TEST UNIT READY
@@ -90,41 +90,41 @@ pub enum Code {
     ReceiveTokenInformation,
 }
 
-/// What of a CDB tells how long its data are, and where they go (for the block commands).
+/// How a command accesses the logical unit, which determines the conditions that block it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Does not touch the medium, and is served in every asymmetric access state; never stopped by a unit attention
+    /// No medium access. Allowed in every asymmetric access state and never fails with a unit attention
     /// (INQUIRY, REPORT LUNS, REQUEST SENSE).
     Always,
-    /// Does not touch the medium, and is served in every asymmetric access state.
+    /// No medium access. Allowed in every asymmetric access state.
     AnyState,
-    /// Neither reads nor writes the medium, but needs the unit to be served here.
+    /// No medium access, but the port group must be in an active state.
     Served,
     /// Reads the medium.
     Read,
-    /// Writes the medium, or has it written.
+    /// Writes the medium or causes it to be written.
     Write,
 }
 
 /// One command.
 #[derive(Debug)]
 pub struct Entry {
-    /// Which.
+    /// The command.
     pub code: Code,
     /// OPERATION CODE.
     pub opcode: u8,
-    /// SERVICE ACTION, where the operation code has some. Its place is the low 5 bits of byte 1.
+    /// SERVICE ACTION (the low 5 bits of byte 1), if the operation code has service actions.
     pub action: Option<u8>,
-    /// What it does to the unit.
+    /// How the command accesses the unit.
     pub access: Access,
-    /// CDB usage data (SPC-4, section 6.35.3): ones where a bit is looked at. As long as the CDB. Its first byte is the
-    /// operation code; the service action is put in where it is reported.
+    /// CDB usage data (SPC-4, section 6.35.3): a mask, as long as the CDB, of the bits that are evaluated.
+    /// The first byte is the operation code. [`Self::usage_data`] inserts the service action.
     pub usage: &'static [u8],
     /// The recommended timeout, in seconds.
     pub timeout_s: u32,
-    /// Its name in the standards.
+    /// The command's name in the standards.
     pub name: &'static str,
-    /// Whether it is there for such a volume.
+    /// Returns true if the command is supported on the given volume.
     pub offered: fn(&VolumeInfo) -> bool,
 }
 
@@ -132,7 +132,7 @@ const fn always(_: &VolumeInfo) -> bool {
     true
 }
 
-/// Where a boundary is in the way, hosts would have to ask for one (SBC-4, ATOMIC BOUNDARY), which none does.
+/// A volume with an atomic boundary would need hosts to set ATOMIC BOUNDARY (SBC-4), which none does.
 fn atomic(info: &VolumeInfo) -> bool {
     info.atomic_write_blocks >= ATOMIC_BLOCKS_MIN && info.atomic_boundary_blocks == 0
 }
@@ -172,13 +172,13 @@ impl Entry {
         self
     }
 
-    /// Whether a unit attention stops it.
+    /// Returns true if a pending unit attention fails this command.
     #[must_use]
     pub fn meets_unit_attentions(&self) -> bool {
         self.access != Access::Always
     }
 
-    /// CDB usage data, with the service action in its place.
+    /// Returns the CDB usage data with the service action inserted.
     #[must_use]
     pub fn usage_data(&self) -> Vec<u8> {
         let mut usage = self.usage.to_vec();
@@ -462,24 +462,24 @@ pub static COMMANDS: &[Entry] = &[
     ),
 ];
 
-/// What is known of an operation code and service action.
+/// The result of looking up an operation code and service action.
 #[derive(Clone, Copy, Debug)]
 pub enum Found {
-    /// the command
+    /// The command is supported.
     Command(&'static Entry),
-    /// the operation code is known, this service action of it is not
+    /// The operation code is supported, but the service action is not.
     NoAction,
-    /// neither
+    /// The operation code is not supported.
     NoCode,
 }
 
-/// Finds the command of a CDB, among those that are there for such a volume (all, without one).
+/// Looks up the command of a CDB among those supported on `volume`, or among all if it is `None`.
 #[must_use]
 pub fn find(cdb: &Cdb, volume: Option<&VolumeInfo>) -> Found {
     lookup(cdb.head[0], Some(cdb.head[1] & 0x1F), volume)
 }
 
-/// Finds a command. A service action is only looked at where the operation code has some.
+/// Looks up a command. `action` is ignored if the operation code has no service actions.
 #[must_use]
 pub fn lookup(opcode: u8, action: Option<u8>, volume: Option<&VolumeInfo>) -> Found {
     let from = FIRST[usize::from(opcode)];
@@ -496,7 +496,7 @@ pub fn lookup(opcode: u8, action: Option<u8>, volume: Option<&VolumeInfo>) -> Fo
     if known { Found::NoAction } else { Found::NoCode }
 }
 
-/// Where in [`COMMANDS`] each operation code begins.
+/// Index of the first entry in [`COMMANDS`] for each operation code.
 static FIRST: [u8; 256] = first();
 
 const fn first() -> [u8; 256] {

@@ -22,7 +22,7 @@ use super::{Status, copy, reservation, token};
 use super::{alua, block, diagnostic, inquiry, lun, mode, mode_select, opcodes, report, space, unmap};
 use crate::view::{AluaState, Portal, Target, Unit};
 
-/// The most bytes that one command transfers. What is reported as MAXIMUM TRANSFER LENGTH is less: one buffer.
+/// Maximum bytes that one command may transfer. The reported MAXIMUM TRANSFER LENGTH is smaller: one buffer.
 pub const TRANSFER_BYTES_MAX: u64 = 8 << 20;
 
 /// A logical unit with its volume.
@@ -31,9 +31,9 @@ pub struct MappedUnit<V> {
     pub lun: u16,
     /// The volume.
     pub volume: V,
-    /// Its configuration. What the volume is now is asked of the volume.
+    /// The unit's configuration. Query `volume` for the current geometry.
     pub unit: Unit,
-    /// What all sessions share.
+    /// The state that all sessions share.
     pub state: Arc<UnitState>,
 }
 
@@ -43,49 +43,50 @@ pub struct Units<V> {
     target: Arc<Target>,
     portals: Arc<[Portal]>,
     units: BTreeMap<u16, MappedUnit<V>>,
-    /// Commands that copy more than one buffer's worth, and are not at their end.
+    /// Number of multi-buffer reads in flight.
     pub(super) long_reads: Rc<Cell<usize>>,
-    /// Volumes that sessions of this reactor may have reserved as a whole, and for whom.
+    /// Volumes on which sessions of this reactor may hold a RESERVE reservation, with the holder.
     reserved: Rc<RefCell<Vec<(VolumeId, Issuer)>>>,
     change_group: Option<ChangeGroup>,
-    /// What tokens need of the environment.
+    /// The environment for token-based copies.
     world: Option<World>,
 }
 
-/// Asks the node to give a port group of a target, named in lower case, another state.
+/// Asks the node to change the state of a port group. Takes the target name in lower case and the group
+/// number.
 pub type ChangeGroup = Rc<dyn Fn(&str, u16, AluaState) -> Pin<Box<dyn Future<Output = GroupChange>>>>;
 
-/// What became of it.
+/// The result of a [`ChangeGroup`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupChange {
-    /// It is in force, with a new configuration.
+    /// The new state is in effect, in a new configuration.
     Made,
-    /// Another change of this target is under way, or was a moment ago.
+    /// Another change to this target is in progress or has just completed.
     Busy,
-    /// It could not be made.
+    /// The change failed.
     Failed,
 }
 
-/// A command on its way through the device server.
+/// The context of a command in the device server.
 pub(super) struct Context<'a, V> {
     pub units: &'a Units<V>,
     pub nexus: &'a Nexus,
     pub request: &'a Request,
     pub entry: &'static Entry,
-    /// Not for a LUN that has no unit.
+    /// `None` if the LUN is not mapped.
     pub unit: Option<&'a MappedUnit<V>>,
 }
 
 impl<V> Context<'_, V> {
-    /// Who issues the command's operations.
+    /// Returns the issuer for the command's volume operations.
     pub fn issuer(&self) -> Issuer {
         Issuer { queue: self.request.task, ..self.nexus.issuer() }
     }
 }
 
 impl<V: Volume> Units<V> {
-    /// The units of `target`, whose ports are `portals`. `open` gives the volume of an identity as this reactor reaches
-    /// it; a unit whose volume it does not have is left out.
+    /// Creates the logical units of `target`, whose ports are `portals`. `open` returns this reactor's handle
+    /// for a volume; units for which it returns `None` are omitted.
     #[must_use]
     pub fn new(
         shared: Arc<Shared>,
@@ -103,8 +104,10 @@ impl<V: Volume> Units<V> {
         Self { shared, target, portals, units, long_reads, reserved, change_group: None, world: None }
     }
 
-    /// The same target in a new configuration: commands that began before go on as they are. What was reserved as a whole
-    /// of units that leave is free: others may get these, and a session that gets one back is told POWER ON, RESET.
+    /// Applies a new configuration of the same target. Commands in flight are unaffected.
+    ///
+    /// RESERVE reservations on removed units are released, because the volumes may be exported to other
+    /// hosts. A session that regains such a unit gets POWER ON, RESET.
     pub fn update(
         &mut self,
         target: Arc<Target>,
@@ -124,7 +127,7 @@ impl<V: Volume> Units<V> {
             Self { long_reads, reserved, change_group, world, ..Self::new(shared, target, portals, open) };
     }
 
-    /// Takes note of a volume that a session may have reserved as a whole.
+    /// Records that a session may hold a RESERVE reservation on `volume`.
     pub(super) fn note_reserved(&self, volume: VolumeId, issuer: Issuer) {
         let mut reserved = self.reserved.borrow_mut();
         if !reserved.contains(&(volume, issuer)) {
@@ -132,7 +135,7 @@ impl<V: Volume> Units<V> {
         }
     }
 
-    /// Those that `concerns` chooses, to be released.
+    /// Removes and returns the recorded reservations that match `concerns`, for the caller to release.
     pub(super) fn take_reserved(&self, concerns: impl Fn(VolumeId, Issuer) -> bool) -> Vec<(V, Issuer)> {
         let mut reserved = self.reserved.borrow_mut();
         let taken = reserved.extract_if(.., |(id, issuer)| concerns(*id, *issuer));
@@ -140,13 +143,13 @@ impl<V: Volume> Units<V> {
         taken.filter_map(|(id, issuer)| Some((volume(id)?.clone(), issuer))).collect()
     }
 
-    /// The configuration.
+    /// Returns the target's configuration.
     #[must_use]
     pub fn target(&self) -> &Target {
         &self.target
     }
 
-    /// Gives the environment that copies by token need; without it, those commands are refused.
+    /// Sets the environment for token-based copies. Without it, those commands are rejected.
     pub fn set_world(&mut self, world: World) {
         self.world = Some(world);
     }
@@ -155,51 +158,52 @@ impl<V: Volume> Units<V> {
         self.world.as_ref()
     }
 
-    /// Says whom SET TARGET PORT GROUPS is to ask. Without it, only the state in force can be set.
+    /// Sets the callback for SET TARGET PORT GROUPS. Without it, only the current state can be requested.
     pub fn on_change_group(&mut self, ask: ChangeGroup) {
         self.change_group = Some(ask);
     }
 
-    /// Whom SET TARGET PORT GROUPS asks.
+    /// Returns the callback for SET TARGET PORT GROUPS.
     pub(super) fn change_group(&self) -> Option<ChangeGroup> {
         self.change_group.clone()
     }
 
-    /// The ports of the target.
+    /// Returns the ports of the target.
     #[must_use]
     pub fn portals(&self) -> &[Portal] {
         &self.portals
     }
 
-    /// What all targets of the node share.
+    /// Returns the state that all targets of the node share.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
-    /// The units, ascending by LUN.
+    /// Returns the units in ascending LUN order.
     pub fn iter(&self) -> impl Iterator<Item = &MappedUnit<V>> {
         self.units.values()
     }
 
-    /// The unit that a LUN of eight bytes means.
+    /// Returns the unit that an 8-byte LUN addresses.
     #[must_use]
     pub fn find(&self, lun: u64) -> Option<&MappedUnit<V>> {
         self.units.get(&lun::decode(lun)?)
     }
 
-    /// The volume that a LUN of eight bytes means.
+    /// Returns the ID of the volume that an 8-byte LUN addresses.
     #[must_use]
     pub fn volume_at(&self, lun: u64) -> Option<VolumeId> {
         self.find(lun).map(|unit| unit.unit.volume.id)
     }
 
-    /// How many bytes of Data-Out the command wants; 0 for one that will fail, or that is for no unit. The session
-    /// fetches these, or as many as the initiator is ready to send, and hands them to [`Self::start`] in buffers of
-    /// [`MAX_BYTES`](ashlar_env::buf::MAX_BYTES), the last of which may be shorter.
+    /// Returns the command's Data-Out length in bytes; 0 if the command will fail or the LUN is not mapped.
+    /// The session fetches this much, or the initiator's expected length if that is less, and passes it to
+    /// [`Self::start`] in buffers of [`MAX_BYTES`](ashlar_env::buf::MAX_BYTES), the last of which may be
+    /// shorter.
     #[must_use]
     pub fn wanted_bytes(&self, request: &Request) -> u32 {
-        // READ (6), (10), (12) and (16), the most frequent of all, take none.
+        // Fast path: READ (6), (10), (12) and (16) are the most frequent commands and have no Data-Out.
         if matches!(request.cdb.head[0], 0x08 | 0x28 | 0xA8 | 0x88) {
             return 0;
         }
@@ -211,7 +215,7 @@ impl<V: Volume> Units<V> {
         }
     }
 
-    /// Begins a command, with its Data-Out here.
+    /// Starts a command whose Data-Out has been received.
     pub fn start(&self, nexus: &Nexus, request: &Request, data: Data) -> Step<V> {
         let unit = self.find(request.lun);
         match self.begin(nexus, request, unit, data) {
@@ -223,7 +227,7 @@ impl<V: Volume> Units<V> {
         }
     }
 
-    /// Ends a command for a unit that is not there any more.
+    /// Fails a command with LOGICAL UNIT NOT SUPPORTED because its unit has been removed.
     pub fn no_unit(&self, request: &Request) -> Step<V> {
         let descriptor = self.find(request.lun).is_some_and(|unit| unit.state.descriptor_sense());
         Step::Done(Failure::from(Sense::illegal(Asc::NO_UNIT)).answer(descriptor))
@@ -249,7 +253,7 @@ impl<V: Volume> Units<V> {
         }
         let control = request.cdb.head[entry.usage.len() - 1];
         if control & 0x04 != 0 {
-            // NACA, as standard INQUIRY data say.
+            // NACA is not supported, as the standard INQUIRY data reports.
             return Err(Sense::cdb_bit(entry.usage.len() as u16 - 1, 2).into());
         }
         match (unit, info) {
@@ -261,7 +265,7 @@ impl<V: Volume> Units<V> {
         }
     }
 
-    /// What may keep a command from being begun at all, in the order of precedence.
+    /// Checks unit attentions, the ALUA state and write protection, in that order of precedence.
     fn admit(
         &self,
         command: &Context<'_, V>,
@@ -290,7 +294,7 @@ impl<V: Volume> Units<V> {
     }
 }
 
-/// Whether the unit is served in this state.
+/// Fails with NOT READY unless the asymmetric access state is active.
 fn reachable(state: Option<&AluaState>) -> Result<(), Failure> {
     let asc = match state {
         None | Some(AluaState::Optimized | AluaState::NonOptimized) => return Ok(()),
@@ -300,7 +304,7 @@ fn reachable(state: Option<&AluaState>) -> Result<(), Failure> {
     Err(Sense::new(Key::NotReady, asc).into())
 }
 
-/// Commands for a LUN that has no unit.
+/// Executes a command addressed to an unmapped LUN.
 fn without_unit<V: Volume>(command: &Context<'_, V>) -> Result<Step<V>, Failure> {
     let data = match command.entry.code {
         Code::Inquiry => inquiry::inquiry(command, None)?,
@@ -311,7 +315,7 @@ fn without_unit<V: Volume>(command: &Context<'_, V>) -> Result<Step<V>, Failure>
     Ok(Step::Done(Answer::good(Data::from_bytes(data))))
 }
 
-/// Does what a command for a unit asks.
+/// Dispatches a command to its handler.
 fn dispatch<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -319,7 +323,7 @@ fn dispatch<V: Volume>(
     data: Data,
 ) -> Result<Step<V>, Failure> {
     let answer = match command.entry.code {
-        // There is no medium to remove.
+        // The medium is not removable.
         Code::TestUnitReady | Code::PreventAllow => Vec::new(),
         Code::Inquiry => inquiry::inquiry(command, Some((unit, info)))?,
         Code::ReportLuns => report::luns(command)?,
@@ -346,7 +350,7 @@ fn dispatch<V: Volume>(
         Code::ReceiveCopyResults => copy::receive(command, unit, info)?,
         Code::ReceiveTokenInformation => token::information(command, unit, info)?,
         _ => match block::start(command, unit, info, data)? {
-            // Nothing to do, or nothing left to do: a reservation forbids it all the same.
+            // A command that needs no I/O is still subject to reservations.
             Step::Done(Answer { status: Status::Good, data, .. }) => {
                 return Ok(permitted(command, unit, data));
             }
@@ -356,7 +360,7 @@ fn dispatch<V: Volume>(
     Ok(permitted(command, unit, Data::from_bytes(answer)))
 }
 
-/// Data-In that are here, once reservations permit the command.
+/// Completes a command with `data` once the reservation check has passed.
 fn permitted<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>, data: Data) -> Step<V> {
     let Some(access) = reservation::allowed::rule(&command.request.cdb).access() else {
         return Step::Done(Answer::good(data));
@@ -365,7 +369,7 @@ fn permitted<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>, data: Da
     Step::Operate { volume: unit.volume.clone(), operation: Operation::Permit(access), finish }
 }
 
-/// How much Data-Out a command wants.
+/// Returns the Data-Out length of a command in bytes.
 fn wanted(entry: &Entry, request: &Request, info: &VolumeInfo) -> u32 {
     let cdb = &request.cdb;
     match entry.code {

@@ -41,14 +41,14 @@ pub(super) fn start<V: Volume>(
     Ok(Step::Operate { volume: unit.volume.clone(), operation, finish })
 }
 
-/// The ranges of a parameter list; empty ones are left out.
+/// Parses the ranges of a parameter list, omitting empty ones.
 fn parse(list: &[u8], info: &VolumeInfo) -> Result<Vec<BlockRange>, Failure> {
     let Some((header, rest)) = list.split_at_checked(HEADER_BYTES) else {
         return Err(Sense::illegal(Asc::PARAMETER_LENGTH).into());
     };
     let len = usize::from(u16::from_be_bytes([header[2], header[3]]));
     let Some(descriptors) = rest.get(..len) else { return Err(Sense::parameter(2).into()) };
-    // What is left of a descriptor at the end is none.
+    // An incomplete last descriptor is ignored.
     let (descriptors, _) = descriptors.as_chunks::<DESCRIPTOR_BYTES>();
     if descriptors.len() > UNMAP_DESCRIPTORS_MAX as usize {
         return Err(Sense::parameter(2).into());
@@ -56,7 +56,7 @@ fn parse(list: &[u8], info: &VolumeInfo) -> Result<Vec<BlockRange>, Failure> {
     let mut ranges = Vec::new();
     let mut total = 0;
     for (at, descriptor) in descriptors.iter().enumerate() {
-        let lba = u64::from_be_bytes(*descriptor.first_chunk().expect("16 bytes begin with 8"));
+        let lba = u64::from_be_bytes(*descriptor.first_chunk().expect("a descriptor has 16 bytes"));
         let blocks = u32::from_be_bytes([descriptor[8], descriptor[9], descriptor[10], descriptor[11]]);
         total += u64::from(blocks);
         if total > u64::from(UNMAP_BLOCKS_MAX) {
@@ -68,14 +68,14 @@ fn parse(list: &[u8], info: &VolumeInfo) -> Result<Vec<BlockRange>, Failure> {
     Ok(joined(ranges))
 }
 
-/// The same blocks in fewer ranges: those that follow each other are one, and empty ones are left out. A volume takes
-/// one range after the other, and some initiators list what lies side by side block by block.
+/// Merges consecutive adjacent ranges and drops empty ones. A volume processes ranges sequentially, and some
+/// initiators list contiguous blocks one by one.
 fn joined(ranges: Vec<BlockRange>) -> Vec<BlockRange> {
     let mut joined: Vec<BlockRange> = Vec::with_capacity(ranges.len());
     for range in ranges.into_iter().filter(|range| range.blocks() > 0) {
         let last = joined.last().copied().filter(|last| last.end() == range.first());
         match last.and_then(|last| BlockRange::new(last.first(), last.blocks() + range.blocks())) {
-            Some(both) => *joined.last_mut().expect("there is a last one") = both,
+            Some(both) => *joined.last_mut().expect("a previous range exists") = both,
             None => joined.push(range),
         }
     }

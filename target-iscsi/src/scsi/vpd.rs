@@ -12,23 +12,24 @@ use super::table::{Code, Found, lookup};
 use super::token::vpd as third_party;
 use super::units::{Context, MappedUnit};
 
-/// The most blocks that one UNMAP descriptor, or all of them, free.
+/// MAXIMUM UNMAP LBA COUNT: the limit on the blocks of all descriptors of one UNMAP together.
 pub(super) const UNMAP_BLOCKS_MAX: u32 = 1 << 20;
 
-/// The most descriptors of one UNMAP.
+/// MAXIMUM UNMAP BLOCK DESCRIPTOR COUNT.
 pub(super) const UNMAP_DESCRIPTORS_MAX: u32 = 256;
 
-/// The most bytes that one WRITE SAME writes. libiscsi's suite writes what it then clears by one WRITE SAME with one
-/// WRITE, whatever the largest transfer is, where 65536 blocks may be written the same.
+/// Maximum bytes per WRITE SAME. If the limit allows 65536 blocks, libiscsi's test suite prepares that range
+/// with a single WRITE, regardless of MAXIMUM TRANSFER LENGTH.
 pub(super) const WRITE_SAME_BYTES_MAX: u64 = 16 << 20;
 
-/// A locally administered company identifier: there is no registered one.
+/// A locally administered IEEE company ID; Ashlar has no registered one.
 const COMPANY: u32 = 0x02_A5_4C;
 
-/// The fewest blocks that WRITE ATOMIC must take to be offered: hosts rely on 256 blocks where it is there at all.
+/// Minimum atomic write size, in blocks, for offering WRITE ATOMIC. Hosts assume 256 blocks if it is
+/// supported.
 pub(super) const ATOMIC_BLOCKS_MIN: u32 = 256;
 
-/// The pages for a volume like this, ascending.
+/// Returns the supported page codes for a volume, in ascending order.
 fn pages(info: &VolumeInfo) -> Vec<u8> {
     let mut pages = vec![0x00, 0x80, 0x83, 0x86, 0x87, 0x8F, 0xB0, 0xB1];
     if info.thin {
@@ -51,7 +52,7 @@ pub(super) fn page<V: Volume>(
         0x80 => serial(info.id).into_bytes(),
         0x83 => identification(command, unit, info),
         0x86 => extended(info),
-        // One policy for all mode pages: shared by all nexuses, per unit.
+        // Mode Page Policy: all pages are per logical unit and shared by all nexuses.
         0x87 => vec![0x3F, 0xFF, 0x00, 0x00],
         0x8F => third_party::page(info, command.units.world().is_some()),
         0xB0 => limits(info),
@@ -64,26 +65,26 @@ pub(super) fn page<V: Volume>(
     Ok(data)
 }
 
-/// UNIT SERIAL NUMBER: the volume's identity.
+/// Returns UNIT SERIAL NUMBER: the volume ID in hexadecimal.
 pub(super) fn serial(id: VolumeId) -> String {
     id.0.simple().to_string()
 }
 
-/// The unit's NAA IEEE Registered Extended designator: the company, and the last 100 bits of the volume's identity.
+/// Returns the NAA IEEE Registered Extended designator: the company ID and the low 100 bits of the volume ID.
 pub(super) fn naa(id: VolumeId) -> [u8; 16] {
     let identity = id.0.as_u128() & ((1 << 100) - 1);
     (0x6_u128 << 124 | u128::from(COMPANY) << 100 | identity).to_be_bytes()
 }
 
-/// What follows the vendor in the T10 designator: it begins with eight characters of the identity's last 40 bits,
-/// because some hosts look at no more.
+/// Returns the vendor specific part of the T10 designator. It starts with 8 characters that encode the low 40
+/// bits of the volume ID, because some hosts compare no more than that.
 pub(super) fn vendor_specific(id: VolumeId) -> String {
     const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
     let digit = |at: u32| char::from(DIGITS[(id.0.as_u128() >> (5 * (7 - at)) & 31) as usize]);
     (0..8).map(digit).chain(serial(id).chars()).collect()
 }
 
-/// Whose designator it is.
+/// The ASSOCIATION field: the entity that a designator identifies.
 enum Association {
     Unit = 0x00,
     Port = 0x10,
@@ -102,7 +103,7 @@ fn designator(out: &mut Vec<u8>, association: Association, kind: u8, text: bool,
     out.extend(bytes);
 }
 
-/// A name, ended by NUL and padded with it to a multiple of 4.
+/// Returns `name` NUL-terminated and NUL-padded to a multiple of 4 bytes.
 fn padded(name: &str) -> Vec<u8> {
     let mut bytes = name.as_bytes().to_vec();
     bytes.push(0);
@@ -126,7 +127,7 @@ fn identification<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>, inf
     out
 }
 
-/// Extended INQUIRY data.
+/// Builds the Extended INQUIRY Data page.
 fn extended(info: &VolumeInfo) -> Vec<u8> {
     let mut out = vec![0; 0x3C];
     // HEADSUP, ORDSUP, SIMPSUP.
@@ -136,12 +137,13 @@ fn extended(info: &VolumeInfo) -> Vec<u8> {
     out
 }
 
-/// MAXIMUM COMPARE AND WRITE LENGTH: what is compared and what is written fit one buffer together.
+/// Returns MAXIMUM COMPARE AND WRITE LENGTH in blocks. Compare data and write data must fit one buffer
+/// together.
 pub(super) fn compare_blocks_max(info: &VolumeInfo) -> u8 {
     ((MAX_BYTES as u64 / 2) >> info.block_size.shift()).min(255) as u8
 }
 
-/// MAXIMUM WRITE SAME LENGTH.
+/// Returns MAXIMUM WRITE SAME LENGTH in blocks.
 pub(super) fn write_same_blocks_max(info: &VolumeInfo) -> u64 {
     WRITE_SAME_BYTES_MAX >> info.block_size.shift()
 }
@@ -171,20 +173,20 @@ fn limits(info: &VolumeInfo) -> Vec<u8> {
     out
 }
 
-/// MAXIMUM ATOMIC TRANSFER LENGTH.
+/// Returns MAXIMUM ATOMIC TRANSFER LENGTH in blocks.
 pub(super) fn atomic_blocks_max(info: &VolumeInfo) -> u32 {
     info.atomic_write_blocks.min((MAX_BYTES as u32) >> info.block_size.shift())
 }
 
-/// Block device characteristics: nothing turns.
+/// Builds the Block Device Characteristics page: non-rotating medium.
 fn characteristics() -> Vec<u8> {
     let mut out = vec![0; 0x3C];
     out[1] = 1;
     out
 }
 
-/// Logical block provisioning, of a thin unit: UNMAP, WRITE SAME (16) and (10) with UNMAP, unmapped blocks read as
-/// zeros. Without thresholds their exponent is 0.
+/// Builds the Logical Block Provisioning page of a thin unit: UNMAP and WRITE SAME (10) and (16) with UNMAP
+/// are supported, and unmapped blocks read as zeros. The exponent is 0 if there are no thresholds.
 fn provisioning(threshold_exponent: u8) -> Vec<u8> {
     vec![threshold_exponent, 0xE4, 0x02, 0]
 }

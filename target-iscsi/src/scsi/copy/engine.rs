@@ -1,4 +1,4 @@
-//! Moving blocks without the initiator: how a copy is done is decided here alone.
+//! The copy engine: selects a copy method and moves blocks without involving the initiator.
 
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::disk::Durability;
@@ -7,46 +7,46 @@ use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Volume, VolumeError};
 
-/// How much one operation of the volume copies within it, in bytes: what comes between two looks at whether to go on.
+/// Bytes per offloaded copy operation. Cancellation is checked between operations.
 const STEP_BYTES: u64 = 32 << 20;
 
-/// What is to be copied. Both places are of the same number of bytes, which is a multiple of both block sizes.
+/// One extent to copy. Source and destination have the same length in bytes, a multiple of both block sizes.
 pub struct Copy<V> {
     /// The volume to read.
     pub from: V,
-    /// What to read.
+    /// The source blocks.
     pub source: BlockRange,
     /// The volume to write.
     pub to: V,
-    /// Where to write.
+    /// The first destination block.
     pub at: Lba,
 }
 
-/// Why a copy ended before its end.
+/// The reason why a copy stopped early.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failed {
-    /// the volume read refused or failed
+    /// The source volume returned an error.
     Source(VolumeError),
-    /// the volume written refused or failed
+    /// The destination volume returned an error.
     Destination(VolumeError),
-    /// nobody waits for it any more
+    /// The copy was cancelled.
     Cancelled,
 }
 
-/// Which way a copy takes.
+/// The method used for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
-    /// The volume copies within itself: of the map alone, where it can.
+    /// Offloaded to the volume, which updates only its map if it can.
     Within,
-    /// From one volume to another: of their maps alone, where they have their space in common.
+    /// Offloaded to the destination volume, which updates only maps if both volumes share their storage.
     Beside,
-    /// Read and write, from the first block on.
+    /// Read and write in ascending order.
     Forward,
-    /// Read and write, from the last block on: the destination lies behind the source, and overlaps it.
+    /// Read and write in descending order, because the destination overlaps the source at a higher LBA.
     Backward,
 }
 
-/// How to copy.
+/// Selects the method for `copy`.
 fn way<V: Volume>(copy: &Copy<V>) -> Way {
     let (from, to) = (copy.from.info(), copy.to.info());
     if from.id != to.id {
@@ -66,15 +66,16 @@ fn way<V: Volume>(copy: &Copy<V>) -> Way {
 }
 
 impl<V: Volume> Copy<V> {
-    /// How many bytes it moves.
+    /// Returns the length of the copy in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.source.blocks() << self.from.info().block_size.shift()
     }
 
-    /// Copies for `issuer`, in bounded steps: at most one buffer is held at a time. After each step `goes_on` learns how
-    /// many bytes were moved, and says whether to go on. What the destination holds of a copy that failed is, block by
-    /// block, either what was there before or what was to be there.
+    /// Runs the copy on behalf of `issuer` in bounded steps, holding at most one buffer at a time.
+    ///
+    /// After each step, `proceed` receives the bytes moved in that step and returns false to cancel. After a
+    /// failure, each destination block holds either its old or its new data.
     ///
     /// # Errors
     /// See [`Failed`].
@@ -97,7 +98,7 @@ impl<V: Volume> Copy<V> {
                 Way::Backward => self.transfer(issuer, bytes - done - len, len).await?,
             }
             done += len;
-            // What may end the copy has its turn first.
+            // Yield first, so that a pending abort can cancel the copy.
             yield_now().await;
             if !goes_on(len) {
                 return Err(Failed::Cancelled);
@@ -106,14 +107,14 @@ impl<V: Volume> Copy<V> {
         Ok(())
     }
 
-    /// The blocks of the source, from byte `offset` of it on.
+    /// Returns the source blocks for `len` bytes at byte `offset` of the copy.
     fn read_range(&self, offset: u64, len: u64) -> BlockRange {
         let shift = self.from.info().block_size.shift();
         let first = Lba(self.source.first().0 + (offset >> shift));
-        BlockRange::new(first, len >> shift).expect("a part of the source")
+        BlockRange::new(first, len >> shift).expect("a subrange of the source is valid")
     }
 
-    /// The first block of the destination for byte `offset`, and the range from there.
+    /// Returns the destination blocks for `len` bytes at byte `offset` of the copy.
     fn write_range(&self, offset: u64, len: u64) -> Result<BlockRange, Failed> {
         let shift = self.to.info().block_size.shift();
         let first = self.at.0.checked_add(offset >> shift);
@@ -140,7 +141,7 @@ impl<V: Volume> Copy<V> {
         let read = Operation::Read { range: self.read_range(offset, len) };
         let data = match self.from.execute(issuer, read).await.map_err(Failed::Source)? {
             Outcome::Data(data) => data,
-            other => unreachable!("a read is answered by data, not by {other:?}"),
+            other => unreachable!("a read returned {other:?} instead of data"),
         };
         let write = Operation::Write { range, data, durability: Durability::Cached };
         self.to.execute(issuer, write).await.map(drop).map_err(Failed::Destination)
@@ -161,7 +162,7 @@ mod tests {
         Copy { from: from.clone(), source, to: to.clone(), at: Lba(at) }
     }
 
-    /// Blocks that all differ.
+    /// Creates a volume whose blocks all differ.
     fn numbered(id: u128, size: BlockSize, blocks: u64) -> Store {
         let store = Store::new(id, size, blocks);
         store.fill(|at| (at as u64 / 512 * 7 + at as u64 / 5) as u8);

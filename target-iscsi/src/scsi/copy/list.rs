@@ -4,7 +4,7 @@ use ashlar_env::units::Lba;
 
 use crate::scsi::sense::{Asc, Failure, Sense};
 
-/// Bytes before the descriptors.
+/// Length of the header in bytes.
 pub const HEADER_BYTES: usize = 16;
 /// Bytes of every CSCD descriptor.
 pub const CSCD_BYTES: usize = 32;
@@ -14,62 +14,62 @@ pub const SEGMENT_BYTES: usize = 28;
 pub const CSCDS_MAX: usize = 16;
 /// MAXIMUM SEGMENT DESCRIPTOR COUNT.
 pub const SEGMENTS_MAX: usize = 64;
-/// MAXIMUM DESCRIPTOR LIST LENGTH: as many of both.
+/// MAXIMUM DESCRIPTOR LIST LENGTH in bytes: room for the maximum count of both descriptor types.
 pub const DESCRIPTORS_BYTES_MAX: usize = CSCDS_MAX * CSCD_BYTES + SEGMENTS_MAX * SEGMENT_BYTES;
-/// The type of the CSCD descriptor that names a unit by a designator.
+/// Type code of the identification CSCD descriptor, which names a logical unit by a designator.
 pub const CSCD_BY_DESIGNATOR: u8 = 0xE4;
-/// The type of the segment descriptor from block device to block device.
+/// Type code of the block device to block device segment descriptor.
 pub const BLOCK_TO_BLOCK: u8 = 0x02;
-/// The CSCD that is the unit that the command is for.
+/// CSCD descriptor ID of the logical unit that received the command.
 pub const CSCD_SELF: u16 = 0xFFFF;
 
-/// What becomes of the list when the copy has ended (LIST ID USAGE).
+/// LIST ID USAGE: whether the results are held after the copy completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// It is kept for RECEIVE COPY RESULTS.
+    /// Results are held for RECEIVE COPY RESULTS.
     Hold,
-    /// Nobody will ask.
+    /// Results are discarded.
     Discard,
     /// There is no list identifier.
     None,
 }
 
-/// A unit, by a designator of it.
+/// A copy source or copy destination (CSCD), identified by a designator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cscd {
     /// The designator's type: 1 T10 vendor, 2 EUI-64, 3 NAA.
     pub kind: u8,
     /// The designator.
     pub designator: Vec<u8>,
-    /// The unit's block size, as the initiator has it; 0 where it says none.
+    /// The block size in bytes that the initiator expects; 0 if unspecified.
     pub block_bytes: u32,
 }
 
 /// A segment from block device to block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// From which CSCD.
+    /// Index of the source CSCD.
     pub source: u16,
-    /// To which CSCD.
+    /// Index of the destination CSCD.
     pub destination: u16,
-    /// How many blocks.
+    /// Number of blocks to copy.
     pub blocks: u16,
-    /// Whether these are the destination's blocks (DC), not the source's.
+    /// DC bit: `blocks` counts destination blocks instead of source blocks.
     pub in_destination_blocks: bool,
-    /// Where to read.
+    /// The first source block.
     pub from: Lba,
-    /// Where to write.
+    /// The first destination block.
     pub to: Lba,
 }
 
-/// A list.
+/// A parsed EXTENDED COPY parameter list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct List {
     /// LIST IDENTIFIER.
     pub id: u8,
     /// LIST ID USAGE.
     pub usage: Usage,
-    /// The units.
+    /// The CSCD descriptors.
     pub cscds: Vec<Cscd>,
     /// The segments, in order.
     pub segments: Vec<Segment>,
@@ -87,7 +87,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     (u32_at(bytes, at) as u64) << 32 | u32_at(bytes, at + 4) as u64
 }
 
-/// Reads a list. The lengths come first, then the numbers of descriptors, then their types.
+/// Parses a parameter list. Checks lengths first, then descriptor counts, then descriptor types.
 ///
 /// # Errors
 /// PARAMETER LIST LENGTH ERROR, TOO MANY TARGET or SEGMENT DESCRIPTORS, UNSUPPORTED TARGET or SEGMENT DESCRIPTOR TYPE
@@ -103,7 +103,7 @@ pub fn parse(bytes: &[u8]) -> Result<List, Failure> {
     };
     let (cscds, segments) = (usize::from(u16_at(header, 2)), u32_at(header, 8));
     if u32_at(header, 12) != 0 {
-        // Inline data: there is no segment that would take any.
+        // No supported segment type uses inline data.
         return Err(Sense::parameter(12).into());
     }
     let descriptors = cscds.saturating_add(segments);
@@ -124,7 +124,7 @@ pub fn parse(bytes: &[u8]) -> Result<List, Failure> {
     Ok(List { id: header[0], usage, cscds, segments })
 }
 
-/// Where each segment descriptor is. Their lengths are their own, so that one of an unknown type can be told.
+/// Splits the segment descriptors by their own length fields, so that an unknown type is reported as such.
 fn split_segments(mut rest: &[u8]) -> Result<Vec<&[u8]>, Failure> {
     let mut segments = Vec::new();
     while !rest.is_empty() {
@@ -146,7 +146,7 @@ fn cscd(bytes: &[u8]) -> Result<Cscd, Failure> {
         return Err(Sense::illegal(Asc::CSCD_TYPE).into());
     }
     let (device, association, len) = (bytes[1] & 0x1F, bytes[5] >> 4 & 0x03, usize::from(bytes[7]));
-    // A block device, by a designator of the unit.
+    // Only block devices identified by a logical unit designator are supported.
     if device != 0 || association != 0 || len > 20 {
         return Err(Sense::illegal(Asc::PARAMETER_FIELD).into());
     }
@@ -177,7 +177,7 @@ pub(in crate::scsi) mod tests {
 
     use super::*;
 
-    /// A CSCD descriptor by NAA designator.
+    /// Builds a CSCD descriptor with an NAA designator.
     pub fn naa_cscd(naa: &[u8; 16]) -> Vec<u8> {
         let mut bytes = vec![CSCD_BY_DESIGNATOR, 0, 0, 0, 0x01, 0x03, 0, 16];
         bytes.extend(naa);
@@ -186,7 +186,7 @@ pub(in crate::scsi) mod tests {
         bytes
     }
 
-    /// A block to block segment.
+    /// Builds a block to block segment descriptor.
     pub fn block_segment(source: u16, destination: u16, blocks: u16, from: u64, to: u64) -> Vec<u8> {
         let mut bytes = vec![BLOCK_TO_BLOCK, 0, 0, 0x18];
         bytes.extend([source, destination, 0, blocks].map(u16::to_be_bytes).concat());
@@ -194,7 +194,7 @@ pub(in crate::scsi) mod tests {
         bytes
     }
 
-    /// A list of these descriptors.
+    /// Builds a parameter list from descriptors.
     pub fn list(id: u8, usage: u8, cscds: &[Vec<u8>], segments: &[Vec<u8>]) -> Vec<u8> {
         let (cscds, segments) = (cscds.concat(), segments.concat());
         let mut bytes = vec![id, usage << 3];
@@ -275,7 +275,7 @@ pub(in crate::scsi) mod tests {
         ] {
             assert_eq!(changed(at, value), Some(want), "{at} {value}");
         }
-        // LU ID TYPE and NUL have no meaning any more.
+        // LU ID TYPE and NUL are obsolete and ignored.
         assert_eq!(changed(cscd + 1, 0xE0), None);
     }
 
@@ -285,7 +285,7 @@ pub(in crate::scsi) mod tests {
         #[test]
         fn no_bytes_are_too_bad(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), small in any::<bool>()) {
             if small && bytes.len() >= HEADER_BYTES {
-                // Lengths that fit now and then.
+                // Make the length fields valid some of the time.
                 bytes[2] = 0;
                 bytes[8..11].fill(0);
                 bytes[12..16].fill(0);

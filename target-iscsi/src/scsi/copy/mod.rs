@@ -1,7 +1,8 @@
 //! Third-party copy: EXTENDED COPY (LID1) and RECEIVE COPY RESULTS (SPC-4, sections 6.4 and 6.18 to 6.20).
 //!
-//! Units are found among those of the nexus' own target only, so that nobody reaches by a designator what is not
-//! exported to it. Every block is read and written for the nexus that asked, so the reservations of both units hold.
+//! Designators are resolved only among the logical units of the nexus's own target, so an initiator cannot
+//! reach a volume that is not exported to it. All reads and writes are issued on behalf of the requesting
+//! nexus, so the reservations of both units apply.
 
 pub mod engine;
 pub mod list;
@@ -31,23 +32,23 @@ pub(super) use results::receive;
 /// Service action of EXTENDED COPY (LID1).
 pub const EXTENDED_COPY_LID1: u8 = 0x00;
 
-/// The most bytes of a parameter list that are looked at: one descriptor more of each kind than there may be.
+/// Maximum parameter list length fetched, in bytes. Allows one descriptor of each type beyond its limit.
 pub const LIST_BYTES_MAX: u32 =
     (list::HEADER_BYTES + list::DESCRIPTORS_BYTES_MAX + list::CSCD_BYTES + list::SEGMENT_BYTES) as u32;
 
-/// The copy was ended by what a unit said.
+/// COPY ABORTED without additional sense: a segment is out of range.
 pub(super) const ABORTED: Failure = Failure::Check(Sense::new(Key::CopyAborted, Asc::NONE));
-/// A unit that the nexus cannot reach.
+/// COPY ABORTED: the nexus cannot reach the source or the destination.
 const NOT_REACHABLE: Failure = Failure::Check(Sense::new(Key::CopyAborted, Asc::COPY_TARGET_NOT_REACHABLE));
-/// A unit refused or failed what the copy needed.
+/// COPY ABORTED: I/O on the source or the destination failed.
 const UNIT_FAILED: Failure = Failure::Check(Sense::new(Key::CopyAborted, Asc::THIRD_PARTY_FAILURE));
 
-/// A segment with its units found.
+/// A segment whose CSCDs have been resolved to volumes.
 struct Resolved<V> {
     copy: Copy<V>,
 }
 
-/// EXTENDED COPY (LID1).
+/// Executes EXTENDED COPY (LID1).
 pub(super) fn extended<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -103,10 +104,11 @@ async fn copy_all<V: Volume>(
     Ok(())
 }
 
-/// What the initiator is told of a copy that failed.
+/// Maps a copy error to the status and sense data for the initiator.
 pub(super) fn ended(failed: &Failed) -> Failure {
     match failed {
-        // Hosts act on these wherever they meet them: thin provisioning that is out of space stops a guest.
+        // Report these unchanged, because hosts act on them: a thin volume that is out of space pauses a
+        // guest.
         Failed::Destination(error @ (VolumeError::NoSpace | VolumeError::ReadOnly)) => finish::failure(error),
         Failed::Source(VolumeError::OutOfRange) | Failed::Destination(VolumeError::OutOfRange) => ABORTED,
         Failed::Source(VolumeError::NotHere) | Failed::Destination(VolumeError::NotHere) => NOT_REACHABLE,
@@ -115,7 +117,7 @@ pub(super) fn ended(failed: &Failed) -> Failure {
     }
 }
 
-/// Finds the units of a segment, and what of them it means. `None` for one of no blocks.
+/// Resolves the units and block ranges of a segment. Returns `None` for a zero-length segment.
 fn resolve<V: Volume>(
     units: &Units<V>,
     own: &MappedUnit<V>,
@@ -137,7 +139,7 @@ fn resolve<V: Volume>(
         |size: BlockSize| bytes.is_multiple_of(u64::from(size.bytes())).then_some(bytes >> size.shift());
     let (Some(blocks), Some(target_blocks)) = (in_blocks(source.block_size), in_blocks(target.block_size))
     else {
-        // The destination would have to be read, and changed in part.
+        // A partial block would need a read-modify-write of the destination.
         return Err(Sense::illegal(Asc::PARAMETER_FIELD).into());
     };
     let within =
@@ -148,7 +150,7 @@ fn resolve<V: Volume>(
     Ok(Some(Resolved { copy }))
 }
 
-/// The unit of a CSCD, among those that the nexus reaches.
+/// Resolves CSCD `index` among the logical units that the nexus can reach.
 fn find<'a, V: Volume>(
     units: &'a Units<V>,
     own: &'a MappedUnit<V>,
@@ -167,8 +169,8 @@ fn find<'a, V: Volume>(
     Ok(unit)
 }
 
-/// Whether a unit has this designator. The T10 designator is longer than a descriptor: its beginning is enough, where
-/// it names one unit only.
+/// Returns true if the designator of `cscd` matches volume `id`. The T10 designator does not fit into a CSCD
+/// descriptor, so a prefix is accepted; the caller checks that only one unit matches.
 fn is_named(id: VolumeId, cscd: &Cscd) -> bool {
     match cscd.kind {
         1 => {
@@ -180,5 +182,5 @@ fn is_named(id: VolumeId, cscd: &Cscd) -> bool {
     }
 }
 
-/// What all sessions share of copies.
+/// The copy registry that all sessions share.
 pub type Copies = Arc<Registry>;

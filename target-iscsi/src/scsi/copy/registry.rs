@@ -1,8 +1,9 @@
-//! Copies by list identifier: what RECEIVE COPY RESULTS and RECEIVE ROD TOKEN INFORMATION tell of (SPC-4, section
-//! 5.16.4).
+//! Copy operations by list identifier, for RECEIVE COPY RESULTS and RECEIVE ROD TOKEN INFORMATION (SPC-4,
+//! section 5.16.4).
 //!
-//! A list identifier is the nexus' own, per unit. What has ended is kept until the identifier is used again, the nexus
-//! ends, or the nexus has begun [`KEPT_MAX`] others since; what is under way is bounded by [`RUNNING_MAX`].
+//! A list identifier is scoped to one nexus and logical unit. Results are retained until the identifier is
+//! reused, the nexus ends, or the nexus has started [`RETAINED_MAX`] newer copies. [`RUNNING_MAX`] bounds the
+//! copies in flight.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -17,54 +18,54 @@ use crate::scsi::sense::{Failure, Sense};
 use crate::scsi::token::rod::Token;
 use crate::scsi::{Status, lock};
 
-/// How many copies may be under way on this node; beyond that, hosts are told to try again.
+/// Maximum number of copies in flight on this node. Further copies get TASK SET FULL.
 pub const RUNNING_MAX: usize = 64;
 
-/// How many ended copies of one nexus are remembered.
+/// Maximum number of completed copies retained per nexus.
 pub const KEPT_MAX: usize = 32;
 
-/// Whose list identifier it is.
+/// A list identifier with its scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ListKey {
-    /// The nexus' session.
+    /// The session of the nexus.
     pub session: u64,
-    /// The unit that the command was for.
+    /// The logical unit that received the command.
     pub unit: VolumeId,
     /// The identifier.
     pub id: u32,
 }
 
-/// Whose copy it is, as long as somebody waits for its command.
+/// Identifies the command that started a copy.
 #[derive(Clone, Copy, Debug)]
 pub struct Owner {
-    /// The unit that the command was for.
+    /// The logical unit that received the command.
     pub unit: VolumeId,
-    /// The session, and the command as its queue.
+    /// The session; `queue` holds the command's task number.
     pub issuer: Issuer,
 }
 
-/// How a copy ended.
+/// The result of a completed copy.
 #[derive(Clone, Debug, Default)]
 pub struct Ending {
-    /// Why it failed, where it did.
+    /// The error, if the copy failed.
     pub failure: Option<Failure>,
-    /// The token made (POPULATE TOKEN).
+    /// The token that POPULATE TOKEN created.
     pub token: Option<Box<Token>>,
 }
 
-/// One copy.
+/// Progress and result of one copy operation.
 #[derive(Debug)]
 pub struct Job {
     /// The service action of the command.
     pub action: u8,
-    /// Whether the command has been answered before the end.
+    /// True if the command completes before the copy does (IMMED).
     pub background: bool,
     /// Bytes moved so far.
     moved: AtomicU64,
     /// Segments (or ranges) done so far.
     segments: AtomicU16,
     cancelled: AtomicBool,
-    /// Who is to be told when it is cancelled.
+    /// The task to wake on cancellation.
     waker: Mutex<Option<Waker>>,
     ending: Mutex<Option<Ending>>,
 }
@@ -82,7 +83,7 @@ impl Job {
         }
     }
 
-    /// Takes note of bytes moved. Whether to go on.
+    /// Adds `bytes` to the transfer count. Returns false if the copy has been cancelled.
     pub fn moved(&self, bytes: u64) -> bool {
         self.moved.fetch_add(bytes, Ordering::Relaxed);
         !self.cancelled.load(Ordering::Relaxed)
@@ -94,34 +95,34 @@ impl Job {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// Waits until nobody wants it any more.
+    /// Waits until the copy is cancelled.
     pub async fn cancelled(&self) {
         poll_fn(|cx| {
-            // Before the look: whoever cancels after it finds whom to wake.
+            // Register the waker before checking the flag, so that a concurrent cancellation is not missed.
             *lock(&self.waker) = Some(cx.waker().clone());
             if self.cancelled.load(Ordering::Relaxed) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
-    /// Takes note of a segment done.
+    /// Counts one completed segment.
     pub fn segment_done(&self) {
         self.segments.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Bytes moved so far.
+    /// Returns the bytes moved so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.moved.load(Ordering::Relaxed)
     }
 
-    /// Segments done so far.
+    /// Returns the number of segments completed so far.
     #[must_use]
     pub fn segments(&self) -> u16 {
         self.segments.load(Ordering::Relaxed)
     }
 
-    /// How it ended; `None` while it is under way.
+    /// Returns the result, or `None` while the copy is in flight.
     #[must_use]
     pub fn ending(&self) -> Option<Ending> {
         lock(&self.ending).clone()
@@ -136,16 +137,16 @@ pub struct Registry {
 
 #[derive(Debug, Default)]
 struct Lists {
-    /// Each with the number of its beginning.
+    /// Jobs by list identifier, each with its start sequence number.
     by_key: BTreeMap<ListKey, (u64, Arc<Job>)>,
     begun: u64,
-    /// What is under way, by the number of its beginning.
+    /// Copies in flight, by start sequence number.
     running: BTreeMap<u64, (Owner, Arc<Job>)>,
-    /// Who waits for some of it to end.
+    /// Tasks waiting for a copy to finish.
     waiting: Vec<Waker>,
 }
 
-/// A copy under way. Dropping it before [`Self::end`] ends it as one that was aborted.
+/// Guard for a copy in flight. Dropping it without calling [`Self::end`] records the copy as aborted.
 #[derive(Debug)]
 pub struct Running {
     registry: Arc<Registry>,
@@ -155,11 +156,12 @@ pub struct Running {
 }
 
 impl Registry {
-    /// Begins a copy of `owner` under `key`, or under none, where nobody will ask. What is remembered under the key is
-    /// forgotten.
+    /// Registers a new copy for `owner`, replacing any result retained under `key`. Without a key, the
+    /// results cannot be queried.
     ///
     /// # Errors
-    /// INVALID FIELD IN PARAMETER LIST where the identifier is in use, TASK SET FULL where too many are under way.
+    /// INVALID FIELD IN PARAMETER LIST if the identifier is in use; TASK SET FULL if too many copies are in
+    /// flight.
     pub fn begin(
         self: &Arc<Self>,
         key: Option<ListKey>,
@@ -187,14 +189,15 @@ impl Registry {
         Ok(Running { registry: Arc::clone(self), number, key, job })
     }
 
-    /// Cuts short the copies of this command (or of all of the session's, with [`Issuer::ANY_QUEUE`]) on this unit that
-    /// somebody waits for: they end after the step at hand.
+    /// Cancels the foreground copies of one command on `unit`, or those of the whole session with
+    /// [`Issuer::ANY_QUEUE`]. Each stops after its current step.
     pub fn abort(&self, unit: VolumeId, issuer: Issuer) {
         self.cancel(|owner, job| !job.background && owner.unit == unit && issuer.gives_up(owner.issuer));
     }
 
-    /// Cuts short all copies that `concerns` chooses by their owner, also those in the background; then waits until they have
-    /// ended. The step at hand goes on to its end: whoever is told that they are gone may write where they did.
+    /// Cancels all copies whose owner matches `concerns`, including background copies, and waits for them to
+    /// stop. The current step must finish first: once an initiator sees the abort complete, it may write to
+    /// the same blocks.
     pub async fn stop(&self, concerns: impl Fn(&Owner) -> bool) {
         let stopped = self.cancel(|owner, _| concerns(owner));
         poll_fn(|cx| {
@@ -210,22 +213,22 @@ impl Registry {
         .await;
     }
 
-    /// Cuts short the copies that `concerns` chooses; their numbers.
+    /// Cancels the copies that match `concerns` and returns their sequence numbers.
     fn cancel(&self, concerns: impl Fn(&Owner, &Job) -> bool) -> Vec<u64> {
         let mut running = lock(&self.lists).running.clone();
         running.retain(|_, (owner, job)| concerns(owner, job));
-        // Not under the lock: whom this wakes may need it.
+        // Wake outside the lock, because the woken task may need it.
         running.values().for_each(|(_, job)| job.cancel());
         running.into_keys().collect()
     }
 
-    /// The copy under this key.
+    /// Returns the copy registered under `key`.
     #[must_use]
     pub fn find(&self, key: ListKey) -> Option<Arc<Job>> {
         lock(&self.lists).by_key.get(&key).map(|(_, job)| Arc::clone(job))
     }
 
-    /// Forgets an ended copy.
+    /// Discards the results under `key` if that copy has completed.
     pub fn forget(&self, key: ListKey) {
         let mut lists = lock(&self.lists);
         if lists.by_key.get(&key).is_some_and(|(_, job)| job.ending().is_some()) {
@@ -233,13 +236,13 @@ impl Registry {
         }
     }
 
-    /// Forgets all of a nexus that ends, and cancels what is under way.
+    /// Discards the results of an ending session and cancels its copies in flight.
     pub fn end_session(&self, session: u64) {
         self.cancel(|owner, _| owner.issuer.session == session);
         lock(&self.lists).by_key.retain(|key, _| key.session != session);
     }
 
-    /// How many copies are under way, and how many are remembered at all. For metrics and tests.
+    /// Returns the number of copies in flight and the number of list identifiers held. For metrics and tests.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         let lists = lock(&self.lists);
@@ -248,7 +251,7 @@ impl Registry {
 }
 
 impl Lists {
-    /// Keeps no more than [`KEPT_MAX`] ended copies of a session.
+    /// Evicts the oldest completed copies of a session beyond [`RETAINED_MAX`].
     fn forget_oldest(&mut self, session: u64) {
         let ended = |(key, (begun, job)): (&ListKey, &(u64, Arc<Job>))| {
             (key.session == session && job.ending().is_some()).then_some((*begun, *key))
@@ -263,13 +266,13 @@ impl Lists {
 }
 
 impl Running {
-    /// The copy.
+    /// Returns the job that tracks this copy.
     #[must_use]
     pub fn job(&self) -> &Arc<Job> {
         &self.job
     }
 
-    /// Ends it. Where `keep` is not set, it is forgotten at once.
+    /// Records the result of the copy. Unless `keep` is set, the list identifier is released immediately.
     pub fn end(self, ending: Ending, keep: bool) {
         *lock(&self.job.ending) = Some(ending);
         if let Some(key) = self.key.filter(|_| !keep) {
@@ -279,7 +282,7 @@ impl Running {
 }
 
 impl Registry {
-    /// Forgets this copy, unless the key is another's by now.
+    /// Removes `job`, unless `key` has been reused for another copy.
     fn forget_job(&self, key: ListKey, job: &Arc<Job>) {
         let mut lists = lock(&self.lists);
         if lists.by_key.get(&key).is_some_and(|(_, there)| Arc::ptr_eq(there, job)) {
@@ -342,7 +345,7 @@ mod tests {
             assert!(stopped.as_mut().poll(&mut cx).is_pending());
             drop(running);
         }
-        assert!(stopped.as_mut().poll(&mut cx).is_ready(), "it does not wait for what began later");
+        assert!(stopped.as_mut().poll(&mut cx).is_ready(), "stop must not wait for copies started later");
         assert!(later.job().moved(0));
     }
 

@@ -1,4 +1,5 @@
-//! RECEIVE COPY RESULTS: operating parameters, status, and why a copy failed (SPC-4, sections 6.18 to 6.20).
+//! RECEIVE COPY RESULTS: operating parameters, copy status and failure details (SPC-4, sections 6.18 to
+//! 6.20).
 
 use ashlar_env::Volume;
 use ashlar_env::volume::VolumeInfo;
@@ -16,7 +17,7 @@ pub const OPERATING_PARAMETERS: u8 = 0x03;
 /// RECEIVE COPY FAILURE DETAILS (LID1).
 pub const FAILURE_DETAILS: u8 = 0x04;
 
-/// The service actions of RECEIVE COPY RESULTS that tell of EXTENDED COPY.
+/// Executes the service actions of RECEIVE COPY RESULTS that report on EXTENDED COPY.
 pub(in crate::scsi) fn receive<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -35,7 +36,7 @@ pub(in crate::scsi) fn receive<V: Volume>(
         COPY_STATUS => {
             let job = job()?;
             if job.ending().is_some_and(|ending| ending.failure.is_none()) {
-                // Told once; why one failed can be asked yet.
+                // Success is reported once. A failed copy is retained for FAILURE DETAILS.
                 copies.forget(key);
             }
             copy_status(&job)
@@ -52,7 +53,7 @@ pub(in crate::scsi) fn receive<V: Volume>(
     Ok(data)
 }
 
-/// The length of what follows, in front of it.
+/// Prefixes `rest` with its length as a 4-byte field.
 fn with_length(rest: &[u8]) -> Vec<u8> {
     [&(rest.len() as u32).to_be_bytes(), rest].concat()
 }
@@ -64,7 +65,7 @@ fn operating_parameters(info: &VolumeInfo) -> Vec<u8> {
     rest[4..6].copy_from_slice(&(CSCDS_MAX as u16).to_be_bytes());
     rest[6..8].copy_from_slice(&(SEGMENTS_MAX as u16).to_be_bytes());
     rest[8..12].copy_from_slice(&(DESCRIPTORS_BYTES_MAX as u32).to_be_bytes());
-    // What a segment can say at most.
+    // MAXIMUM SEGMENT LENGTH: the largest block count that a segment descriptor can encode.
     let segment_bytes = u32::from(u16::MAX) << info.block_size.shift();
     rest[12..16].copy_from_slice(&segment_bytes.to_be_bytes());
     rest[30..32].copy_from_slice(&(RUNNING_MAX as u16).to_be_bytes());
@@ -77,7 +78,8 @@ fn operating_parameters(info: &VolumeInfo) -> Vec<u8> {
     with_length(&rest)
 }
 
-/// TRANSFER COUNT and its UNITS: bytes, or the smallest power of 1024 of them in which the count has room.
+/// Returns TRANSFER COUNT UNITS and TRANSFER COUNT, using the smallest power of 1024 bytes for which the
+/// count fits into 32 bits.
 fn transfer_count(bytes: u64) -> (u8, u32) {
     let mut units = 0;
     let mut count = bytes;
@@ -102,7 +104,7 @@ fn copy_status(job: &Job) -> Vec<u8> {
     with_length(&rest)
 }
 
-/// `None` where the copy has not failed.
+/// Builds the FAILURE DETAILS data. Returns `None` unless the copy has failed.
 fn failure_details(job: &Job, descriptor: bool) -> Option<Vec<u8>> {
     let answer = job.ending()?.failure?.answer(descriptor);
     let sense = answer.sense.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! EXTENDED COPY and RECEIVE COPY RESULTS through the whole device server, as libiscsi's suite and ESXi ask for them.
+//! Device server tests of EXTENDED COPY and RECEIVE COPY RESULTS, as libiscsi's test suite and ESXi use them.
 
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -24,12 +24,12 @@ fn copy_cdb(len: usize) -> [u8; 16] {
     cdb
 }
 
-/// EXTENDED COPY to a unit.
+/// Sends EXTENDED COPY to `lun`.
 fn extended(bench: &Bench, host: &Host, lun: u16, list: &[u8]) -> Verdict {
     verdict(&bench.send(host, lun, &copy_cdb(list.len()), list))
 }
 
-/// RECEIVE COPY RESULTS of unit 1.
+/// Sends RECEIVE COPY RESULTS to LUN 1.
 fn results(bench: &Bench, host: &Host, action: u8, id: u8) -> Result<Vec<u8>, Verdict> {
     let cdb = [0x84, action, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
     let answer = bench.send(host, 1, &cdb, &[]);
@@ -43,7 +43,7 @@ fn cscd(bench: &Bench, lun: usize) -> Vec<u8> {
     cscd
 }
 
-/// One segment within unit 1.
+/// Builds a parameter list with one segment within LUN 1.
 fn within(bench: &Bench, id: u8, usage: u8, blocks: u16, from: u64, to: u64) -> Vec<u8> {
     list(id, usage, &[cscd(bench, 1)], &[block_segment(0, 0, blocks, from, to)])
 }
@@ -61,7 +61,7 @@ fn from_the_start_to_the_end_of_the_unit() {
     assert_eq!(extended(&bench, &host, 1, &within(&bench, 1, 2, 2048, 0, 8192 - 2048)), None);
     let after = bench.stores[0].bytes();
     assert!(after[(8192 - 2048) * 512..] == before[..2048 * 512]);
-    assert_eq!(bench.stores[0].count("read"), 0, "the volume copies by itself");
+    assert_eq!(bench.stores[0].count("read"), 0, "the copy must be offloaded to the volume");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn parameter_lists_that_are_cut() {
     let whole = within(&bench, 1, 0, 8, 0, 100);
     for len in 1..whole.len() {
         assert_eq!(extended(&bench, &host, 1, &whole[..len]), Some((5, 0x1A, 0)), "{len}");
-        // The CDB says more than is sent.
+        // The CDB specifies a longer list than is sent.
         let answer = bench.send(&host, 1, &copy_cdb(whole.len()), &whole[..len]);
         assert_eq!(verdict(&answer), Some((5, 0x1A, 0)), "{len}");
     }
@@ -163,10 +163,10 @@ fn a_clone_from_one_unit_to_another() {
         list(0, 3, &[cscd(&bench, 1), cscd(&bench, 3)], &[block_segment(0, 1, 2048, 0, 0), by_destination]);
     assert_eq!(extended(&bench, &host, 1, &clone), None);
     assert!(bench.stores[2].bytes()[..2 << 20] == before[..2 << 20]);
-    // A number of blocks that is no multiple of the destination's.
+    // The length is not a multiple of the destination's block size.
     let odd = list(0, 3, &[cscd(&bench, 1), cscd(&bench, 3)], &[block_segment(0, 1, 9, 0, 0)]);
     assert_eq!(extended(&bench, &host, 1, &odd), Some((5, 0x26, 0)));
-    // By the unit that the command is for, and by a T10 designator's beginning.
+    // The source is the receiving unit (FFFFh); the destination is named by a T10 designator prefix.
     let mut by_t10 = naa_cscd(&[0; 16]);
     by_t10[4..8].copy_from_slice(&[2, 1, 0, 20]);
     let id = bench.stores[1].info().id;
@@ -231,14 +231,14 @@ fn copy_status_is_told_once_and_failures_in_detail() {
     let unknown = Err(Some((5, 0x24, 0)));
     assert_eq!(results(&bench, &host, 0, 1), unknown);
     assert_eq!(extended(&bench, &host, 1, &within(&bench, 1, 0, 2048, 0, 4096)), None);
-    assert_eq!(results(&bench, &other, 0, 1), unknown, "list identifiers are the nexus' own");
+    assert_eq!(results(&bench, &other, 0, 1), unknown, "list identifiers are scoped to the nexus");
     let status = results(&bench, &host, 0, 1).unwrap();
     assert_eq!(status, [0, 0, 0, 8, 1, 0, 1, 0, 0, 16, 0, 0]);
     assert_eq!(results(&bench, &host, 0, 1), unknown);
     // LIST ID USAGE: discarded.
     extended(&bench, &host, 1, &within(&bench, 4, 2, 8, 0, 4096));
     assert_eq!(results(&bench, &host, 0, 4), unknown);
-    // One that failed.
+    // A failed copy.
     assert_eq!(extended(&bench, &host, 1, &within(&bench, 5, 0, 8, 0, 8191)), ABORTED);
     let status = results(&bench, &host, 0, 5).unwrap();
     assert_eq!((status[4], &status[5..7]), (2, &[0, 0][..]));
@@ -256,7 +256,7 @@ fn an_aborted_copy_ends_after_the_step_at_hand() {
     let host = bench.login("a");
     let list = list(1, 0, &[cscd(&bench, 1), cscd(&bench, 2)], &[block_segment(0, 1, 8192, 0, 0)]);
     let Step::Long(mut running) = bench.start(&host, 1, &copy_cdb(list.len()), &list) else {
-        panic!("a copy takes its time")
+        panic!("a copy must be a long step")
     };
     assert!(running.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     bench.shared.copies.abort(bench.stores[0].info().id, host.nexus.issuer());
@@ -269,10 +269,10 @@ fn a_list_identifier_in_use_and_one_that_ends_with_its_session() {
     let bench = Bench::new();
     let host = bench.login("a");
     let Step::Long(running) = bench.start(&host, 1, &copy_cdb(76), &within(&bench, 1, 0, 8, 0, 100)) else {
-        panic!("a copy takes its time")
+        panic!("a copy must be a long step")
     };
     assert_eq!(extended(&bench, &host, 1, &within(&bench, 1, 0, 8, 0, 100)), Some((5, 0x26, 0)));
-    assert_eq!(results(&bench, &host, 0, 1).unwrap()[4], 0, "under way");
+    assert_eq!(results(&bench, &host, 0, 1).unwrap()[4], 0, "in progress");
     drop(running);
     assert_eq!(bench.shared.copies.counts().0, 0);
     assert_eq!(extended(&bench, &host, 1, &within(&bench, 1, 0, 8, 0, 100)), None);

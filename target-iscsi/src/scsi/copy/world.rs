@@ -1,4 +1,4 @@
-//! What copies and tokens need of the environment.
+//! The parts of the environment that copies and ROD tokens need.
 
 use std::fmt;
 use std::future::Future;
@@ -9,7 +9,8 @@ use ashlar_env::{Env, Instant};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The time, randomness and tasks of a reactor, as values: the device server has no type of environment otherwise.
+/// A reactor's clock, random source and task spawner, type-erased because the device server is not generic
+/// over [`Env`].
 #[derive(Clone)]
 pub struct World {
     now: Rc<dyn Fn() -> Instant>,
@@ -19,19 +20,19 @@ pub struct World {
 
 impl fmt::Debug for World {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("World")
+        f.write_str("CopyEnv")
     }
 }
 
 impl World {
-    /// That of an environment.
+    /// Wraps `env`.
     #[must_use]
     pub fn of<E: Env>(env: &E) -> Self {
         let (clock, dice, tasks) = (env.clone(), env.clone(), env.clone());
         Self::new(move || clock.now(), move || dice.random_u64(), move |task| tasks.spawn(task))
     }
 
-    /// One made of its parts.
+    /// Builds an environment from a clock, a random source and a spawner.
     #[must_use]
     pub fn new(
         now: impl Fn() -> Instant + 'static,
@@ -41,13 +42,13 @@ impl World {
         Self { now: Rc::new(now), random: Rc::new(random), spawn: Rc::new(spawn) }
     }
 
-    /// The monotonic time.
+    /// Returns the monotonic time.
     #[must_use]
     pub fn now(&self) -> Instant {
         (self.now)()
     }
 
-    /// Bytes that no peer can foresee.
+    /// Fills `bytes` with random data that a peer cannot predict.
     pub fn fill(&self, bytes: &mut [u8]) {
         for chunk in bytes.chunks_mut(8) {
             let random = (self.random)().to_le_bytes();
@@ -55,7 +56,7 @@ impl World {
         }
     }
 
-    /// Runs a task to its end, whatever becomes of who started it.
+    /// Spawns a detached task, which runs to completion independently of its caller.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         (self.spawn)(Box::pin(task));
     }

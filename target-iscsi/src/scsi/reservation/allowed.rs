@@ -1,28 +1,29 @@
-//! Which commands another's reservation allows: SPC-4, tables 66 and 67, SBC-3, table 13, and SPC-2, table 10.
+//! Commands allowed while another nexus holds a reservation (SPC-4, tables 66 and 67; SBC-3, table 13; SPC-2,
+//! table 10).
 
 use ashlar_env::reservation::Access;
 
 use crate::scsi::Cdb;
 
-/// How a command stands to reservations. The tables have five patterns; every command follows one.
+/// How reservations restrict a command. Every row of the tables follows one of these five patterns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Allowed whatever is reserved.
+    /// Allowed under any reservation.
     Always,
-    /// Stopped by another's RESERVE alone.
+    /// Conflicts only with another nexus's RESERVE.
     Attend,
-    /// Stopped where others must not read.
+    /// Conflicts if the reservation denies reads.
     Read,
-    /// Stopped where others must not write.
+    /// Conflicts if the reservation denies writes.
     Write,
-    /// A reservation command: has rules of its own.
+    /// A reservation command, which has its own rules.
     Itself,
 }
 
-/// What another nexus holds, as the columns of the tables have it.
+/// The reservation that another nexus holds; corresponds to the columns of the tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Held {
-    /// the unit as a whole (RESERVE)
+    /// An SPC-2 reservation of the logical unit (RESERVE)
     Unit,
     /// Write Exclusive
     WriteExclusive,
@@ -34,17 +35,18 @@ pub enum Held {
     ExclusiveAccessRegistrants,
 }
 
-/// How a nexus stands to the reservation that another holds.
+/// The relation of a nexus to a reservation that another nexus holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Relation {
-    /// what the other holds
+    /// The other nexus's reservation.
     pub held: Held,
-    /// whether this one is registered
+    /// True if this nexus is registered.
     pub registered: bool,
 }
 
 impl Rule {
-    /// What the volume is to be asked before such a command is begun; `None` where nothing.
+    /// Returns the access that the volume must permit before the command starts, or `None` if no check is
+    /// needed.
     #[must_use]
     pub const fn access(self) -> Option<Access> {
         match self {
@@ -56,7 +58,7 @@ impl Rule {
     }
 }
 
-/// The rule of a command. One that is not known follows the strictest.
+/// Returns the rule for a command. Unknown commands get the strictest rule.
 #[must_use]
 pub fn rule(cdb: &Cdb) -> Rule {
     let action = cdb.head[1] & 0x1F;
@@ -68,7 +70,7 @@ pub fn rule(cdb: &Cdb) -> Rule {
         // START STOP UNIT that only starts, PREVENT ALLOW MEDIUM REMOVAL that allows.
         (0x1B, _) if cdb.head[4] & 0xF1 == 0x01 => Rule::Always,
         (0x1E, _) if cdb.head[4] & 0x03 == 0 => Rule::Always,
-        // TEST UNIT READY; RECEIVE COPY RESULTS and its kin, which tell of one's own copies.
+        // TEST UNIT READY; the RECEIVE COPY RESULTS family, which reports only the nexus's own copies.
         (0x00 | 0x84, _) => Rule::Attend,
         // READ, VERIFY, PRE-FETCH.
         (0x08 | 0x28 | 0xA8 | 0x88 | 0x2F | 0xAF | 0x8F | 0x34 | 0x90, _) => Rule::Read,
@@ -82,7 +84,7 @@ pub fn rule(cdb: &Cdb) -> Rule {
     }
 }
 
-/// Whether a command is allowed to a nexus that stands so to another's reservation.
+/// Returns true if a nexus with this `relation` to the reservation may issue the command.
 #[must_use]
 pub fn allowed(cdb: &Cdb, relation: Relation) -> bool {
     let registrants =
@@ -99,7 +101,8 @@ pub fn allowed(cdb: &Cdb, relation: Relation) -> bool {
     }
 }
 
-/// The reservation commands. Allowed does not say that they have an effect: a release by another has none.
+/// Decides for reservation commands. An allowed command may have no effect, such as a release by a
+/// non-holder.
 fn of_reservations(cdb: &Cdb, relation: Relation, shares: bool) -> bool {
     let unit = relation.held == Held::Unit;
     match (cdb.head[0], cdb.head[1] & 0x1F) {
@@ -136,9 +139,9 @@ mod tests {
         (Held::ExclusiveAccessRegistrants, Some(false)),
     ];
 
-    /// Operation code, service action, byte 4, and A (allowed) or C (conflict) for: another's RESERVE; from any nexus
-    /// Write Exclusive, Exclusive Access; from a registered one the registrants' types; from one that is not
-    /// registered Write Exclusive and Exclusive Access of the registrants' types.
+    /// Operation code, service action, CDB byte 4, and A (allowed) or C (conflict) under: RESERVE by another
+    /// nexus; Write Exclusive; Exclusive Access; a registrants type if registered; the Write Exclusive and
+    /// Exclusive Access registrants types if not registered.
     const TABLE: &[(u8, u8, u8, &str)] = &[
         (0x00, 0x00, 0, "CAAAAA"),    // TEST UNIT READY
         (0x03, 0x00, 0, "AAAAAA"),    // REQUEST SENSE
@@ -210,7 +213,8 @@ mod tests {
         (0x57, 0x00, 0, "ACCACC"), // RELEASE (10)
     ];
 
-    /// PERSISTENT RESERVE OUT: from a registered nexus, and from one that is not (SPC-4, table 67).
+    /// PERSISTENT RESERVE OUT service actions: allowed if registered, allowed if not registered (SPC-4, table
+    /// 67).
     const OUT: [(u8, bool, bool); 8] = [
         (0x00, true, true),
         (0x01, false, false),
@@ -240,7 +244,7 @@ mod tests {
                     assert_eq!(there, want, "{opcode:02x}/{action:02x} {held:?} {registered}");
                 }
             }
-            // Who is registered shares in both of the registrants' types.
+            // A registered nexus has the same access under both registrants types.
             let cdb = cdb(opcode, action, byte4);
             assert_eq!(letter(&cdb, Held::ExclusiveAccessRegistrants, true), row.chars().nth(3).unwrap());
         }
@@ -266,7 +270,7 @@ mod tests {
     const HOLDER: Issuer = Issuer::new(HostId([1; 16]), 1);
     const OTHER: Issuer = Issuer::new(HostId([2; 16]), 2);
 
-    /// A state in which the holder has this, and the other may be registered.
+    /// Builds a state in which [`HOLDER`] holds `held` and [`OTHER`] is optionally registered.
     fn state(held: Held, registered: bool, all: bool) -> Reservations {
         let mut state = Reservations::default();
         let kind = match held {

@@ -5,21 +5,21 @@ use ashlar_env::reservation::{Registrant, ReservationReport};
 use super::kind::code_of;
 use super::transport_id;
 
-/// Bytes of the header that every answer but that of REPORT CAPABILITIES has.
+/// Length in bytes of the header of every response except REPORT CAPABILITIES.
 const HEADER_BYTES: usize = 8;
 /// PERSISTENT RESERVATION TYPE MASK: all six types.
 const TYPE_MASK: [u8; 2] = [0xEA, 0x01];
 
-/// Service actions.
+/// Service action READ KEYS.
 pub const READ_KEYS: u8 = 0x00;
-/// See [`READ_KEYS`].
+/// Service action READ RESERVATION.
 pub const READ_RESERVATION: u8 = 0x01;
-/// See [`READ_KEYS`].
+/// Service action REPORT CAPABILITIES.
 pub const REPORT_CAPABILITIES: u8 = 0x02;
-/// See [`READ_KEYS`].
+/// Service action READ FULL STATUS.
 pub const READ_FULL_STATUS: u8 = 0x03;
 
-/// The parameter data of a service action, whole; `None` for one that is not known.
+/// Builds the untruncated parameter data for a service action. Returns `None` if the action is unknown.
 #[must_use]
 pub fn parameter_data(action: u8, report: &ReservationReport) -> Option<Vec<u8>> {
     Some(match action {
@@ -37,7 +37,7 @@ pub fn parameter_data(action: u8, report: &ReservationReport) -> Option<Vec<u8>>
     })
 }
 
-/// PRGENERATION and ADDITIONAL LENGTH, before the rest.
+/// Prefixes `rest` with PRGENERATION and ADDITIONAL LENGTH.
 fn with_header(report: &ReservationReport, rest: Vec<u8>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + rest.len());
     bytes.extend(report.generation.to_be_bytes());
@@ -48,7 +48,7 @@ fn with_header(report: &ReservationReport, rest: Vec<u8>) -> Vec<u8> {
 
 fn reservation(report: &ReservationReport) -> Vec<u8> {
     let Some(kind) = report.kind else { return Vec::new() };
-    // Where all registrants hold, there is no one key.
+    // An all registrants reservation has no single holder, so its key is 0.
     let mut holders = report.registrants.iter().filter(|one| one.holder);
     let key = if super::kind::is_of_all(kind) { None } else { holders.next() };
     let mut bytes = vec![0; 16];
@@ -57,7 +57,8 @@ fn reservation(report: &ReservationReport) -> Vec<u8> {
     bytes
 }
 
-/// CRH, PTPL_C; TMV, PTPL_A; the types. Neither SPEC_I_PT nor ALL_TG_PT.
+/// Builds the capabilities: CRH, PTPL_C, TMV, PTPL_A and the type mask. SPEC_I_PT and ALL_TG_PT are not
+/// supported.
 fn capabilities(report: &ReservationReport) -> [u8; 8] {
     let [first, second] = TYPE_MASK;
     [0, 8, 0x11, 0x80 | u8::from(report.persist), first, second, 0, 0]
@@ -76,7 +77,7 @@ fn full_status(report: &ReservationReport, one: &Registrant) -> Vec<u8> {
             transport_id::of_nexus(nexus)
         }
         None => {
-            // ALL_TG_PT: an NVMe host is registered by whichever port it comes.
+            // ALL_TG_PT: the registration of an NVMe host applies to all ports.
             bytes[12] |= 0x02;
             transport_id::of_nvme_host(one.host)
         }

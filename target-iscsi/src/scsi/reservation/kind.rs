@@ -1,8 +1,8 @@
-//! Reservation types: SCSI's codes for what both protocols have (NVMe's SCSI translation reference).
+//! Maps SCSI reservation type codes to the types shared with NVMe (see the NVMe SCSI Translation Reference).
 
 use ashlar_env::reservation::ReservationType as Type;
 
-/// The type with this code in SCSI's TYPE field; `None` for the obsolete and reserved ones.
+/// Decodes the TYPE field. Returns `None` for obsolete and reserved codes.
 #[must_use]
 pub fn of_code(code: u8) -> Option<Type> {
     Some(match code {
@@ -16,7 +16,7 @@ pub fn of_code(code: u8) -> Option<Type> {
     })
 }
 
-/// The code of a type.
+/// Encodes a reservation type for the TYPE field.
 #[must_use]
 pub const fn code_of(kind: Type) -> u8 {
     match kind {
@@ -29,7 +29,7 @@ pub const fn code_of(kind: Type) -> u8 {
     }
 }
 
-/// Whether all registrants hold.
+/// Returns true for the all registrants types, in which every registrant is a holder.
 #[must_use]
 pub const fn is_of_all(kind: Type) -> bool {
     matches!(kind, Type::WriteExclusiveAllRegistrants | Type::ExclusiveAccessAllRegistrants)

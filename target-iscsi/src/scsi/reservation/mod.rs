@@ -1,7 +1,7 @@
 //! Reservations: PERSISTENT RESERVE IN and OUT (SPC-4), RESERVE and RELEASE (SPC-2).
 //!
-//! The state is the volume's, one for all nexuses and for NVMe hosts; here are the CDBs and the parameter data. Which
-//! unit attentions a change raises is in [`notices`].
+//! The volume owns the reservation state, which all nexuses and NVMe hosts share. This module handles the
+//! CDBs and parameter data. [`notices`] raises the unit attentions for changes.
 
 pub mod allowed;
 pub mod input;
@@ -27,7 +27,7 @@ use output::{Action, Asker};
 
 pub use notices::Elsewhere;
 
-/// PERSISTENT RESERVE IN.
+/// Executes PERSISTENT RESERVE IN.
 pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Step<V> {
     let (volume, issuer) = (unit.volume.clone(), command.issuer());
     let descriptor = unit.state.descriptor_sense();
@@ -41,7 +41,7 @@ pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUn
             Err(error) => return finish::failure(&error).answer(descriptor),
         };
         if report.unit.is_some() {
-            // Whosesoever it is (SPC-2, section 5.5.1).
+            // Conflicts with any RESERVE, even that of this nexus (SPC-2, section 5.5.1).
             return Failure::from(Status::ReservationConflict).answer(descriptor);
         }
         match input::parameter_data(action, &report) {
@@ -54,7 +54,7 @@ pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUn
     }))
 }
 
-/// PERSISTENT RESERVE OUT.
+/// Executes PERSISTENT RESERVE OUT.
 pub(super) fn persistent_out<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -82,9 +82,9 @@ pub(super) fn persistent_out<V: Volume>(
     })))
 }
 
-/// RESERVE and RELEASE, (6) and (10): of the unit as a whole, for the nexus itself.
+/// Executes RESERVE or RELEASE, (6) or (10), for the whole logical unit and the requesting nexus.
 pub(super) fn of_unit<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Result<Step<V>, Failure> {
-    // Third parties and extents are obsolete.
+    // Third-party and extent reservations are obsolete.
     if command.request.cdb.head[1] & 0x1F != 0 {
         return Err(Sense::cdb_bit(1, 4).into());
     }
@@ -92,7 +92,7 @@ pub(super) fn of_unit<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>)
     let (volume, issuer) = (unit.volume.clone(), command.issuer());
     let descriptor = unit.state.descriptor_sense();
     let action = if reserves {
-        // Noted before it is tried: should the session end meanwhile, it has to be given up.
+        // Record it before the attempt, so that it is released even if the session ends in between.
         command.units.note_reserved(volume.info().id, command.nexus.issuer());
         NexusAction::ReserveUnit
     } else {
@@ -106,8 +106,8 @@ pub(super) fn of_unit<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>)
     })))
 }
 
-/// What a command waits for before it is begun where others may have reservations: the volume's word. `None` for
-/// commands that are always allowed, that ask for themselves, or whose operation is checked by the volume anyway.
+/// Returns a future that asks the volume whether reservations permit the command. Returns `None` if the
+/// command is always allowed or does its own check.
 pub(super) fn permit<V: Volume>(
     cdb: &Cdb,
     volume: &V,
@@ -121,8 +121,8 @@ pub(super) fn permit<V: Volume>(
     })
 }
 
-/// What the end of a session does to reservations: units that it reserved as a whole are free again. To be waited for
-/// before the session's number could be used again, and run to its end even where the connection is gone.
+/// Releases the RESERVE reservations of an ending session. The future must run to completion, even if the
+/// connection is gone, before the session number can be reused.
 pub fn end_session<V: Volume>(
     units: &Units<V>,
     nexus: &NexusState,
@@ -131,16 +131,16 @@ pub fn end_session<V: Volume>(
     release(units.take_reserved(|_, issuer| issuer.session == session))
 }
 
-/// Frees volumes that these may have reserved as a whole.
+/// Releases any RESERVE reservation that each issuer holds on its volume.
 pub(super) async fn release<V: Volume>(reserved: Vec<(V, Issuer)>) {
     for (volume, issuer) in reserved {
-        // A volume that is gone has no reservation.
+        // Errors are ignored: a removed volume has no reservation.
         let _ = volume.execute(issuer, Operation::ReserveNexus(Box::new(NexusAction::ReleaseUnit))).await;
     }
 }
 
-/// What a reset does to reservations of the given units: one of the unit as a whole ends, persistent ones stay. To be
-/// waited for before the reset is answered.
+/// Releases RESERVE reservations on `volumes` for a reset; persistent reservations are unaffected. Must be
+/// awaited before the task management response is sent.
 pub async fn reset<V: Volume>(volumes: Vec<V>, issuer: Issuer) {
     for volume in volumes {
         let _ = volume.execute(issuer, Operation::ReserveNexus(Box::new(NexusAction::ResetUnit))).await;

@@ -1,4 +1,5 @@
-//! PERSISTENT RESERVE OUT (SPC-4, section 6.15): from CDB and parameter list to an operation of the volume.
+//! PERSISTENT RESERVE OUT (SPC-4, section 6.15): translates the CDB and parameter list into a volume
+//! operation.
 
 use std::sync::Arc;
 
@@ -11,9 +12,9 @@ use crate::scsi::Cdb;
 use crate::scsi::finish;
 use crate::scsi::sense::{Asc, Failure, Sense};
 
-/// Bytes of the parameter list, but for REGISTER AND MOVE, which has a TransportID behind.
+/// Length of the parameter list in bytes. REGISTER AND MOVE appends a TransportID.
 pub const LIST_BYTES: usize = 24;
-/// The most bytes of a parameter list that are looked at: REGISTER AND MOVE with the longest name.
+/// Maximum parameter list length fetched, in bytes: enough for REGISTER AND MOVE with the longest name.
 pub const LIST_BYTES_MAX: u32 = 512;
 
 /// Byte 20: SPEC_I_PT, ALL_TG_PT, APTPL.
@@ -25,9 +26,9 @@ const APTPL: u8 = 0x01;
 const MOVE_FLAGS: usize = 17;
 const UNREG: u8 = 0x02;
 
-/// The byte of the CDB with SCOPE and TYPE.
+/// Offset of SCOPE and TYPE in the CDB.
 const SCOPE_AND_TYPE: u16 = 2;
-/// The byte of the parameter list where SERVICE ACTION RESERVATION KEY begins.
+/// Offset of SERVICE ACTION RESERVATION KEY in the parameter list.
 const ACTION_KEY: u16 = 8;
 
 /// Service actions.
@@ -52,7 +53,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// The service action of a CDB.
+    /// Decodes the service action of a CDB. Returns `None` if it is unknown.
     #[must_use]
     pub fn of(cdb: &Cdb) -> Option<Self> {
         Some(match cdb.head[1] & 0x1F {
@@ -68,14 +69,14 @@ impl Action {
         })
     }
 
-    /// What an error of the volume means to the initiator.
+    /// Maps a volume error to the status and sense data for this service action.
     #[must_use]
     pub fn failure(self, error: &VolumeError) -> Failure {
         match (error, self) {
             (VolumeError::Invalid, Self::Release) => Sense::illegal(Asc::INVALID_RELEASE).into(),
             (VolumeError::Invalid, _) => Sense::parameter(ACTION_KEY).into(),
             (VolumeError::TooManyRegistrants, _) => Sense::illegal(Asc::NO_REGISTRATION_RESOURCES).into(),
-            // Nothing of this volume is kept through power loss.
+            // APTPL was requested, but this volume does not persist through power loss.
             (VolumeError::Unsupported, Self::RegisterAndMove) => Sense::parameter(MOVE_FLAGS as u16).into(),
             (VolumeError::Unsupported, _) => Sense::parameter(FLAGS as u16).into(),
             _ => finish::failure(error),
@@ -83,23 +84,23 @@ impl Action {
     }
 }
 
-/// Who asks, and what else the command needs to know.
+/// The requesting nexus and the target information needed to validate its command.
 pub struct Asker<'a> {
     /// The nexus.
     pub nexus: Arc<Nexus>,
-    /// Whether a relative target port identifier is one of this target.
+    /// Returns true if a relative target port identifier belongs to this target.
     pub has_port: &'a dyn Fn(u16) -> bool,
 }
 
-/// A field of eight bytes, in a list whose length was checked.
+/// Reads the 8-byte key at offset `at`. The caller has checked the list length.
 fn key(list: &[u8], at: usize) -> u64 {
     list[at..at + 8].iter().fold(0, |key, &byte| key << 8 | u64::from(byte))
 }
 
-/// The operation that a command asks for.
+/// Translates a command into a volume operation.
 ///
 /// # Errors
-/// Why it asks for none: a wrong list length (5/1A/00), scope, type (5/24/00) or parameter (5/26/00).
+/// ILLEGAL REQUEST for an invalid list length (5/1A/00), scope or type (5/24/00), or parameter (5/26/00).
 pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> Result<Operation, Failure> {
     check_length(action, cdb, list)?;
     let (own, second) = (key(list, 0), key(list, 8));
@@ -129,11 +130,11 @@ pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> R
     Ok(Operation::Reserve(common))
 }
 
-/// The list is of exactly the length that the command needs, and all of it is here.
+/// Checks that the list has the length that the service action requires and was received in full.
 fn check_length(action: Action, cdb: &Cdb, list: &[u8]) -> Result<(), Failure> {
     let said = cdb.u32(5) as usize;
     let longer = action == Action::RegisterAndMove;
-    // What SPEC_I_PT would make longer is refused for that bit.
+    // A longer list with SPEC_I_PT passes here, so that it is rejected for that bit instead.
     let flagged = matches!(action, Action::Register | Action::RegisterAndIgnore)
         && list.get(FLAGS).is_some_and(|flags| flags & SPEC_I_PT != 0);
     let right = said == LIST_BYTES || said > LIST_BYTES && (longer || flagged);
@@ -144,7 +145,7 @@ fn check_length(action: Action, cdb: &Cdb, list: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// SCOPE, which is the logical unit, and TYPE.
+/// Decodes TYPE. SCOPE must be LU_SCOPE.
 fn held(cdb: &Cdb) -> Result<ReservationType, Failure> {
     let byte = cdb.head[usize::from(SCOPE_AND_TYPE)];
     if byte >> 4 != 0 {
@@ -252,7 +253,7 @@ mod tests {
                 let list = list(0, 1, 0);
                 assert_eq!(sense(ask(&cdb(action, 5, len), &list)), (0x1A, 0), "{action} {len}");
             }
-            // The initiator sends less than it says.
+            // The initiator sends less data than the CDB specifies.
             for len in 0..24 {
                 assert_eq!(sense(ask(&cdb(action, 5, 24), &list(0, 1, 0)[..len])), (0x1A, 0));
             }

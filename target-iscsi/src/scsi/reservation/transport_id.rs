@@ -4,23 +4,24 @@ use ashlar_env::reservation::{HostId, Nexus};
 
 /// PROTOCOL IDENTIFIER of iSCSI.
 const PROTOCOL: u8 = 0x05;
-/// TPID FORMAT 01b: the name is of an initiator port, with its ISID.
+/// TPID FORMAT 01b: an initiator port name, including the ISID.
 const OF_PORT: u8 = 0x40;
-/// What stands between a name and its ISID.
+/// The separator between the iSCSI name and the ISID.
 const SEPARATOR: &str = ",i,0x";
-/// Bytes before the name.
+/// Length of the header in bytes.
 const HEADER_BYTES: usize = 4;
-/// ADDITIONAL LENGTH is at least this.
+/// Minimum ADDITIONAL LENGTH, in bytes.
 const NAME_BYTES_MIN: usize = 20;
 
-/// The TransportID of a nexus' initiator port.
+/// Builds the TransportID of a nexus's initiator port.
 #[must_use]
 pub fn of_nexus(nexus: &Nexus) -> Vec<u8> {
     let isid: String = nexus.isid().iter().map(|byte| format!("{byte:02x}")).collect();
     named(OF_PORT, &format!("{}{SEPARATOR}{isid}", nexus.initiator()))
 }
 
-/// What stands for an NVMe host: an initiator device of its NVMe name, so that people see what it is.
+/// Builds a TransportID for an NVMe host: an initiator device named by the host's NQN, so that administrators
+/// can recognise it.
 #[must_use]
 pub fn of_nvme_host(host: HostId) -> Vec<u8> {
     let [a, b, c, d, e, f, g, h, rest @ ..] = host.0;
@@ -36,7 +37,7 @@ pub fn of_nvme_host(host: HostId) -> Vec<u8> {
     )
 }
 
-/// The name, ended by a NUL and padded with others to a multiple of 4.
+/// Builds a TransportID whose name is NUL-terminated and NUL-padded to a multiple of 4 bytes.
 fn named(format: u8, name: &str) -> Vec<u8> {
     let len = (name.len() + 1).next_multiple_of(4).max(NAME_BYTES_MIN);
     let mut bytes = vec![format | PROTOCOL, 0];
@@ -46,8 +47,8 @@ fn named(format: u8, name: &str) -> Vec<u8> {
     bytes
 }
 
-/// The nexus of a TransportID and a relative target port identifier. `None` where the bytes are no TransportID of an
-/// iSCSI initiator port (which needs an ISID), or not of the length they say.
+/// Parses a TransportID into the nexus with relative target port `port`. Returns `None` unless it names an
+/// iSCSI initiator port, including the ISID, and its length field is correct.
 #[must_use]
 pub fn nexus(bytes: &[u8], port: u16) -> Option<Nexus> {
     let (header, name) = bytes.split_at_checked(HEADER_BYTES)?;
@@ -64,7 +65,7 @@ pub fn nexus(bytes: &[u8], port: u16) -> Option<Nexus> {
     Nexus::new(initiator, self::isid(isid)?, port)
 }
 
-/// Exactly twelve hexadecimal digits.
+/// Parses an ISID of exactly 12 hexadecimal digits.
 fn isid(digits: &str) -> Option<[u8; 6]> {
     if digits.len() != 12 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;

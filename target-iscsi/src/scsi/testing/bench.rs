@@ -1,4 +1,4 @@
-//! A target of some units, and its nexuses.
+//! A test target with several logical units, and its nexuses.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -21,13 +21,13 @@ use crate::view::{Access, Portal, Target, Targets, Unit};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The device server of one target: unit 1 and 2 have blocks of 512 bytes, unit 3 of 4096.
+/// The device server of one target. LUNs 1 and 2 have 512-byte blocks, LUN 3 has 4096-byte blocks.
 pub struct Bench {
     pub shared: Arc<Shared>,
     pub stores: Vec<Store>,
     pub units: Units<Store>,
     pub target: Arc<Target>,
-    /// Seconds.
+    /// The simulated time in seconds.
     pub now_s: Rc<Cell<u64>>,
     /// Tasks that were spawned and not run yet.
     pub tasks: Rc<RefCell<VecDeque<Task>>>,
@@ -67,7 +67,7 @@ impl Bench {
         Self::of(shared, stores)
     }
 
-    /// The same units by another target, or others.
+    /// Creates a target that exports `stores` on the node of `shared`.
     pub fn of(shared: Arc<Shared>, stores: Vec<Store>) -> Self {
         stores.iter().for_each(|store| store.set_watch(shared.tokens.watch()));
         let target = Arc::new(target(&stores));
@@ -84,7 +84,7 @@ impl Bench {
         Self { shared, stores, units, target, now_s, tasks, sessions: Cell::new(0) }
     }
 
-    /// Logs in by portal 1, and takes the unit attentions that follow.
+    /// Logs in through portal 1 and clears the initial unit attentions.
     pub fn login(&self, initiator: &str) -> Host {
         self.login_at(initiator, 1)
     }
@@ -106,7 +106,7 @@ impl Bench {
         block_on(reservation::end_session(&self.units, host.nexus.state()));
     }
 
-    /// Resets a unit as the server does, and takes what the one that asked for it is told.
+    /// Resets a unit as the server does, and consumes the requester's unit attention.
     pub fn reset(&self, host: &Host, lun: u16) {
         let volume = self.stores[usize::from(lun) - 1].clone();
         self.shared.reset_unit(volume.info().id);
@@ -114,7 +114,7 @@ impl Bench {
         assert_eq!(self.attention(host, lun), Some(Asc::DEVICE_RESET));
     }
 
-    /// Begins a command.
+    /// Starts a command.
     pub fn start(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Step<Store> {
         let request = Request {
             lun: lun::encode(lun),
@@ -129,7 +129,7 @@ impl Bench {
         self.units.start(&host.nexus, &request, data)
     }
 
-    /// Sends a command, and waits for its answer.
+    /// Sends a command and waits for its completion.
     pub fn send(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Answer {
         let answer = match self.start(host, lun, cdb, data) {
             Step::Done(answer) => answer,
@@ -142,7 +142,8 @@ impl Bench {
         answer
     }
 
-    /// The unit attention that waits for a nexus, if any: by TEST UNIT READY, so a conflict shows none.
+    /// Fetches the next unit attention with TEST UNIT READY. Returns `None` on GOOD or a reservation
+    /// conflict.
     pub fn attention(&self, host: &Host, lun: u16) -> Option<Asc> {
         let answer = self.send(host, lun, &[0; 6], &[]);
         let sense = answer.sense?;
@@ -150,7 +151,7 @@ impl Bench {
         Some(Asc(sense[12], sense[13]))
     }
 
-    /// Runs what was spawned to its end.
+    /// Runs all spawned tasks to completion.
     pub fn run_tasks(&self) {
         loop {
             let Some(task) = self.tasks.borrow_mut().pop_front() else { return };
@@ -173,7 +174,8 @@ fn world(now_s: &Rc<Cell<u64>>, tasks: &Rc<RefCell<VecDeque<Task>>>) -> World {
     )
 }
 
-/// What an answer is, for comparison: nothing where GOOD, else the sense's key and codes, or the status alone.
+/// Summarises a completion: `None` for GOOD, else (sense key, ASC, ASCQ), or (FFh, status, 0) without sense
+/// data.
 pub fn verdict(answer: &Answer) -> Option<(u8, u8, u8)> {
     match (&answer.sense, answer.status) {
         (None, Status::Good) => None,
@@ -182,5 +184,5 @@ pub fn verdict(answer: &Answer) -> Option<(u8, u8, u8)> {
     }
 }
 
-/// RESERVATION CONFLICT, as [`verdict`] has it.
+/// RESERVATION CONFLICT as returned by [`verdict`].
 pub const CONFLICT: Option<(u8, u8, u8)> = Some((0xFF, 0x18, 0));

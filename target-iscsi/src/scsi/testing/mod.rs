@@ -1,4 +1,4 @@
-//! What the tests of reservations, copies and tokens stand on: a target in memory, and nexuses that send commands.
+//! Fixtures for reservation, copy and token tests: an in-memory target and nexuses that send commands.
 
 pub mod bench;
 pub mod store;

@@ -18,7 +18,7 @@ use ashlar_volume::Reservations;
 use ashlar_volume::check::{access, check};
 use ashlar_volume::reservation::Effect;
 
-/// A volume that answers at once.
+/// A volume that completes every operation immediately.
 #[derive(Clone)]
 pub struct Store(Rc<RefCell<Inner>>);
 
@@ -35,7 +35,7 @@ pub fn issuer(n: u8) -> Issuer {
     Issuer::new(HostId([n; 16]), u64::from(n))
 }
 
-/// Polls until it is ready; whatever waits here waits for a turn only.
+/// Polls `future` until it is ready. Only suitable for futures that merely yield.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     for _ in 0..1_000_000 {
@@ -43,7 +43,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
             return output;
         }
     }
-    panic!("it waits for something that never comes")
+    panic!("the future never became ready")
 }
 
 impl Store {
@@ -72,7 +72,7 @@ impl Store {
         })))
     }
 
-    /// Notes changes there from now on.
+    /// Reports all further changes to `watch`.
     pub fn set_watch(&self, watch: Arc<Watch>) {
         self.0.borrow_mut().watch = watch;
     }
@@ -85,12 +85,12 @@ impl Store {
         self.0.borrow().bytes.clone()
     }
 
-    /// How many operations of a kind were executed.
+    /// Returns the number of executed operations of a kind.
     pub fn count(&self, kind: &str) -> usize {
         self.0.borrow().counts.get(kind).copied().unwrap_or(0)
     }
 
-    /// Fails everything that changes data.
+    /// Makes all operations except reads and permission checks fail with `error`.
     pub fn fail(&self, error: Option<VolumeError>) {
         self.0.borrow_mut().failing = error;
     }
@@ -173,7 +173,7 @@ impl Inner {
                 return Ok(self.told(effect));
             }
             Operation::Flush | Operation::Permit(_) => {}
-            other => panic!("nobody asks for {other:?} here"),
+            other => panic!("unexpected operation {other:?}"),
         }
         Ok(Outcome::Done)
     }

@@ -12,40 +12,40 @@ use crate::scsi::sense::{Asc, Failure, Sense};
 pub const RANGE_BYTES: usize = 16;
 /// MAXIMUM RANGE DESCRIPTORS.
 pub const RANGES_MAX: usize = 128;
-/// Bytes of POPULATE TOKEN's list before the descriptors.
+/// Length of the POPULATE TOKEN list header in bytes.
 pub const POPULATE_BYTES: usize = 16;
-/// Bytes of WRITE USING TOKEN's list before the descriptors.
+/// Length of the WRITE USING TOKEN list header in bytes.
 pub const WRITE_BYTES: usize = 24 + TOKEN_BYTES;
-/// The most bytes of either list that are looked at: one descriptor more than there may be.
+/// Maximum parameter list length fetched, in bytes. Allows one descriptor beyond the limit.
 pub const LIST_BYTES_MAX: u32 = (WRITE_BYTES + (RANGES_MAX + 1) * RANGE_BYTES) as u32;
-/// The most bytes of one command's blocks.
+/// Maximum bytes that the ranges of one command may cover.
 pub const TRANSFER_BYTES_MAX: u64 = 4 << 30;
 /// MAXIMUM INACTIVITY TIMEOUT, in seconds.
 pub const TIMEOUT_S_MAX: u32 = 600;
 /// DEFAULT INACTIVITY TIMEOUT, in seconds.
 pub const TIMEOUT_S_DEFAULT: u32 = 60;
 
-/// What POPULATE TOKEN asks for.
+/// A parsed POPULATE TOKEN parameter list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Populate {
-    /// How long the token may lie unused.
+    /// The token's inactivity timeout.
     pub timeout: Duration,
     /// The blocks.
     pub ranges: Box<[BlockRange]>,
 }
 
-/// What WRITE USING TOKEN asks for.
+/// A parsed WRITE USING TOKEN parameter list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Answer before the copy has ended (IMMED).
+    /// IMMED: complete the command before the copy has finished.
     pub immediate: bool,
-    /// The token is not used again (DEL_TKN).
+    /// DEL_TKN: delete the token after this use.
     pub delete: bool,
-    /// How many blocks of the token to pass over.
+    /// OFFSET INTO ROD, in blocks.
     pub offset_blocks: u64,
     /// The token.
     pub token: Box<Token>,
-    /// Where to write.
+    /// The destination blocks.
     pub ranges: Box<[BlockRange]>,
 }
 
@@ -57,7 +57,7 @@ fn wrong_length() -> Failure {
     Sense::illegal(Asc::PARAMETER_LENGTH).into()
 }
 
-/// Reads POPULATE TOKEN's list.
+/// Parses the parameter list of POPULATE TOKEN.
 ///
 /// # Errors
 /// PARAMETER LIST LENGTH ERROR, TOO MANY SEGMENT DESCRIPTORS, INVALID FIELD IN PARAMETER LIST, LOGICAL BLOCK ADDRESS OUT
@@ -68,7 +68,7 @@ pub fn populate(list: &[u8], info: &VolumeInfo) -> Result<Populate, Failure> {
     if timeout_s > TIMEOUT_S_MAX {
         return Err(Sense::parameter(4).into());
     }
-    // RTV: the host wants a type of token, and there is but one.
+    // RTV: the host requests a specific ROD type, and only one is supported.
     if header[2] & 0x02 != 0 && number(&header[8..12]) != u64::from(ACCESS_UPON_REFERENCE) {
         return Err(Sense::parameter(8).into());
     }
@@ -77,10 +77,10 @@ pub fn populate(list: &[u8], info: &VolumeInfo) -> Result<Populate, Failure> {
     Ok(Populate { timeout: Duration::from_secs(u64::from(timeout_s)), ranges })
 }
 
-/// Reads WRITE USING TOKEN's list.
+/// Parses the parameter list of WRITE USING TOKEN.
 ///
 /// # Errors
-/// As [`populate`].
+/// Fails with the same sense codes as [`populate`].
 pub fn write(list: &[u8], info: &VolumeInfo) -> Result<Write, Failure> {
     let header = list.get(..WRITE_BYTES).ok_or_else(wrong_length)?;
     let ranges = ranges(list, WRITE_BYTES, info)?;
@@ -95,7 +95,7 @@ pub fn write(list: &[u8], info: &VolumeInfo) -> Result<Write, Failure> {
     })
 }
 
-/// The range descriptors behind a header of `at` bytes, whose last two say how long they are.
+/// Parses the range descriptors after a header of `at` bytes, whose last 2 bytes give their total length.
 fn ranges(list: &[u8], at: usize, info: &VolumeInfo) -> Result<Box<[BlockRange]>, Failure> {
     let said = number(&list[at - 2..at]) as usize;
     let in_all = number(&list[..2]) as usize + 2;
@@ -116,7 +116,7 @@ fn ranges(list: &[u8], at: usize, info: &VolumeInfo) -> Result<Box<[BlockRange]>
     let mut ascending = ranges.clone();
     ascending.sort_unstable_by_key(|range| range.first());
     let overlap = ascending.windows(2).any(|pair| pair[0].overlaps(pair[1]));
-    // Below 2^32 blocks each, and at most 128 of them.
+    // Cannot overflow: at most 128 ranges of fewer than 2^32 blocks each.
     let blocks: u64 = ranges.iter().map(|range| range.blocks()).sum();
     if overlap || blocks << info.block_size.shift() > TRANSFER_BYTES_MAX {
         return Err(Sense::parameter(at as u16).into());
@@ -145,14 +145,14 @@ pub(in crate::scsi) mod tests {
         list
     }
 
-    /// POPULATE TOKEN's list.
+    /// Builds a POPULATE TOKEN parameter list.
     pub fn populate_list(timeout_s: u32, ranges: &[(u64, u32)]) -> Vec<u8> {
         let mut list = vec![0; 14];
         list[4..8].copy_from_slice(&timeout_s.to_be_bytes());
         finish(list, ranges)
     }
 
-    /// WRITE USING TOKEN's list.
+    /// Builds a WRITE USING TOKEN parameter list.
     pub fn write_list(flags: u8, offset: u64, token: &[u8], ranges: &[(u64, u32)]) -> Vec<u8> {
         let mut list = vec![0, 0, flags, 0, 0, 0, 0, 0];
         list.extend(offset.to_be_bytes());

@@ -1,9 +1,9 @@
-//! Copies by token (ODX): POPULATE TOKEN, WRITE USING TOKEN and RECEIVE ROD TOKEN INFORMATION (SBC-3, sections 5.7, 5.46;
-//! SPC-4, section 6.24).
+//! Token-based copies (ODX): POPULATE TOKEN, WRITE USING TOKEN and RECEIVE ROD TOKEN INFORMATION (SBC-3,
+//! sections 5.7 and 5.46; SPC-4, section 6.24).
 //!
-//! A token is good for whoever has it, on any nexus of a target that exports the source; the blocks are read for the
-//! nexus that uses it, so reservations of the source hold. Making one takes no time. What a token stands for is
-//! described in [`rod`].
+//! Any nexus of a target that exports the source may use a token. The blocks are read on behalf of that
+//! nexus, so the source's reservations apply. Creating a token is immediate. See [`rod`] for what a token
+//! represents.
 
 pub mod list;
 mod plan;
@@ -34,10 +34,10 @@ pub const RECEIVE_INFORMATION: u8 = 0x07;
 
 /// TRANSFER COUNT UNITS: blocks.
 const IN_BLOCKS: u8 = 0xF1;
-/// When to ask again for a copy that is under way, in milliseconds.
+/// ESTIMATED STATUS UPDATE DELAY for a copy in progress, in milliseconds.
 const ASK_AGAIN_MS: u32 = 100;
 
-/// The parameter list of a command, as long as its CDB says; `None` where the CDB says that there is none.
+/// Returns the parameter list, truncated to the length in the CDB, or `None` if that length is 0.
 fn list_of<V>(command: &Context<'_, V>, data: &Data) -> Option<Vec<u8>> {
     let said = command.request.cdb.u32(10) as usize;
     let mut list = data.gather().to_vec();
@@ -49,12 +49,12 @@ fn key<V>(command: &Context<'_, V>, info: &VolumeInfo) -> ListKey {
     ListKey { session: command.issuer().session, unit: info.id, id: command.request.cdb.u32(6) }
 }
 
-/// The environment, without which there are no tokens.
+/// Returns the copy environment. Without one, token commands fail as unsupported.
 fn world<V: Volume>(command: &Context<'_, V>) -> Result<World, Failure> {
     command.units.world().cloned().ok_or_else(|| Sense::illegal(Asc::OPERATION_CODE).into())
 }
 
-/// POPULATE TOKEN.
+/// Executes POPULATE TOKEN.
 pub(super) fn populate<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -92,7 +92,7 @@ pub(super) fn populate<V: Volume>(
     })))
 }
 
-/// WRITE USING TOKEN.
+/// Executes WRITE USING TOKEN.
 pub(super) fn write<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -109,7 +109,7 @@ pub(super) fn write<V: Volume>(
     let owner = Owner { unit: info.id, issuer };
     let running = shared.copies.begin(Some(key(command, info)), owner, WRITE_USING_TOKEN, asked.immediate)?;
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);
-    // It may wait for the limits of another unit than the one that was asked.
+    // The copy may be throttled by the I/O limits of a unit other than the addressed one.
     let volumes: Vec<V> = command.units.iter().map(|unit| unit.volume.clone()).collect();
     let descriptor = unit.state.descriptor_sense();
     Ok(Step::Long(Box::pin(async move {
@@ -122,7 +122,7 @@ pub(super) fn write<V: Volume>(
             let of_task = world.clone();
             world.spawn(async move {
                 let job = Arc::clone(running.job());
-                // Whoever cancels it waits for its end, and must not wait for limits.
+                // The task that cancels the copy waits for it to stop, so abort any throttled operations.
                 let cancelled = async {
                     job.cancelled().await;
                     volumes.iter().for_each(|volume| volume.give_up(issuer));
@@ -145,7 +145,7 @@ pub(super) fn write<V: Volume>(
     })))
 }
 
-/// Runs a plan, and takes note of how it ended.
+/// Runs a plan and records its result.
 async fn carry_out<V: Volume>(
     plan: Plan<V>,
     world: &World,
@@ -157,7 +157,7 @@ async fn carry_out<V: Volume>(
     done
 }
 
-/// RECEIVE ROD TOKEN INFORMATION.
+/// Executes RECEIVE ROD TOKEN INFORMATION.
 pub(super) fn information<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
@@ -173,7 +173,7 @@ pub(super) fn information<V: Volume>(
     Ok(data)
 }
 
-/// COPY OPERATION STATUS.
+/// Returns the COPY OPERATION STATUS field.
 fn status_of(job: &Job, ending: Option<&Ending>) -> u8 {
     match ending.map(|ending| ending.failure) {
         None if job.background => 0x12,

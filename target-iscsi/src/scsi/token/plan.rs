@@ -1,4 +1,4 @@
-//! What a WRITE USING TOKEN does, step by step.
+//! Plans and executes the steps of WRITE USING TOKEN.
 
 use std::sync::Arc;
 
@@ -18,36 +18,36 @@ use crate::scsi::sense::{Asc, Failure, Sense};
 use crate::scsi::units::MappedUnit;
 use crate::scsi::{Status, Units};
 
-/// How much is zeroed between two looks at whether to go on, in bytes.
+/// Bytes zeroed per operation. Cancellation is checked between operations.
 const ZERO_STEP_BYTES: u64 = 256 << 20;
-/// Where OFFSET INTO ROD is in the parameter list.
+/// Offset of the OFFSET INTO ROD field in the parameter list.
 const OFFSET_FIELD: u16 = 8;
 
-/// The steps.
+/// The steps of one WRITE USING TOKEN command.
 pub(super) enum Plan<V> {
-    /// Blocks of another place, one run after the other.
+    /// Copies extents from the token's source, in order.
     Copies {
-        /// the runs
+        /// The extents.
         copies: Vec<Copy<V>>,
-        /// what must not change meanwhile
+        /// The source blocks, which must not change during the copy.
         source: Option<Rod>,
     },
-    /// Zeros.
+    /// Writes zeros.
     Zeros {
-        /// in this volume
+        /// The destination volume.
         volume: V,
-        /// there
+        /// The destination blocks.
         ranges: Box<[BlockRange]>,
     },
 }
 
 impl<V: Volume> Plan<V> {
-    /// The steps for a token that was found.
+    /// Builds the plan for a validated token.
     ///
     /// # Errors
-    /// INVALID TOKEN OPERATION, TOKEN UNKNOWN where the nexus cannot reach the source, TOKEN REVOKED where the source has
-    /// become smaller; INVALID FIELD IN PARAMETER LIST where the token has too few blocks, or blocks of different sizes
-    /// do not meet.
+    /// INVALID TOKEN OPERATION with TOKEN UNKNOWN if the nexus cannot reach the source, or TOKEN REVOKED if
+    /// the source has shrunk. INVALID FIELD IN PARAMETER LIST if the token has too few blocks or an extent is
+    /// not aligned to both block sizes.
     pub fn new(
         units: &Units<V>,
         unit: &MappedUnit<V>,
@@ -66,17 +66,18 @@ impl<V: Volume> Plan<V> {
             return Err(REVOKED);
         }
         let copies = pair(&source.volume, rod, &unit.volume, asked)?;
-        // What is copied over the source itself changes it: that is no other's doing, and revokes the token afterwards.
+        // A copy that overwrites its own source must not fail on that change. It revokes the token for later
+        // use.
         let meets = |own: &BlockRange| asked.ranges.iter().any(|range| range.overlaps(*own));
         let over_itself = unit.volume.info().id == rod.volume && rod.blocks.ranges().iter().any(meets);
         Ok(Self::Copies { copies, source: (!over_itself).then(|| rod.clone()) })
     }
 
-    /// Carries it out.
+    /// Executes the plan.
     ///
     /// # Errors
-    /// What the initiator is to be told: TOKEN REVOKED where the source was changed meanwhile, for some of what was copied
-    /// may be newer than the token.
+    /// Returns the failure to report to the initiator. TOKEN REVOKED if the source changed during the copy,
+    /// because some copied data may be newer than the token.
     pub async fn run(self, world: &World, issuer: Issuer, job: &Arc<Job>) -> Result<(), Failure> {
         match self {
             Self::Copies { copies, source } => {
@@ -116,7 +117,7 @@ async fn zero<V: Volume>(
     let mut first = range.first().0;
     while first < range.end().0 {
         let blocks = (range.end().0 - first).min(ZERO_STEP_BYTES >> shift);
-        let range = BlockRange::new(Lba(first), blocks).expect("a part of a range");
+        let range = BlockRange::new(Lba(first), blocks).expect("a subrange of a valid range is valid");
         let zeroes = Operation::WriteZeroes { range, free: true, durability: Durability::Cached };
         let ended = volume.execute(issuer, zeroes).await;
         ended.map_err(|error| copy::ended(&Failed::Destination(error)))?;
@@ -129,7 +130,7 @@ async fn zero<V: Volume>(
     Ok(())
 }
 
-/// A run of blocks as bytes from somewhere on.
+/// An extent, in bytes.
 #[derive(Clone, Copy)]
 struct Run {
     start: u64,
@@ -142,7 +143,7 @@ fn runs(ranges: &[BlockRange], size: BlockSize) -> impl Iterator<Item = Run> {
         .map(move |range| Run { start: range.first().0 << size.shift(), len: range.blocks() << size.shift() })
 }
 
-/// Lays the destination's ranges, one after the other, over those of the source from the offset on.
+/// Pairs the destination ranges, in order, with the source ranges from OFFSET INTO ROD onwards.
 fn pair<V: Volume>(from: &V, rod: &Rod, to: &V, asked: &Write) -> Result<Vec<Copy<V>>, Failure> {
     let (source_size, target_size) = (from.info().block_size, to.info().block_size);
     let too_few = || Failure::from(Sense::parameter(OFFSET_FIELD));
@@ -165,7 +166,7 @@ fn pair<V: Volume>(from: &V, rod: &Rod, to: &V, asked: &Write) -> Result<Vec<Cop
             let range = BlockRange::new(Lba(start >> source_size.shift()), len >> source_size.shift());
             copies.push(Copy {
                 from: from.clone(),
-                source: range.expect("a part of a range"),
+                source: range.expect("a subrange of a valid range is valid"),
                 to: to.clone(),
                 at: Lba(target.start >> target_size.shift()),
             });

@@ -1,8 +1,8 @@
-//! ROD tokens (SPC-4, section 5.16.6; SBC-3, section 6.6.10), and those that are valid now.
+//! ROD tokens (SPC-4, section 5.16.6; SBC-3, section 6.6.10) and the table of valid tokens.
 //!
-//! A token stands for blocks of a unit as they were when it was made. Nothing is kept for it: they are read when they are
-//! copied (access upon reference), and a change of any of them by a host revokes the token. It is 512 bytes, of which 384
-//! are random.
+//! A token represents blocks of a unit as of its creation. No data is retained: the blocks are read at copy
+//! time (access upon reference), and a host write to any of them revokes the token. A token has 512 bytes, of
+//! which 384 are random.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -23,35 +23,35 @@ use crate::scsi::{lock, vpd};
 pub const TOKEN_BYTES: usize = 512;
 /// ROD TYPE: access upon reference.
 pub const ACCESS_UPON_REFERENCE: u32 = 0x0001_0000;
-/// ROD TYPE: the token of a device of zeros, which anybody can make.
+/// ROD TYPE: the well known block device zero token, which any initiator can construct.
 pub const ZEROS: u32 = 0xFFFF_0001;
 /// ROD TOKEN LENGTH: bytes that follow it.
 const LENGTH: u16 = (TOKEN_BYTES - 8) as u16;
-/// Where the random bytes begin.
+/// Offset of the random bytes in a token.
 const SECRET: usize = 128;
 
-/// How many tokens a nexus may have; making one more revokes its oldest.
+/// Maximum tokens per nexus. Creating another revokes the oldest.
 pub const OF_NEXUS_MAX: usize = 64;
-/// How many tokens there may be on a node.
+/// Maximum tokens per node.
 pub const TOKENS_MAX: usize = 1024;
 
 /// The bytes of a token.
 pub type Token = [u8; TOKEN_BYTES];
 
-/// Beyond its timeout a token's blocks are watched for so long: it is found by whoever finds it just in time.
+/// Extra time for which a token's blocks are watched after its timeout, to cover a use just before expiry.
 const WATCH_SLACK: Duration = Duration::from_secs(10);
 
-/// What a token stands for.
+/// The representation of data (ROD) behind a token.
 #[derive(Clone, Debug)]
 pub struct Rod {
     /// The volume.
     pub volume: VolumeId,
-    /// Its blocks, in order, none of the ranges empty; and whether they were changed.
+    /// The non-empty block ranges in order, and whether they have been modified.
     pub blocks: Arc<Mark>,
 }
 
 impl Rod {
-    /// Keeps watching while the token is used.
+    /// Extends the watch on the source blocks while a copy uses the token.
     pub fn keep(&self, now: Instant) {
         self.blocks.keep(now.plus(Duration::from_secs(TIMEOUT_S_MAX.into()) + WATCH_SLACK));
     }
@@ -61,7 +61,7 @@ impl Rod {
 struct Entry {
     token: Box<Token>,
     rod: Rod,
-    /// The nexus that made it.
+    /// The session that created the token.
     session: u64,
     timeout: Duration,
     used: Instant,
@@ -80,12 +80,12 @@ struct Table {
     made: u64,
 }
 
-/// What a token that a host sends is.
+/// The data that a valid token represents.
 #[derive(Clone, Debug)]
 pub enum Found {
-    /// blocks of a unit
+    /// Blocks of a logical unit.
     Blocks(Rod),
-    /// zeros without end
+    /// An unlimited run of zeros.
     Zeros,
 }
 
@@ -107,13 +107,14 @@ const EXPIRED: Failure = refused(0x07);
 const WRONG_LENGTH: Failure = refused(0x0A);
 
 impl Tokens {
-    /// What is to learn of changes of any volume, before they begin: else tokens outlive them.
+    /// Returns the watch that every volume must notify before it modifies data. Otherwise tokens survive
+    /// changes to their source.
     #[must_use]
     pub fn watch(&self) -> Arc<Watch> {
         Arc::clone(&self.watch)
     }
 
-    /// Makes a token.
+    /// Creates a token for `ranges` of a volume, with inactivity timeout `timeout`.
     ///
     /// # Errors
     /// INSUFFICIENT RESOURCES TO CREATE ROD TOKEN.
@@ -137,10 +138,10 @@ impl Tokens {
         Ok(token)
     }
 
-    /// What a token stands for. Using it keeps it from expiring; where `delete` is set, it is used for the last time.
+    /// Validates a token and restarts its inactivity timer. If `delete` is set, this is the token's last use.
     ///
     /// # Errors
-    /// INVALID TOKEN OPERATION, with why.
+    /// INVALID TOKEN OPERATION, with the reason in the qualifier.
     pub fn find(&self, token: &Token, now: Instant, delete: bool) -> Result<Found, Failure> {
         let kind = u32::from_be_bytes([token[0], token[1], token[2], token[3]]);
         if u16::from_be_bytes([token[6], token[7]]) != LENGTH {
@@ -155,7 +156,7 @@ impl Tokens {
         let mut table = lock(&self.table);
         let made = table.made;
         let Some(entry) = table.by_id.get_mut(&id) else {
-            // Numbers are no secret: one that was given out once is known to be gone.
+            // IDs are sequential and not secret, so a previously issued ID is reported as revoked.
             return Err(if (1..=made).contains(&id) { REVOKED } else { UNKNOWN });
         };
         if !same(&entry.token, token) {
@@ -178,12 +179,12 @@ impl Tokens {
         Ok(Found::Blocks(rod))
     }
 
-    /// Revokes the tokens for a volume that is served no more.
+    /// Revokes all tokens of a volume that is no longer served.
     pub fn revoke(&self, volume: VolumeId) {
         lock(&self.table).by_id.retain(|_, entry| entry.rod.volume != volume);
     }
 
-    /// How many tokens there are. For metrics and tests.
+    /// Returns the number of tokens. For metrics and tests.
     #[must_use]
     pub fn count(&self) -> usize {
         lock(&self.table).by_id.len()
@@ -215,7 +216,7 @@ impl Table {
     }
 }
 
-/// Compares without telling by its duration where two tokens differ.
+/// Compares two tokens in constant time.
 fn same(one: &Token, other: &Token) -> bool {
     one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
@@ -225,20 +226,20 @@ fn write(world: &World, id: u64, info: &VolumeInfo, ranges: &[BlockRange]) -> Bo
     token[..4].copy_from_slice(&ACCESS_UPON_REFERENCE.to_be_bytes());
     token[6..8].copy_from_slice(&LENGTH.to_be_bytes());
     token[8..16].copy_from_slice(&id.to_be_bytes());
-    // The unit, as in EXTENDED COPY: binary, NAA.
+    // The source unit as an EXTENDED COPY CSCD descriptor: binary, NAA.
     token[16] = CSCD_BY_DESIGNATOR;
     token[20..24].copy_from_slice(&[0x01, 0x03, 0, 16]);
     token[24..40].copy_from_slice(&vpd::naa(info.id));
     token[45..48].copy_from_slice(&info.block_size.bytes().to_be_bytes()[1..]);
     let blocks: u64 = ranges.iter().map(|range| range.blocks()).sum();
     token[56..64].copy_from_slice(&(blocks << info.block_size.shift()).to_be_bytes());
-    // As READ CAPACITY (16) has it, without the first field.
+    // READ CAPACITY (16) parameter data without its first field.
     token[96..100].copy_from_slice(&info.block_size.bytes().to_be_bytes());
     world.fill(&mut token[SECRET..]);
     token
 }
 
-/// The token of zeros (SBC-3, section 6.6.10.3).
+/// Builds the block device zero token (SBC-3, section 6.6.10.3).
 #[must_use]
 pub fn zeros() -> Box<Token> {
     let mut token = Box::new([0; TOKEN_BYTES]);
@@ -258,7 +259,7 @@ mod tests {
     use super::*;
     use crate::scsi::testing::Store;
 
-    /// A world whose time is set by hand.
+    /// Creates an environment with a manually set clock.
     fn world() -> (World, Rc<Cell<u64>>) {
         let now = Rc::new(Cell::new(0));
         let (clock, dice) = (Rc::clone(&now), Cell::new(1_u64));
@@ -277,7 +278,7 @@ mod tests {
         Box::from([BlockRange::new(Lba(3), 5).unwrap()])
     }
 
-    /// Why the token is none; `None` where it stands for [`ranges`].
+    /// Returns the error for a token, or `None` if it is valid and represents [`ranges`].
     fn refusal(tokens: &Tokens, token: &Token, now: Instant, delete: bool) -> Option<Failure> {
         match tokens.find(token, now, delete) {
             Ok(Found::Blocks(rod)) => {
@@ -318,7 +319,7 @@ mod tests {
                 0..4 => UNSUPPORTED,
                 6 | 7 => WRONG_LENGTH,
                 8..15 => UNKNOWN,
-                // There never was a token 0.
+                // ID 0 is never issued.
                 15 => UNKNOWN,
                 _ => CORRUPT,
             };

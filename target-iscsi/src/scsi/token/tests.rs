@@ -1,4 +1,4 @@
-//! Copies by token through the whole device server.
+//! Device server tests of token-based copies.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ fn write(bench: &Bench, host: &Host, lun: u16, id: u32, list: &[u8]) -> Verdict 
     verdict(&bench.send(host, lun, &cdb(0x11, id, list.len()), list))
 }
 
-/// RECEIVE ROD TOKEN INFORMATION.
+/// Sends RECEIVE ROD TOKEN INFORMATION.
 fn information(bench: &Bench, host: &Host, lun: u16, id: u32) -> Result<Vec<u8>, Verdict> {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1]) = (0x84, 0x07);
@@ -41,7 +41,7 @@ fn information(bench: &Bench, host: &Host, lun: u16, id: u32) -> Result<Vec<u8>,
     verdict(&answer).map_or_else(|| Ok(answer.data.gather().to_vec()), |why| Err(Some(why)))
 }
 
-/// Makes a token and fetches it.
+/// Creates a token and fetches it.
 fn token(bench: &Bench, host: &Host, lun: u16, ranges: &[(u64, u32)]) -> Vec<u8> {
     assert_eq!(populate(bench, host, lun, 1, ranges), None);
     let told = information(bench, host, lun, 1).unwrap();
@@ -64,7 +64,7 @@ fn a_file_is_copied_as_windows_does() {
     let host = bench.login("win1");
     let before = fill(&bench, 1);
     let token = token(&bench, &host, 1, &[(100, 50), (10, 30), (4000, 3000)]);
-    // In two commands, to pieces of another unit.
+    // Write the token to several ranges of another unit, in two commands.
     let list = write_list(0, 0, &token, &[(0, 40), (500, 60)]);
     assert_eq!(write(&bench, &host, 2, 7, &list), None);
     let list = write_list(0, 100, &token, &[(1000, 2000)]);
@@ -112,16 +112,16 @@ fn what_is_immediate_goes_on_by_itself() {
     let token = token(&bench, &host, 1, &[(0, 4096)]);
     let list = write_list(1, 0, &token, &[(0, 4096)]);
     assert_eq!(write(&bench, &host, 2, 9, &list), None);
-    assert_eq!(information(&bench, &host, 2, 9).unwrap()[5], 0x12, "under way");
+    assert_eq!(information(&bench, &host, 2, 9).unwrap()[5], 0x12, "in progress");
     assert_eq!(write(&bench, &host, 2, 9, &list), Some((5, 0x26, 0)), "the identifier is in use");
     bench.run_tasks();
     assert_eq!(information(&bench, &host, 2, 9).unwrap()[5], 0x01);
     assert!(bench.stores[1].bytes()[..4096 * 512] == before[..4096 * 512]);
-    // The end of the session ends what it began.
+    // Ending the session cancels its background copy.
     assert_eq!(write(&bench, &host, 3, 9, &write_list(1, 0, &token, &[(0, 512)])), None);
     bench.logout(host);
     bench.run_tasks();
-    assert_eq!(bench.stores[2].count("write"), 1, "one step was under way");
+    assert_eq!(bench.stores[2].count("write"), 1, "only the step in flight completes");
     assert_eq!(bench.shared.copies.counts(), (0, 0));
 }
 
@@ -152,13 +152,13 @@ fn tokens_that_are_none() {
     assert_eq!(send(&shrunk), Some((5, 0x23, 0x06)));
 }
 
-/// What changes block 70 of unit 1: a CDB and its data.
+/// Returns commands (CDB and Data-Out) that modify block 70 of LUN 1.
 fn changes() -> [(Vec<u8>, Vec<u8>); 5] {
     let unmap = [&[0, 22, 0, 16, 0, 0, 0, 0][..], &70_u64.to_be_bytes(), &[0, 0, 0, 1, 0, 0, 0, 0]].concat();
     [
         (vec![0x2A, 0, 0, 0, 0, 70, 0, 0, 1, 0], vec![7; 512]),
         (vec![0x42, 0, 0, 0, 0, 0, 0, 0, 24, 0], unmap),
-        // WRITE SAME, of zeros and of others.
+        // WRITE SAME with a zero and a non-zero pattern.
         (vec![0x41, 0, 0, 0, 0, 70, 0, 0, 1, 0], vec![0; 512]),
         (vec![0x41, 0, 0, 0, 0, 70, 0, 0, 1, 0], vec![5; 512]),
         // COMPARE AND WRITE.
@@ -215,7 +215,7 @@ fn a_token_is_worth_nothing_to_who_does_not_reach_its_source() {
     let token = token(&bench, &owner, 1, &[(0, 64)]);
     let list = write_list(0, 0, &token, &[(0, 64)]);
     assert_eq!(write(&tenant, &stranger, 1, 1, &list), Some((5, 0x23, 0x04)));
-    // Another host of the same target may use it: that is what tokens are for.
+    // Another host of the same target may use the token.
     assert_eq!(write(&bench, &bench.login("c"), 2, 1, &list), None);
 }
 
@@ -230,7 +230,7 @@ fn ranges_beyond_the_token() {
     }
     assert_eq!(write(&bench, &host, 2, 5, &write_list(0, 63, &token, &[(0, 1)])), None);
     assert_eq!(write(&bench, &host, 2, 5, &write_list(0, 0, &token, &[(8192, 1)])), Some((5, 0x21, 0)));
-    // To larger blocks: what is no whole number of them.
+    // The extent is not a multiple of the destination's larger block size.
     let odd = self::token(&bench, &host, 1, &[(0, 4), (100, 60)]);
     assert_eq!(write(&bench, &host, 3, 5, &write_list(0, 0, &odd, &[(0, 1)])), Some((5, 0x26, 0)));
 }
@@ -265,7 +265,7 @@ fn list_identifiers_are_the_nexus_own() {
     let (host, other) = (bench.login("a"), bench.login("b"));
     assert_eq!(populate(&bench, &host, 1, 0xFFFF_FFFF, &[(0, 1)]), None);
     assert_eq!(information(&bench, &other, 1, 0xFFFF_FFFF), Err(Some((5, 0x24, 0))));
-    assert_eq!(information(&bench, &host, 2, 0xFFFF_FFFF), Err(Some((5, 0x24, 0))), "and the unit's");
+    assert_eq!(information(&bench, &host, 2, 0xFFFF_FFFF), Err(Some((5, 0x24, 0))), "also scoped to the unit");
     assert_eq!(information(&bench, &host, 1, 1), Err(Some((5, 0x24, 0))));
     assert!(information(&bench, &host, 1, 0xFFFF_FFFF).is_ok());
 }

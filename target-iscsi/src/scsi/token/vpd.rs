@@ -9,10 +9,10 @@ use crate::scsi::copy::list::{
 };
 use crate::scsi::copy::registry::RUNNING_MAX;
 
-/// What is best to copy at once, in bytes.
+/// Optimal transfer size of a copy, in bytes.
 const OPTIMAL_BYTES: u64 = 64 << 20;
 
-/// A third-party copy descriptor, padded to a multiple of 4.
+/// Appends a third-party copy descriptor, padded to a multiple of 4 bytes.
 fn descriptor(out: &mut Vec<u8>, kind: u16, body: &[u8]) {
     let len = body.len().next_multiple_of(4);
     out.extend(kind.to_be_bytes());
@@ -21,7 +21,7 @@ fn descriptor(out: &mut Vec<u8>, kind: u16, body: &[u8]) {
     out.resize(out.len() + len - body.len(), 0);
 }
 
-/// The page, without its header. With tokens or without.
+/// Builds the page without its header. Includes the ROD token descriptors if `tokens` is set.
 #[must_use]
 pub fn page(info: &VolumeInfo, tokens: bool) -> Vec<u8> {
     let mut out = Vec::new();
@@ -42,7 +42,7 @@ pub fn page(info: &VolumeInfo, tokens: bool) -> Vec<u8> {
     out
 }
 
-/// Block Device ROD Token Limits.
+/// Builds the Block Device ROD Token Limits descriptor.
 fn token_limits(info: &VolumeInfo) -> Vec<u8> {
     let shift = info.block_size.shift();
     let mut out = vec![0; 6];
@@ -54,7 +54,7 @@ fn token_limits(info: &VolumeInfo) -> Vec<u8> {
     out
 }
 
-/// Supported Commands.
+/// Builds the Supported Commands descriptor.
 fn commands(tokens: bool) -> Vec<u8> {
     let (copies, results): (&[u8], &[u8]) = if tokens {
         (&[0x00, 0x10, 0x11], &[0x00, 0x03, 0x04, 0x07])
@@ -69,7 +69,7 @@ fn commands(tokens: bool) -> Vec<u8> {
     [&[list.len() as u8][..], &list].concat()
 }
 
-/// Parameter Data.
+/// Builds the Parameter Data descriptor.
 fn parameters() -> Vec<u8> {
     let mut out = vec![0; 4];
     out.extend((CSCDS_MAX as u16).to_be_bytes());
@@ -79,9 +79,9 @@ fn parameters() -> Vec<u8> {
     out
 }
 
-/// ROD Token Features, with those of block devices.
+/// Builds the ROD Token Features descriptor, including the block device features.
 fn token_features(info: &VolumeInfo) -> Vec<u8> {
-    // Tokens of other copy managers are not known here.
+    // Tokens of other copy managers are not supported.
     let mut out = vec![0; 12];
     out.extend(1_u32.to_be_bytes());
     out.extend(TIMEOUT_S_MAX.to_be_bytes());
@@ -103,7 +103,7 @@ fn token_features(info: &VolumeInfo) -> Vec<u8> {
     out
 }
 
-/// Supported ROD Types.
+/// Builds the Supported ROD Types descriptor.
 fn token_types() -> Vec<u8> {
     const TOKEN_OUT: u8 = 0x01;
     const TOKEN_IN: u8 = 0x02;
@@ -118,7 +118,7 @@ fn token_types() -> Vec<u8> {
     out
 }
 
-/// General Copy Operations.
+/// Builds the General Copy Operations descriptor.
 fn general(info: &VolumeInfo) -> Vec<u8> {
     let mut out = Vec::new();
     out.extend((RUNNING_MAX as u32).to_be_bytes());
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use crate::scsi::testing::Store;
 
-    /// The descriptors of a page: type and body.
+    /// Splits a page into descriptors: type and body.
     fn split(mut page: &[u8]) -> Vec<(u16, &[u8])> {
         let mut descriptors = Vec::new();
         while !page.is_empty() {

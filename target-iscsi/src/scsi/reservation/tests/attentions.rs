@@ -1,4 +1,4 @@
-//! Who learns of what, and who does not (SPC-4, section 5.13.11).
+//! Which nexuses get a unit attention for each reservation change (SPC-4, section 5.13.11).
 
 use std::sync::{Arc, Mutex};
 
@@ -7,7 +7,7 @@ use ashlar_env::reservation::{Notice, ReservationAction, ReservationType};
 use super::*;
 use crate::scsi::sense::Asc;
 
-/// Three nexuses registered under keys 1 to 3, the first holds.
+/// Registers three nexuses with keys 1 to 3. The first holds the reservation.
 fn three(bench: &Bench, kind: u8) -> [Host; 3] {
     let hosts = ["a", "b", "c"].map(|name| bench.login(name));
     for (host, key) in hosts.iter().zip(1..) {
@@ -20,7 +20,7 @@ fn three(bench: &Bench, kind: u8) -> [Host; 3] {
 fn all(bench: &Bench, hosts: &[Host; 3]) -> [Option<Asc>; 3] {
     let first = hosts.each_ref().map(|host| bench.attention(host, 1));
     for host in hosts {
-        assert_eq!(bench.attention(host, 1), None, "one is enough");
+        assert_eq!(bench.attention(host, 1), None, "at most one unit attention");
         assert_eq!(bench.attention(host, 2), None, "another unit");
     }
     first
@@ -33,7 +33,7 @@ fn each_change_tells_those_concerned() {
         Some(Asc::RESERVATIONS_PREEMPTED),
         Some(Asc::REGISTRATIONS_PREEMPTED),
     );
-    // Type held; by whom, action, type, own key, second key; what each of the three learns.
+    // Type held; (nexus, action, type, reservation key, service action key); unit attention per nexus.
     let table = [
         (1, (0, RELEASE, 1, 1, 0), [None, None, None]),
         (3, (0, RELEASE, 3, 1, 0), [None, None, None]),
@@ -93,7 +93,7 @@ fn both_protocols_tell_each_other() {
     let seen = carried.lock().unwrap().clone();
     assert_eq!(seen.len(), 1);
     assert_eq!(seen[0].host, crate::scsi::testing::issuer(9).host);
-    // And the other way round: NVMe's notices come to the nexus.
+    // Conversely, notices caused by an NVMe host reach the nexus.
     let clear = Operation::Reserve(ReservationAction::Clear { key: 7 });
     let told = block_on(bench.stores[0].execute(crate::scsi::testing::issuer(9), clear)).unwrap();
     let ashlar_env::volume::Outcome::Reservation { notices, .. } = told else { panic!("{told:?}") };

@@ -1,4 +1,4 @@
-//! Sequences of real hosts, replayed: the validation of a Windows failover cluster, and VMFS.
+//! Replays command sequences of real hosts: Windows failover cluster validation, and VMFS.
 
 use std::sync::Arc;
 
@@ -11,38 +11,38 @@ fn a_failover_cluster_validates_its_disk() {
     let bench = Bench::new();
     let (one, two) = (bench.login("node1"), bench.login("node2"));
     let (key_1, key_2) = (0x0001_6345_0000_0001, 0x0001_6345_0000_0002);
-    // Whatever a former cluster left is cleared by registering over it.
+    // Register and clear to remove any state left by a previous cluster.
     assert_eq!(bench.out(&one, REGISTER_AND_IGNORE, 0, 0, key_1), None);
     assert_eq!(bench.out(&one, CLEAR, 0, key_1, 0), None);
-    // Both register, the first reserves, and sees it at once.
+    // Both nodes register. The first reserves and reads the reservation back.
     assert_eq!(bench.out(&one, REGISTER_AND_IGNORE, 0, 0, key_1), None);
     assert_eq!(bench.out(&two, REGISTER, 0, 0, key_2), None);
     assert_eq!(bench.out(&one, RESERVE, WE_RO, key_1, 0), None);
     assert_eq!(bench.held(&one), Some((key_1, WE_RO)));
-    // The challenger cannot have it, but it is registered and may write.
+    // The challenger cannot reserve, but may write because it is registered.
     assert_eq!(bench.out(&two, RESERVE, WE_RO, key_2, 0), CONFLICT);
     assert_eq!(bench.try_write(&two), None);
-    // The defender renews and changes its key; a wrong one is refused.
+    // A key change with the wrong key is rejected. The defender renews its reservation.
     assert_eq!(bench.out(&one, REGISTER, 0, key_2, 9), CONFLICT);
     assert_eq!(bench.out(&one, RESERVE, WE_RO, key_1, 0), None);
-    // The challenger finds the defender gone, and takes over.
+    // The challenger considers the defender dead and preempts it.
     assert_eq!(bench.out(&two, PREEMPT, WE_RO, key_2, key_1), None);
     assert_eq!(bench.held(&two), Some((key_2, WE_RO)));
     assert_eq!(bench.attention(&one, 1), Some(Asc::REGISTRATIONS_PREEMPTED));
     assert_eq!(bench.try_write(&one), CONFLICT);
     assert_eq!(bench.try_read(&one), None);
     assert_eq!(bench.out(&one, RESERVE, WE_RO, key_1, 0), CONFLICT);
-    // It comes back by its session's reset and registers again.
+    // The preempted node resets the unit and registers again.
     bench.reset(&one, 1);
     assert_eq!(bench.attention(&two, 1), Some(Asc::DEVICE_RESET));
-    assert_eq!(bench.held(&one), Some((key_2, WE_RO)), "a reset does not end it");
+    assert_eq!(bench.held(&one), Some((key_2, WE_RO)), "a reset must not release it");
     assert_eq!(bench.out(&one, REGISTER, 0, 0, key_1), None);
     assert_eq!(bench.try_write(&one), None);
-    // Orderly failover: released, and taken by the other.
+    // Planned failover: one node releases and the other reserves.
     assert_eq!(bench.out(&two, RELEASE, WE_RO, key_2, 0), None);
     assert_eq!(bench.attention(&one, 1), Some(Asc::RESERVATIONS_RELEASED));
     assert_eq!(bench.out(&one, RESERVE, WE_RO, key_1, 0), None);
-    // The end: all is cleared.
+    // Finally, clear the reservation and all registrations.
     assert_eq!(bench.out(&two, CLEAR, 0, key_2, 0), None);
     assert_eq!(bench.attention(&one, 1), Some(Asc::RESERVATIONS_PREEMPTED));
     assert_eq!((bench.held(&one), bench.keys(&one).1), (None, vec![]));
@@ -67,7 +67,8 @@ fn all_paths_of_a_node_go_with_their_key() {
     assert_eq!(bench.keys(&other).1, [2]);
 }
 
-/// Initiators may use one ISID with all targets (RFC 7143 calls that conservative reuse), and a portal has one tag in all.
+/// An initiator may use one ISID for all targets (conservative reuse, RFC 7143), and a portal has the same
+/// tag in every target.
 #[test]
 fn paths_by_two_targets_are_registered_each_by_itself() {
     let bench = Bench::new();
@@ -90,7 +91,7 @@ fn vmfs_without_ats_and_with_it() {
     assert_eq!(unit(&one, 0x16), None);
     assert_eq!(bench.try_write(&one), None);
     assert_eq!(unit(&two, 0x16), CONFLICT);
-    // ATS of the other is stopped by it.
+    // The reservation blocks the other host's ATS.
     let ats = |host: &Host, from: u8, to: u8| {
         let mut cdb = [0; 16];
         (cdb[0], cdb[9], cdb[13]) = (0x89, 8, 1);
@@ -98,11 +99,11 @@ fn vmfs_without_ats_and_with_it() {
     };
     assert_eq!(ats(&two, 0, 2), CONFLICT);
     assert_eq!(unit(&one, 0x17), None);
-    // Heartbeats: each sees its own, and learns of the other's by a miscompare.
+    // Heartbeats: a miscompare reveals the other host's update.
     assert_eq!(ats(&one, 0, 1), None);
     assert_eq!(ats(&two, 0, 2), Some((0xE, 0x1D, 0)));
     assert_eq!(ats(&two, 1, 2), None);
-    // Zeroes by WRITE SAME (16), and reclaim by UNMAP.
+    // Zero with WRITE SAME (16), then reclaim with UNMAP.
     let mut zero = [0; 16];
     (zero[0], zero[12]) = (0x93, 0x10);
     assert_eq!(verdict(&bench.send(&one, 1, &zero, &[0; 512])), None);

@@ -1,4 +1,4 @@
-//! Reservations through the whole device server.
+//! Device server tests of reservations.
 
 mod attentions;
 mod cluster;
@@ -20,16 +20,16 @@ pub const PREEMPT: u8 = 0x04;
 pub const PREEMPT_AND_ABORT: u8 = 0x05;
 pub const REGISTER_AND_IGNORE: u8 = 0x06;
 
-/// Types, as SCSI has them.
+/// SCSI reservation type codes.
 pub const TYPES: [u8; 6] = [1, 3, 5, 6, 7, 8];
-/// Write Exclusive, Registrants Only: what failover clusters use.
+/// Write Exclusive, Registrants Only, as used by failover clusters.
 pub const WE_RO: u8 = 5;
 
-/// What became of a command: nothing where GOOD.
+/// The result of a command as returned by [`verdict`]; `None` for GOOD.
 pub type Verdict = Option<(u8, u8, u8)>;
 
 impl Bench {
-    /// PERSISTENT RESERVE OUT to unit 1.
+    /// Sends PERSISTENT RESERVE OUT to LUN 1.
     pub fn out(&self, host: &Host, action: u8, kind: u8, key: u64, second: u64) -> Verdict {
         self.out_flagged(host, action, kind, key, second, 0)
     }
@@ -48,7 +48,7 @@ impl Bench {
         verdict(&self.send(host, 1, &[0x5F, action, kind, 0, 0, 0, 0, 0, 24, 0], &list))
     }
 
-    /// PERSISTENT RESERVE IN of unit 1.
+    /// Sends PERSISTENT RESERVE IN to LUN 1.
     pub fn read(&self, host: &Host, action: u8, allocation: u16) -> Result<Vec<u8>, Verdict> {
         let [high, low] = allocation.to_be_bytes();
         let answer = self.send(host, 1, &[0x5E, action, 0, 0, 0, 0, 0, high, low, 0], &[]);
@@ -58,7 +58,7 @@ impl Bench {
         }
     }
 
-    /// PRGENERATION and the keys registered.
+    /// Returns PRGENERATION and the registered keys.
     pub fn keys(&self, host: &Host) -> (u32, Vec<u64>) {
         let bytes = self.read(host, 0, 0x4000).unwrap();
         let generation = u32::from_be_bytes(bytes[..4].try_into().unwrap());
@@ -66,29 +66,29 @@ impl Bench {
         (generation, keys.collect())
     }
 
-    /// Key and type of the reservation.
+    /// Returns the key and type of the reservation.
     pub fn held(&self, host: &Host) -> Option<(u64, u8)> {
         let bytes = self.read(host, 1, 0x4000).unwrap();
         (bytes.len() > 8).then(|| (u64::from_be_bytes(bytes[8..16].try_into().unwrap()), bytes[21]))
     }
 
-    /// READ (10) of a block of unit 1.
+    /// Reads one block of LUN 1 with READ (10).
     pub fn try_read(&self, host: &Host) -> Verdict {
         verdict(&self.send(host, 1, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[]))
     }
 
-    /// WRITE (10) of a block of unit 1.
+    /// Writes one block of LUN 1 with WRITE (10).
     pub fn try_write(&self, host: &Host) -> Verdict {
         verdict(&self.send(host, 1, &[0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[0x5A; 512]))
     }
 }
 
-/// An operation of an NVMe host on unit 1.
+/// Executes an operation on LUN 1 as an NVMe host.
 pub fn nvme(bench: &Bench, host: u8, operation: Operation) -> Result<(), ashlar_env::VolumeError> {
     block_on(bench.stores[0].execute(crate::scsi::testing::issuer(host), operation)).map(drop)
 }
 
-/// Whether it may: nothing, or a conflict.
+/// Returns the expected result: GOOD if `allowed`, else RESERVATION CONFLICT.
 pub fn may(allowed: bool) -> Verdict {
     if allowed { None } else { CONFLICT }
 }

@@ -1,4 +1,4 @@
-//! What libiscsi's suite expects of persistent reservations.
+//! Persistent reservation behaviour that libiscsi's test suite expects.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn register_and_read_it_back() {
     let host = bench.login("a");
     assert_eq!(bench.out(&host, REGISTER_AND_IGNORE, 0, 0, 0xABCD), None);
     assert_eq!(bench.keys(&host).1, [0xABCD]);
-    // Again without the key that is registered.
+    // Register again without supplying the current key.
     assert_eq!(bench.out(&host, REGISTER, 0, 0, 0xABCE), CONFLICT);
     assert_eq!(bench.out(&host, REGISTER, 0, 0xABCD, 0), None);
     assert_eq!(bench.keys(&host).1, []);
@@ -56,7 +56,7 @@ fn every_type_in_the_mask_can_be_reserved_and_released() {
 
 #[test]
 fn who_may_do_what_with_each_type() {
-    // Per type: a registered other reads, writes; one that is not registered reads, writes.
+    // Per type, for a non-holder: read and write while registered, then read and write while unregistered.
     for (kind, allowed) in [
         (1, [true, false, true, false]),
         (3, [false; 4]),
@@ -108,7 +108,7 @@ fn who_holds_when_the_one_that_reserved_leaves() {
         }
         assert_eq!(bench.out(&two, REGISTER, 0, 2, 0), None);
         for host in [&one, &two] {
-            assert_eq!(bench.attention(host, 1), None, "{kind}: nobody else is concerned");
+            assert_eq!(bench.attention(host, 1), None, "{kind}: no unit attention expected");
         }
     }
 }
@@ -135,7 +135,7 @@ fn preempt_without_a_reservation_removes_registrations() {
     assert_eq!(bench.out(&two, PREEMPT, 3, 2, 1), None);
     while bench.attention(&one, 1).is_some() {}
     assert_eq!(bench.keys(&one), (generation + 1, vec![2]));
-    assert_eq!(bench.out(&two, PREEMPT, 3, 2, 99), CONFLICT, "nobody has that key");
+    assert_eq!(bench.out(&two, PREEMPT, 3, 2, 99), CONFLICT, "the key is not registered");
     assert_eq!(bench.out(&two, PREEMPT, 3, 2, 0), Some((5, 0x26, 0)));
 }
 

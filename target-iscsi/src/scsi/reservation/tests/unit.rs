@@ -1,8 +1,8 @@
-//! RESERVE and RELEASE of the whole unit (SPC-2), and what others may do meanwhile.
+//! RESERVE and RELEASE (SPC-2), and the commands allowed to other nexuses during a reservation.
 
 use super::*;
 
-/// RESERVE or RELEASE, (6) or (10), of unit 1.
+/// Sends RESERVE or RELEASE, (6) or (10), to LUN 1.
 fn unit(bench: &Bench, host: &Host, opcode: u8) -> Verdict {
     verdict(&bench.send(host, 1, &[opcode, 0, 0, 0, 0, 0, 0, 0, 0, 0], &[]))
 }
@@ -44,7 +44,7 @@ fn it_ends_with_the_session() {
     assert_eq!(unit(&bench, &two, RESERVE_6), CONFLICT);
     bench.logout(one);
     assert_eq!(unit(&bench, &two, RESERVE_6), None);
-    // That of a session that ended before does not end with it.
+    // Ending a session does not release another session's reservation.
     let again = bench.login("a");
     assert_eq!(unit(&bench, &again, RESERVE_6), CONFLICT);
     bench.logout(again);
@@ -59,7 +59,7 @@ fn the_same_initiator_comes_back_before_its_old_session_ends() {
     let new = bench.login("a");
     assert_eq!(unit(&bench, &new, RESERVE_6), None);
     bench.logout(old);
-    assert_eq!(bench.try_write(&bench.login("b")), CONFLICT, "the new session has it");
+    assert_eq!(bench.try_write(&bench.login("b")), CONFLICT, "the new session holds the reservation");
     bench.logout(new);
     assert_eq!(bench.try_write(&bench.login("b")), None);
 }
@@ -90,11 +90,11 @@ fn persistent_reservations_and_those_of_the_unit_keep_out_of_each_others_way() {
         assert_eq!(unit(&bench, host, RESERVE_6), CONFLICT);
     }
     bench.out(&one, RESERVE, WE_RO, 1, 0);
-    // CRH: for those who share in the reservation nothing happens.
+    // CRH: both commands are no-ops for a nexus that has access under the persistent reservation.
     assert_eq!((unit(&bench, &one, RESERVE_6), unit(&bench, &one, RELEASE_6)), (None, None));
     assert_eq!((unit(&bench, &two, RESERVE_6), unit(&bench, &two, RELEASE_6)), (CONFLICT, CONFLICT));
     bench.logout(one);
-    assert_eq!(bench.held(&two), Some((1, WE_RO)), "a persistent one stays");
+    assert_eq!(bench.held(&two), Some((1, WE_RO)), "a persistent reservation survives logout");
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn third_parties_and_extents_are_refused() {
 fn mode_select_changes_nothing_where_it_is_not_permitted() {
     let bench = Bench::new();
     let (one, two) = (bench.login("a"), bench.login("b"));
-    // The control mode page as it is, with SWP.
+    // The current Control mode page, with SWP set.
     let page = bench.send(&one, 1, &[0x1A, 8, 0x0A, 0, 0xFF, 0], &[]).data.gather().to_vec();
     let mut list = page.clone();
     list[..4].fill(0);
@@ -122,5 +122,5 @@ fn mode_select_changes_nothing_where_it_is_not_permitted() {
     assert_eq!(verdict(&bench.send(&two, 1, &select, &list)), CONFLICT);
     assert_eq!(bench.try_write(&one), None);
     assert_eq!(verdict(&bench.send(&one, 1, &select, &list)), None);
-    assert_eq!(bench.try_write(&one), Some((7, 0x27, 2)), "the page is taken now");
+    assert_eq!(bench.try_write(&one), Some((7, 0x27, 2)), "SWP is now in effect");
 }
