@@ -46,7 +46,10 @@ impl Arena {
     /// Asserts that the data is unmodified and that the unit still serves commands.
     fn unharmed(self) {
         for store in &self.bench.stores {
-            assert!(store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)), "the unit was modified");
+            assert!(
+                store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)),
+                "the unit was modified"
+            );
         }
         assert_eq!(self.send(1, &[0; 6], &[]), None);
     }

@@ -1,4 +1,4 @@
-//! From a command to its data: what is fetched, into what, and when it is asked for.
+//! Command admission: allocates Data-Out buffers and decides when to send R2Ts.
 
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::clock::Instant;
@@ -14,31 +14,32 @@ use crate::login::parameters::Parameters;
 use crate::scsi::{Answer, Data, Status};
 use crate::wire::NO_TAG;
 
-/// Up to so many bytes of a session's data on their way, a command gets room for all of its data as soon as the first
-/// come; beyond, for what comes unasked, and for all of it when it is asked for.
+/// While a session's Data-Out buffers total at most this many bytes, a command gets buffers for its whole
+/// transfer on arrival. Above that, it gets them for its unsolicited data only, and for the rest with its
+/// first R2T.
 const EAGER_BYTES_MAX: usize = 8 << 20;
 
-/// Whether an admitted command may start.
+/// Tells whether an admitted command may start.
 #[derive(Debug)]
 pub enum Admission {
-    /// now: it takes no data
+    /// The command has no Data-Out and may start now.
     Ready,
-    /// when [`Event::Data`] comes
+    /// The command may start after [`Event::Data`].
     Waiting,
 }
 
 impl Session {
-    /// Fetches the data of a command that just arrived, which wants `wanted` bytes of them.
+    /// Admits a newly arrived command and starts receiving the `wanted` bytes of Data-Out that it needs.
     ///
     /// # Panics
-    /// If the command is not one that [`Event::Command`] named, or was admitted before.
+    /// If the command was not announced by [`Event::Command`], or has already been admitted.
     pub fn admit(&mut self, id: TaskId, wanted: u32, now: Instant) -> Admission {
         let immediate = match self.receive {
             Receive::Command { id: announced, len } if announced == id => len,
             _ => 0,
         };
         let task = self.tasks.get(id);
-        assert!(matches!(task.state, State::Arrived), "a command is admitted once");
+        assert!(matches!(task.state, State::Arrived), "a command must be admitted only once");
         let (out_bytes, unsolicited) = (task.request.out_bytes, task.unsolicited);
         let first_end = if unsolicited { self.first_burst(out_bytes) } else { immediate };
         let take = wanted.min(out_bytes);
@@ -59,7 +60,7 @@ impl Session {
         Admission::Waiting
     }
 
-    /// Finds room for what a command brings unasked, and lets it come.
+    /// Allocates buffers for a command's immediate and unsolicited data, and resumes receiving.
     fn make_room(&mut self, id: TaskId, now: Instant) {
         let (others, unasked) = (self.incoming_bytes, self.unasked_bytes);
         let Some(incoming) = self.tasks.incoming(id) else { return };
@@ -87,12 +88,12 @@ impl Session {
         }
     }
 
-    /// The data behind the command's header are taken from now on.
+    /// Resumes receiving after the command's header, starting with any immediate data.
     fn let_come(&mut self, id: TaskId, now: Instant) {
         let Receive::Command { id: announced, len } = self.receive else {
-            unreachable!("a command is at hand while it gets its room")
+            unreachable!("the receiver is paused at a command while its buffers are allocated")
         };
-        assert_eq!(announced, id, "the command at hand gets its room");
+        assert_eq!(announced, id, "buffers must be allocated for the current command");
         let unsolicited = self.tasks.get(id).unsolicited;
         self.times.data_since = Some(now);
         if len > 0 {
@@ -103,7 +104,7 @@ impl Session {
         }
     }
 
-    /// A PDU's data have gone to a command; `ends` says that their sequence is over.
+    /// Handles the end of a data segment for a command. `ends` is true if the PDU ends its sequence.
     pub(super) fn data_pdu_ended(&mut self, id: TaskId, ends: bool, now: Instant) {
         let burst = self.parameters.burst_bytes;
         let Some(incoming) = self.tasks.incoming(id) else { return };
@@ -129,7 +130,7 @@ impl Session {
     fn data_complete(&mut self, id: TaskId, now: Instant) {
         let task = self.tasks.get_mut(id);
         let State::Incoming(incoming) = std::mem::replace(&mut task.state, State::Executing) else {
-            unreachable!("data are complete for a command that receives")
+            unreachable!("only a command that is receiving can complete its Data-Out")
         };
         task.r2ts = incoming.r2t_sn;
         self.data_are_here(id, incoming.store.len(), incoming.unasked);
@@ -137,12 +138,12 @@ impl Session {
         self.request_waiting(now);
     }
 
-    /// Ends a command whose data are on their way; those that still come are dropped.
+    /// Fails a command that is still receiving Data-Out. Any further data for it is discarded.
     pub(super) fn fail(&mut self, id: TaskId, answer: Answer, now: Instant) {
         self.end(id, answer, now);
     }
 
-    /// Sends the R2Ts for which there is room.
+    /// Sends R2Ts for the waiting commands, as long as buffers are available.
     pub(super) fn request_waiting(&mut self, now: Instant) {
         while let Some(id) = self.next_waiting() {
             let Some(incoming) = self.tasks.incoming(id) else { return };
@@ -158,11 +159,12 @@ impl Session {
         }
     }
 
-    /// The oldest command that waits for its R2T, unless others have all the memory there may be.
+    /// Returns the oldest command that waits for an R2T, unless other commands have used up the memory
+    /// budget.
     fn next_waiting(&self) -> Option<TaskId> {
         let &id = self.waiting.front()?;
         let State::Incoming(incoming) = &self.tasks.get(id).state else {
-            unreachable!("commands wait in one state")
+            unreachable!("a command that waits for an R2T is in state Incoming")
         };
         let others = self.incoming_bytes - incoming.store.len();
         let fits = others + incoming.take as usize <= RECEIVING_BYTES_MAX;
@@ -170,15 +172,15 @@ impl Session {
         (self.phase == Phase::Full && may_ask()).then_some(id)
     }
 
-    /// Whether data are on their way that were asked for: where none are, the next command whose turn has come must be
-    /// asked for its own, whatever those behind it hold.
+    /// Returns true if any R2T is outstanding. If none is, the next enabled command must get its R2T
+    /// regardless of the memory held by later commands, or the session would deadlock.
     fn is_any_asked(&self) -> bool {
         self.tasks
             .iter()
             .any(|(_, task)| matches!(&task.state, State::Incoming(incoming) if incoming.ttt != NO_TAG))
     }
 
-    /// Gives a command room for all of its data.
+    /// Moves a command's data into `whole`, which is large enough for the entire transfer.
     fn widen(&mut self, id: TaskId, mut whole: Store) {
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let old = std::mem::take(&mut incoming.store);
@@ -189,7 +191,7 @@ impl Session {
         self.incoming_bytes = self.incoming_bytes - held + grown;
     }
 
-    /// RFC 7143, section 11.8: asks the front of those that wait for its data.
+    /// Dequeues the first waiting command, `id`, and solicits its data (RFC 7143, section 11.8).
     fn send_r2t(&mut self, id: TaskId, now: Instant) {
         self.waiting.pop_front();
         self.times.starving_since = None;
@@ -199,7 +201,7 @@ impl Session {
         self.ask(id, now);
     }
 
-    /// Sends a command that has room for all of its data as many R2Ts as it may have.
+    /// Sends as many R2Ts as MaxOutstandingR2T allows. The command must have buffers for its entire transfer.
     fn ask(&mut self, id: TaskId, now: Instant) {
         let (lun, tag) = (self.tasks.get(id).request.lun, self.tasks.tag(id));
         let Parameters { burst_bytes, r2ts, .. } = self.parameters;
@@ -212,7 +214,7 @@ impl Session {
         }
     }
 
-    /// The size of the buffer that the oldest waiting command needs, while reading or an R2T depends on it.
+    /// Returns the size in bytes of the buffer that receiving or the next R2T is waiting for, if any.
     #[must_use]
     pub fn wants_buffer(&self) -> Option<usize> {
         let id = self.starving.or_else(|| self.next_waiting())?;
@@ -221,13 +223,13 @@ impl Session {
         Some(MAX_BYTES.min(all as usize))
     }
 
-    /// Where to get that buffer.
+    /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
         if self.starving.is_some() { &self.pressing_buffers } else { &self.buffers }
     }
 
-    /// Hands over the buffer that [`Self::wants_buffer`] asked for.
+    /// Supplies the buffer that [`Self::wants_buffer`] requested.
     pub fn give_buffer(&mut self, buf: BufMut, now: Instant) {
         if self.wants_buffer() != Some(buf.len()) {
             return;
@@ -248,7 +250,7 @@ impl Session {
             Store::try_new(&self.buffers, take)
         };
         let Some(whole) = whole else {
-            // More than one buffer at once cannot be waited for.
+            // The session cannot wait for several buffers at once.
             return self.fail(id, Answer { status: Status::Busy, sense: None, data: Data::None }, now);
         };
         self.widen(id, whole);
@@ -256,7 +258,8 @@ impl Session {
         self.request_waiting(now);
     }
 
-    /// The oldest command has waited for memory long enough: others may get it whose commands are nearer to their end.
+    /// Fails the oldest waiting command with BUSY after its wait for memory has timed out. This leaves the
+    /// memory to commands that are closer to completion.
     pub(super) fn give_up_waiting(&mut self, now: Instant) {
         self.times.starving_since = None;
         if let Some(&id) = self.waiting.front() {

@@ -1,4 +1,4 @@
-//! PDUs on their way: headers in one arena, and the order of headers and data.
+//! A batch of outgoing PDUs: an arena for the headers, and the sequence of header and data slices.
 
 use std::io::IoSlice;
 
@@ -11,7 +11,7 @@ use crate::wire::padding;
 pub(super) struct Batch {
     heads: Vec<u8>,
     slices: Vec<Slice>,
-    /// The first slice that is not sent, and how much of it is.
+    /// The index of the first unsent slice; `sent` bytes of that slice have been sent.
     at: usize,
     sent: usize,
     bytes_left: usize,
@@ -42,7 +42,7 @@ impl Batch {
         self.slices.len()
     }
 
-    /// A header, and its digest where there is one.
+    /// Appends a header, followed by its digest if `digest` is set.
     pub fn header(&mut self, bytes: &[u8], digest: bool) {
         self.plain(bytes);
         if digest {
@@ -50,19 +50,20 @@ impl Batch {
         }
     }
 
-    /// A data segment in one piece of ordinary memory.
+    /// Appends a complete data segment by copying it into the arena.
     pub fn segment(&mut self, bytes: &[u8], digest: bool) {
         self.plain(bytes);
         self.end_segment(bytes.len(), if digest { crc32c(bytes) } else { 0 }, digest);
     }
 
-    /// A piece of a data segment.
+    /// Appends part of a data segment without copying.
     pub fn data(&mut self, data: Buf) {
         self.bytes_left += data.len();
         self.slices.push(Slice::Data(data));
     }
 
-    /// What follows `len` bytes of data, whose CRC is `crc`: padding, and the digest of both.
+    /// Ends a data segment of `len` bytes with CRC `crc`: appends the padding and the digest, which covers
+    /// both.
     pub fn end_segment(&mut self, len: usize, crc: u32, digest: bool) {
         let pad = &[0; 3][..padding(len)];
         self.plain(pad);
@@ -77,7 +78,7 @@ impl Batch {
             return;
         }
         let start = self.heads.len();
-        // law: allows extend_from_slice, because the data of commands are never sent this way
+        // law: allows extend_from_slice, because command data never takes this path
         self.heads.extend_from_slice(bytes);
         self.bytes_left += bytes.len();
         match self.slices.last_mut() {
@@ -98,7 +99,7 @@ impl Batch {
     }
 
     pub fn advance(&mut self, mut n: usize) {
-        assert!(n <= self.bytes_left, "no more is sent than there was");
+        assert!(n <= self.bytes_left, "cannot send more bytes than the batch holds");
         self.bytes_left -= n;
         while n > 0 {
             let left = self.slices[self.at].bytes(&self.heads).len() - self.sent;
@@ -108,7 +109,7 @@ impl Batch {
             }
             n -= left;
             self.sent = 0;
-            // Gives the data's buffer back at once.
+            // Release the data buffer immediately.
             self.slices[self.at] = Slice::Head { start: 0, end: 0 };
             self.at += 1;
         }

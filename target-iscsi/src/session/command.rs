@@ -15,9 +15,9 @@ use crate::wire::request::ScsiCommand;
 use crate::wire::response::RejectReason;
 
 impl Session {
-    /// The header of a command, and its additional `segments`; `len` bytes of data follow.
+    /// Handles a SCSI Command header with additional header `segments`. `len` bytes of immediate data follow.
     pub(super) fn command(&mut self, len: u32, segments: &[u8], now: Instant) {
-        let pdu = ScsiCommand::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = ScsiCommand::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if !self.in_window(pdu.cmd_sn.get()) {
             return self.discard(len);
         }
@@ -35,7 +35,7 @@ impl Session {
         let (reads, writes) = (pdu.flags & ScsiCommand::READ != 0, pdu.flags & ScsiCommand::WRITE != 0);
         let (expected, goes_on) = (pdu.expected_bytes.get(), pdu.flags & FINAL == 0);
         let tag = pdu.itt.get();
-        // A command that reads and one that moves nothing may not be followed by data.
+        // Only a write may be followed by Data-Out PDUs.
         if tag == NO_TAG || reads && writes || expected > 0 && !reads && !writes || goes_on && !writes {
             return Err(RejectReason::InvalidField);
         }
@@ -83,12 +83,12 @@ impl Session {
         Ok(())
     }
 
-    /// How much of a command's data may come unasked.
+    /// Returns the maximum unsolicited bytes for a command whose expected transfer length is `expected`.
     pub(super) fn first_burst(&self, expected: u32) -> u32 {
         self.parameters.first_burst_bytes.min(expected)
     }
 
-    /// Sections 11.3.4 and 13.11: data that come with a command.
+    /// Validates the length of the immediate data (RFC 7143, sections 11.3.4 and 13.11).
     fn check_immediate_data(&self, len: u32, expected: u32, writes: bool) -> Result<(), RejectReason> {
         let allowed = if writes && self.parameters.immediate_data { self.first_burst(expected) } else { 0 };
         if len > allowed { Err(RejectReason::ProtocolError) } else { Ok(()) }

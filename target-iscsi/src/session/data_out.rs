@@ -12,11 +12,12 @@ use crate::wire::NO_TAG;
 use crate::wire::request::DataOut;
 
 impl Session {
-    /// The header of a Data-Out PDU; `len` bytes of data follow. Data of a task that is not there, or has all it wants,
-    /// pass: the initiator may have sent them before it heard of the task's end. The LUN field says nothing: Windows
-    /// gets it wrong.
+    /// Handles a Data-Out header; `len` bytes of data follow.
+    ///
+    /// Data for an unknown task, or for one that needs no more, is discarded: the initiator may have sent it
+    /// before it saw the task complete. The LUN field is ignored, because Windows sets it incorrectly.
     pub(super) fn data_out(&mut self, len: u32, now: Instant) {
-        let pdu = DataOut::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = DataOut::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         let Some(id) = self.task_of(&pdu) else { return self.pass(len) };
         let Some(incoming) = self.tasks.incoming(id) else { return self.pass(len) };
         match incoming.check(&pdu) {
@@ -42,13 +43,13 @@ impl Session {
     fn task_of(&self, pdu: &DataOut) -> Option<TaskId> {
         let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
         let id = if ttt == NO_TAG { self.tasks.find(tag) } else { self.tasks.at((ttt >> 16) as u16, tag) };
-        // A transfer tag that was never given, for a task that is there: the task has to know.
+        // An invalid target transfer tag for an existing task must fail that task.
         let id = id.or_else(|| self.tasks.find(tag))?;
         matches!(self.tasks.get(id).state, State::Incoming(_)).then_some(id)
     }
 }
 
-/// ABORTED COMMAND with the additional sense that section 11.4.7.2 gives, in fixed format.
+/// Builds ABORTED COMMAND in fixed format, with the additional sense from RFC 7143, section 11.4.7.2.
 fn broken(wrong: Wrong) -> Answer {
     let (asc, ascq) = match wrong {
         // WRITE ERROR - UNEXPECTED UNSOLICITED DATA

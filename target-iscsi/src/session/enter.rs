@@ -1,4 +1,4 @@
-//! Login on the connection: requests to the login machine, its verdicts into responses.
+//! The login phase: passes Login Requests to the login state machine and turns its verdicts into responses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,10 +22,10 @@ pub(super) struct Entering {
     login: Login,
     failure_delay: Duration,
     begun: bool,
-    /// The last response, which waits for the session to be registered, or for its time.
+    /// The final response, held until the session is registered.
     held: Option<Response>,
     refused: LoginStatus,
-    /// Whether [`Event::Refused`] was given.
+    /// True once [`Event::Refused`] has been emitted.
     told: bool,
 }
 
@@ -43,10 +43,10 @@ impl Entering {
 }
 
 impl Session {
-    /// A login request is here, with its data.
+    /// Handles a complete Login Request.
     pub(super) fn login_request(&mut self, data: &[u8], now: Instant) {
         let Some(mut entering) = self.entering.take() else { return };
-        let header = request::Login::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let header = request::Login::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if !std::mem::replace(&mut entering.begun, true) {
             self.window = super::Window::new(header.cmd_sn.get(), self.depth);
         }
@@ -72,7 +72,7 @@ impl Session {
                 self.phase = Phase::Held;
                 self.times.refuse_at = Some(now.plus(entering.failure_delay));
                 self.entering = Some(entering);
-                // Now: the initiator may not wait for its answer.
+                // Report the failure now: the initiator may disconnect before the delayed response.
                 return self.tell_refused(status);
             }
         }
@@ -89,7 +89,7 @@ impl Session {
 
     fn push_login(&mut self, response: Response, tsih: u16, now: Instant) {
         let request =
-            request::Login::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+            request::Login::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         let mut header = login_response(&request);
         header.flags = response.flags;
         if tsih != 0 {
@@ -98,28 +98,28 @@ impl Session {
         self.push(Reply::Login { header, text: response.text }, now);
     }
 
-    /// Other parameters than the login alone gives are in force; to be called before [`Self::establish`].
+    /// Overrides the negotiated parameters. Must be called before [`Self::establish`].
     pub fn set_parameters(&mut self, parameters: Parameters) {
         self.parameters = parameters;
     }
 
-    /// The session is registered under `tsih`, not 0: the initiator is told, and may send commands.
+    /// Completes the login with the non-zero `tsih`: sends the final response and enters full feature phase.
     ///
     /// # Panics
-    /// If [`Event::LoggedIn`] did not come.
+    /// If [`Event::LoggedIn`] has not been emitted.
     pub fn establish(&mut self, tsih: u16, now: Instant) {
         if self.closed.is_some() {
             return;
         }
         let response = self.entering.take().and_then(|mut entering| entering.held.take());
-        self.push_login(response.expect("a login waits for its session"), tsih, now);
+        self.push_login(response.expect("establish requires a held login response"), tsih, now);
         self.sender.established(&self.parameters, self.depth.into());
         self.staging.grow(if self.discovery { STAGING_BYTES_DISCOVERY } else { STAGING_BYTES });
         self.phase = Phase::Full;
         self.times.established(now);
     }
 
-    /// Login fails with this status; the connection ends.
+    /// Fails the login with `status` and closes the connection.
     pub fn refuse(&mut self, status: LoginStatus, now: Instant) {
         if self.closed.is_none() {
             self.tell_refused(status);
@@ -127,10 +127,10 @@ impl Session {
         self.end_login(status, Vec::new(), now);
     }
 
-    /// The initiator is to log in at `address` instead; the connection ends.
+    /// Redirects the initiator to `address` and closes the connection.
     fn redirect(&mut self, address: SocketAddr, now: Instant) {
         let mut text = Vec::new();
-        // Without a portal group tag here (RFC 7143, section 13.8).
+        // A redirect omits the portal group tag (RFC 7143, section 13.8).
         text::push(&mut text, "TargetAddress", &address.to_string());
         self.end_login(LoginStatus::MovedTemporarily, text, now);
     }
@@ -140,20 +140,20 @@ impl Session {
             return;
         }
         let request =
-            request::Login::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+            request::Login::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         let mut header = login_response(&request);
         header.status = U16::new(status as u16);
         self.push(Reply::Login { header, text }, now);
         self.close(Closed::Refused, now);
     }
 
-    /// When the initiator is told that its secret is wrong; `None` when it is not, or was told.
+    /// Returns the time at which a delayed authentication failure is sent, or `None` if none is pending.
     #[must_use]
     pub fn refuses_at(&self) -> Option<Instant> {
         self.times.refuse_at
     }
 
-    /// The time has come to tell of a wrong secret.
+    /// Sends the delayed authentication failure.
     pub(super) fn refuse_now(&mut self, now: Instant) {
         let status = self.entering.as_ref().map_or(LoginStatus::InitiatorError, |entering| entering.refused);
         self.refuse(status, now);

@@ -1,49 +1,51 @@
-//! The Data-Out of one command (RFC 7143, sections 4.2.5.2 and 11.7): with the command, behind it, and asked for.
+//! The Data-Out of one command: immediate, unsolicited and solicited (RFC 7143, sections 4.2.5.2 and 11.7).
 
 use super::store::Store;
 use crate::wire::NO_TAG;
 use crate::wire::bhs::FINAL;
 use crate::wire::request::DataOut;
 
-/// Data on their way to the target. One sequence is open at a time: the unsolicited one, then one R2T after the other, in
-/// order (DataSequenceInOrder), of which several may have been sent.
+/// The receive state of a command's Data-Out. One sequence is open at a time: first the unsolicited one, then
+/// one per R2T in order (DataSequenceInOrder). Several R2Ts may be outstanding.
 pub(super) struct Incoming {
     pub store: Store,
-    /// How many bytes are wanted.
+    /// The number of bytes to keep.
     pub take: u32,
     /// The offset of the next byte.
     pub at: u32,
-    /// Where the open sequence ends, or must end at the latest.
+    /// The end offset of the open sequence; an upper bound if it is unsolicited.
     pub burst_end: u32,
-    /// Unsolicited data are still to come.
+    /// True while the unsolicited sequence is open.
     pub unsolicited: bool,
-    /// Bytes for which there had to be room unasked; 0 once more is asked for.
+    /// Bytes charged to the session's unsolicited budget; 0 after the first R2T.
     pub unasked: usize,
-    /// The number of the next PDU of the sequence.
+    /// The next expected DataSN.
     data_sn: u32,
-    /// The tag of the R2T that is open.
+    /// The target transfer tag of the open R2T.
     pub ttt: u32,
-    /// R2Ts that were sent and come after the open one.
+    /// The number of outstanding R2Ts after the open one.
     queued: u32,
-    /// Where what was asked for ends.
+    /// The end offset of all solicited data.
     asked_end: u32,
-    /// The number of the next R2T.
+    /// The next R2TSN.
     pub r2t_sn: u32,
-    /// The command is not to be executed for want of memory: it is ended when the initiator has sent what it began.
+    /// True if no memory was available. The command fails with BUSY once its unsolicited data has been
+    /// drained.
     pub starved: bool,
 }
 
-/// What is wrong with a Data-Out PDU.
+/// A protocol error in a Data-Out PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wrong {
-    /// nobody asked for it
+    /// The PDU belongs to no open sequence.
     Unexpected,
-    /// it is not the next of its sequence, or beyond its end, or F is where it must not be
+    /// The PDU is out of order, exceeds its sequence, or has the wrong F bit.
     Sequence,
 }
 
 impl Incoming {
-    /// The data that come with a command are `immediate` bytes; with `unsolicited`, more follow until `first_end`.
+    /// Creates the state for a command with `immediate` bytes of immediate data. If `unsolicited` is set,
+    /// unsolicited Data-Out follows up to offset `first_end`.
     pub fn new(store: Store, take: u32, immediate: u32, unsolicited: bool, first_end: u32) -> Self {
         let burst_end = if unsolicited { first_end } else { immediate };
         Self {
@@ -62,7 +64,7 @@ impl Incoming {
         }
     }
 
-    /// Checks a header, and notes that its sequence goes on. Whether the sequence ends with it.
+    /// Validates a Data-Out header and advances DataSN. Returns true if the PDU ends its sequence.
     pub fn check(&mut self, pdu: &DataOut) -> Result<bool, Wrong> {
         let len = pdu.length.data_bytes();
         let is_final = pdu.flags & FINAL != 0;
@@ -73,7 +75,7 @@ impl Incoming {
         let end = u64::from(pdu.offset.get()) + u64::from(len);
         let at_end = end == u64::from(self.burst_end);
         let in_order = pdu.data_sn.get() == self.data_sn && pdu.offset.get() == self.at;
-        // Unsolicited data may end early; what was asked for may not.
+        // An unsolicited sequence may end early; a solicited one may not.
         let ends_right = is_final == at_end || is_final && self.unsolicited;
         if !in_order || end > u64::from(self.burst_end) || !ends_right {
             return Err(Wrong::Sequence);
@@ -82,7 +84,7 @@ impl Incoming {
         Ok(is_final)
     }
 
-    /// The open sequence is over; the next that was asked for, of up to `burst_bytes`, is open.
+    /// Closes the open sequence and opens that of the next outstanding R2T, of up to `burst_bytes`.
     pub fn close_burst(&mut self, burst_bytes: u32) {
         self.unsolicited = false;
         if self.queued == 0 {
@@ -95,28 +97,28 @@ impl Incoming {
         self.burst_end = self.asked_end.min(self.burst_end + burst_bytes);
     }
 
-    /// Whether a sequence is open.
+    /// Returns true if a sequence is open.
     pub fn is_open(&self) -> bool {
         self.unsolicited || self.ttt != NO_TAG
     }
 
-    /// Whether all that is wanted is here.
+    /// Returns true if all needed data has been received.
     pub fn is_whole(&self) -> bool {
         self.at >= self.take
     }
 
-    /// Whether one more R2T may be sent, of `r2ts_max` at a time.
+    /// Returns true if another R2T may be sent, with at most `r2ts_max` outstanding.
     pub fn may_ask(&self, r2ts_max: u32) -> bool {
         let sent = if self.ttt == NO_TAG { 0 } else { 1 + self.queued };
         !self.unsolicited && sent < r2ts_max && (sent == 0 || self.asked_end < self.take)
     }
 
-    /// Asks for the next sequence, for the command in `slot`.
+    /// Solicits the next sequence for the command in `slot`, and returns the fields of its R2T.
     pub fn ask(&mut self, slot: u16, burst_bytes: u32) -> Asked {
         let first = !self.is_open();
         let offset = if first { self.at } else { self.asked_end };
         let bytes = burst_bytes.min(self.take - offset);
-        assert!(bytes > 0, "data are asked for while some are missing");
+        assert!(bytes > 0, "an R2T must request at least one byte");
         let (number, ttt) = (self.r2t_sn, tag(slot, self.r2t_sn));
         self.r2t_sn += 1;
         self.asked_end = offset + bytes;
@@ -129,7 +131,7 @@ impl Incoming {
     }
 }
 
-/// What an R2T says.
+/// The fields of an R2T.
 pub(super) struct Asked {
     pub ttt: u32,
     pub number: u32,
@@ -137,7 +139,7 @@ pub(super) struct Asked {
     pub bytes: u32,
 }
 
-/// The target transfer tag of a command's R2T: by it, its data find the command without a search.
+/// Builds the target transfer tag of an R2T. It encodes the task's slot, so that Data-Out needs no search.
 fn tag(slot: u16, number: u32) -> u32 {
     u32::from(slot) << 16 | number & 0xFFFF
 }

@@ -1,8 +1,9 @@
 //! Task management (RFC 7143, section 11.5).
 //!
-//! An operation of a volume goes on to its end, and a command that was aborted must not take effect once the initiator
-//! has been told so. So the answer to a function waits until the operations of the commands concerned have ended; they
-//! get no response. Commands that still wait for data end at once.
+//! A volume operation always runs to completion, and an aborted command must not take effect after the
+//! initiator has seen the abort complete. The task management response therefore waits for the operations of
+//! the affected commands, which get no response of their own. Commands still waiting for Data-Out are aborted
+//! immediately.
 
 use ashlar_env::clock::Instant;
 use zerocopy::{FromBytes, IntoBytes};
@@ -16,27 +17,27 @@ use crate::wire::bhs::FINAL;
 use crate::wire::request::{TaskManagement, function};
 use crate::wire::response::{RejectReason, TmfStatus};
 
-/// Tasks whose end somebody waits for.
+/// The tasks that a task management function is waiting for.
 pub(super) struct Drain {
     whom: Whom,
     tasks: Vec<TaskId>,
 }
 
 enum Whom {
-    /// The initiator: the function's tag, and its answer once it is known.
+    /// This session's function: its task tag, and its response once known.
     Initiator { tag: u32, status: Option<TmfStatus> },
-    /// Another session's function.
+    /// Another session's function, by job number.
     Other(u64),
 }
 
-/// A CmdSN so far behind or ahead belongs to no task of this session.
+/// A RefCmdSN at least this far from ExpCmdSN cannot belong to a task of this session.
 const PLAUSIBLE: u32 = 1 << 16;
 
 const ABORTED: Answer = Answer { status: Status::TaskAborted, sense: None, data: Data::None };
 
 impl Session {
     pub(super) fn task_management(&mut self, now: Instant) {
-        let pdu = TaskManagement::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = TaskManagement::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if !self.in_window(pdu.cmd_sn.get()) {
             return;
         }
@@ -75,25 +76,26 @@ impl Session {
             }
             return;
         }
-        // A task that has ended, or never came (section 11.6.1): to deny it makes some initiators reset the target.
+        // The task has completed or never arrived (section 11.6.1). Some initiators reset the target if they
+        // get "Task does not exist".
         let back = self.window.expected().wrapping_sub(pdu.referenced_cmd_sn.get());
         let was_there = referenced != tag && (back < PLAUSIBLE || back.wrapping_neg() < PLAUSIBLE);
         self.answer(tag, if was_there { TmfStatus::Complete } else { TmfStatus::NoTask }, now);
     }
 
-    /// Whether the command must not begin: what to complete it with instead.
+    /// Returns the completion to use instead of executing the command, if it was aborted before it started.
     #[must_use]
     pub fn halted(&self, id: TaskId) -> Option<Answer> {
         let task = self.tasks.get(id);
         match (task.aborted, task.cleared) {
-            // Nobody hears of it.
+            // A placeholder: no response is sent for an aborted task.
             (true, _) => Some(Answer::good(Data::None)),
             (false, true) => Some(ABORTED),
             (false, false) => None,
         }
     }
 
-    /// The execution of a command begins.
+    /// Marks a command as started.
     pub fn begin(&mut self, id: TaskId) {
         self.tasks.get_mut(id).begun = true;
         self.let_go(id);
@@ -103,7 +105,7 @@ impl Session {
         self.tasks.iter().filter(|(_, task)| concerns(task)).map(|(id, _)| id).collect()
     }
 
-    /// Aborts tasks for a function, whose answer waits for them.
+    /// Aborts `tasks` for the function with tag `tag`. Its response waits for those that are executing.
     fn abort(&mut self, tag: u32, status: Option<TmfStatus>, mut tasks: Vec<TaskId>, now: Instant) {
         tasks.retain(|&id| {
             let executes = matches!(self.tasks.get(id).state, State::Executing);
@@ -118,21 +120,22 @@ impl Session {
         self.settle(now);
     }
 
-    /// Drops a task that does not execute yet, without a response.
+    /// Drops a task that is not executing yet, without a response.
     fn drop_unready(&mut self, id: TaskId, now: Instant) {
         self.events.retain(|event| !matches!(event, Event::Command(of) if *of == id));
         self.release(id);
         self.task_gone(id, now);
     }
 
-    /// Drops all tasks that do not execute yet: the initiator has logged out.
+    /// Drops all tasks that are not executing yet, on logout.
     pub(super) fn abort_unready(&mut self, now: Instant) {
         for id in self.select(|task| !matches!(task.state, State::Executing)) {
             self.drop_unready(id, now);
         }
     }
 
-    /// What concerned others than this session is done, or there was no such unit: the function may be answered.
+    /// Sets the response to a function once its effects outside this session are complete, or its unit was
+    /// not found. The response is sent when this session's affected tasks have finished too.
     pub fn finish_management(&mut self, tag: u32, status: TmfStatus, now: Instant) {
         for drain in &mut self.drains {
             if let Whom::Initiator { tag: of, status: answer @ None } = &mut drain.whom
@@ -145,8 +148,9 @@ impl Session {
         self.settle(now);
     }
 
-    /// Another session's function concerns this session's tasks: those for which `concerns` says so of their LUN. What
-    /// has not begun ends with TASK ABORTED; [`Event::Quiet`] comes when what executes has ended as usual.
+    /// Quiesces the tasks whose LUN matches `concerns`, for another session's task management function. Tasks
+    /// that have not started complete with TASK ABORTED. [`Event::Quiesced`] follows once the others have
+    /// completed normally.
     pub fn quiet(&mut self, job: u64, concerns: impl Fn(u64) -> bool, now: Instant) {
         let mut tasks = self.select(|task| concerns(task.request.lun));
         tasks.retain(|&id| match &self.tasks.get(id).state {
@@ -159,14 +163,14 @@ impl Session {
                 self.fail(id, ABORTED, now);
                 false
             }
-            // Not even admitted: it comes after the function.
+            // Not admitted yet, so it is ordered after the function.
             State::Arrived | State::Free => false,
         });
         self.drains.push(Drain { whom: Whom::Other(job), tasks });
         self.settle(now);
     }
 
-    /// A task ended: whoever waits for it is told.
+    /// Advances the functions, R2Ts and logout that were waiting for task `id` to end.
     pub(super) fn task_gone(&mut self, id: TaskId, now: Instant) {
         if !self.drains.is_empty() {
             self.drains.iter_mut().for_each(|drain| drain.tasks.retain(|task| *task != id));
@@ -176,7 +180,7 @@ impl Session {
         self.maybe_logged_out(now);
     }
 
-    /// Answers what no task is waited for any more.
+    /// Completes the drains that have no tasks left.
     fn settle(&mut self, now: Instant) {
         let (done, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.drains).into_iter().partition(|drain| {

@@ -1,23 +1,34 @@
-//! One connection, which is one session, sans-IO (RFC 7143): bytes in, commands and data out; answers in, bytes out. It
-//! knows login, PDUs, digests, numbers and transfers, not what a SCSI command means.
+//! A sans-IO iSCSI session with a single connection (RFC 7143). It turns received bytes into commands and
+//! their Data-Out, and completions into bytes to send. It handles login, PDUs, digests, sequence numbers and
+//! data transfer, but does not interpret SCSI commands.
 //!
-//! The caller loops: fill [`Session::recv_slices`] and say so by [`Session::received`]; drain [`Session::next_event`];
-//! for each command call [`Session::admit`] with what it wants of the initiator; execute it when its data are here and its
-//! [`Session::turn`] has come, and [`Session::complete`] it; hand over buffers while [`Session::wants_buffer`] asks; send
-//! [`Session::send_slices`] and say so by [`Session::sent`]; call [`Session::handle_timeout`] at [`Session::deadline`].
+//! The caller runs this loop:
 //!
-//! **Memory.** Before login has succeeded a connection holds [`STAGING_BYTES_BEFORE_LOGIN`] for received bytes, and a
-//! text of 16 KiB at most. Afterwards: its staging buffer, about 300 bytes per command of the deepest queue seen, and
-//! pool buffers: for data that come unasked [`UNASKED_BYTES_MAX`] (or one command's), for all data on their
-//! way, or waiting for their command's turn, [`RECEIVING_BYTES_MAX`] (or one command's) beside these, and those of commands
-//! in execution or waiting to be sent; the caller sees to it that reads in execution and replies together have no more than
-//! [`SENDING_BYTES_MAX`]. Answers to texts and pings lie outside the pool: while [`ANSWERS_BYTES_MAX`] of them are unread, or
-//! [`SENDING_BYTES_DISCOVERY`] of anything in a discovery session, which anybody may have, no request is looked at. What all sessions of a host may have of the pool together is the pool's to say
-//! ([`ashlar_env::buf::Holder`]).
+//! * Receive into [`Session::recv_slices`] and report the length to [`Session::received`].
+//! * Drain [`Session::next_event`], and call [`Session::admit`] with each command's Data-Out length.
+//! * Execute a command once it has its data and [`Session::is_enabled`], then call [`Session::complete`].
+//! * Supply buffers while [`Session::wants_buffer`] requests them.
+//! * Send [`Session::send_slices`] and report the length to [`Session::sent`].
+//! * Call [`Session::handle_timeout`] at [`Session::deadline`].
 //!
-//! **Room is made or refused, never waited for while the initiator's data are in the way.** Data that come unasked lie
-//! in the stream before the data that other commands wait for. So if there is no buffer for them, reading stops only
-//! where no command of this session waits for data; otherwise the command ends with BUSY, and its data are dropped.
+//! **Memory.** Before login completes, a connection holds [`STAGING_BYTES_BEFORE_LOGIN`] of receive buffer
+//! and at most 16 KiB of text. Afterwards it holds its staging buffer, about 300 bytes per command at the
+//! peak queue depth, and these pool buffers:
+//!
+//! * up to [`UNSOLICITED_BYTES_MAX`] (or one command's data) for unsolicited data;
+//! * in addition, up to [`RECEIVING_BYTES_MAX`] (or one command's data) for Data-Out that is in flight or
+//!   whose command is dormant;
+//! * those of commands that are executing or waiting to be sent. The caller keeps executing reads and queued
+//!   replies within [`SENDING_BYTES_MAX`] together.
+//!
+//! Text and NOP-In responses are allocated outside the pool. Request processing pauses while more than
+//! [`TEXT_NOP_BYTES_MAX`] of them are unsent. A discovery session, which any peer may open, pauses at
+//! [`SENDING_BYTES_DISCOVERY`] of replies of any kind. The pool enforces the limit across all sessions of a
+//! host ([`ashlar_env::buf::Holder`]).
+//!
+//! **Deadlock avoidance.** Unsolicited data precedes, in the TCP stream, data that other commands are waiting
+//! for. If no buffer is available for it, receiving pauses only if no other command of this session is
+//! waiting for data. Otherwise the command fails with BUSY and its data is discarded.
 
 mod admit;
 mod batch;
@@ -69,51 +80,51 @@ use text::Texts;
 use timers::Times;
 use window::Window;
 
-/// Bytes that may be staged before login has succeeded: headers and some text.
+/// Staging buffer size in bytes before login completes: enough for headers and some text.
 pub const STAGING_BYTES_BEFORE_LOGIN: usize = 4096;
-/// Bytes staged in a discovery session.
+/// Staging buffer size in bytes of a discovery session.
 pub const STAGING_BYTES_DISCOVERY: usize = 8192;
-/// Bytes staged in a normal session: some 30 writes of 4 KiB by one system call.
+/// Staging buffer size in bytes of a normal session: about 30 writes of 4 KiB per system call.
 pub const STAGING_BYTES: usize = 128 << 10;
-/// Buffer bytes of commands whose data are on their way, at which the initiator is asked for no more.
+/// Limit in bytes on the buffers of commands with Data-Out in flight. Above it, no further R2Ts are sent.
 pub const RECEIVING_BYTES_MAX: usize = 16 << 20;
-/// Bytes of commands that came unasked while others of them are on their way or waited for: a command beyond ends with
-/// BUSY.
+/// Limit in bytes on the unsolicited data of commands that are still receiving or waiting. A command that
+/// would exceed it fails with BUSY.
 pub const UNASKED_BYTES_MAX: usize = 16 << 20;
-/// While more reply bytes than this wait to be sent, nothing further is taken. No read is started that would bring in
-/// more than this, beside what waits, unless it is the only one.
+/// Receiving pauses while more than this many reply bytes are unsent. A read is not started if its data plus
+/// the unsent bytes would exceed the limit, unless it is the only one.
 pub const SENDING_BYTES_MAX: usize = 4 << 20;
 
-/// The same of answers to texts and pings alone.
+/// Request processing pauses while more than this many bytes of Text and NOP-In responses are unsent.
 pub const ANSWERS_BYTES_MAX: usize = 256 << 10;
-/// The same of all replies in a discovery session.
+/// A discovery session pauses request processing while more than this many reply bytes are unsent.
 pub const SENDING_BYTES_DISCOVERY: usize = 16 << 10;
 
-/// The number of a command of this session, from its arrival to its completion.
+/// Identifies a command within its session, from arrival to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TaskId(pub u16);
 
-/// What happened.
+/// An event for the caller to handle.
 #[derive(Debug)]
 pub enum Event {
-    /// The initiator has logged in as far as the protocol goes: register the session, then call
-    /// [`Session::establish`] or [`Session::refuse`].
+    /// Login negotiation has succeeded. Register the session, then call [`Session::establish`] or
+    /// [`Session::refuse`].
     LoggedIn(Box<Established>),
-    /// Login is refused; the connection ends soon.
+    /// The login failed; the connection is about to close.
     Refused(Box<Refused>),
-    /// A command arrived, in the order of arrival: [`Session::request`].
+    /// A command arrived; see [`Session::request`]. Commands are announced in arrival order.
     Command(TaskId),
-    /// The data of an admitted command are here.
+    /// The Data-Out of an admitted command is complete.
     Data(TaskId, Data),
-    /// A command in execution was aborted: nobody waits for its end but a task management function. It need not take
-    /// effect any more.
+    /// An executing command was aborted and need not take effect. Only the task management function still
+    /// waits for it.
     Aborted(TaskId),
-    /// A task management function that concerns more than this session's tasks, which are dealt with: see
-    /// [`Session::finish_management`].
+    /// A task management function affects more than this session's tasks, which have been handled already.
+    /// See [`Session::finish_management`].
     Manage(Management),
-    /// What [`Session::quiet`] was asked for is done.
+    /// The [`Session::quiesce`] request with this job number has completed.
     Quiet(u64),
-    /// Nothing more will be received. Send what is left, then close.
+    /// Nothing more will be received. Send the remaining output, then close the connection.
     Closed(Closed),
 }
 
@@ -122,58 +133,59 @@ pub enum Event {
 pub struct Management {
     /// Its initiator task tag.
     pub tag: u32,
-    /// Which: [`crate::wire::request::function`].
+    /// The function code; see [`crate::wire::request::function`].
     pub function: u8,
     /// The logical unit.
     pub lun: u64,
 }
 
-/// Why a connection ends.
+/// The reason why a connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// the initiator closed it
+    /// The initiator closed the connection.
     ByInitiator,
-    /// the initiator logged out
+    /// The initiator logged out.
     LoggedOut,
-    /// login was refused
+    /// The login failed.
     Refused,
-    /// the initiator broke the protocol
+    /// The initiator violated the protocol.
     ProtocolError,
-    /// the initiator was too slow, or is gone
+    /// The initiator timed out.
     TimedOut,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Requests of login are taken.
+    /// Login Requests are being processed.
     Login,
-    /// The last response of login, good or bad, waits.
+    /// The final Login Response, success or failure, is being held back.
     Held,
     Full,
-    /// Tasks end before the logout is answered.
+    /// The Logout Response waits for the remaining tasks.
     LoggingOut {
         tag: u32,
     },
-    /// Nothing is received any more.
+    /// Nothing more is received.
     Closing,
 }
 
-/// See the module.
+/// The protocol state of one iSCSI connection. The module documentation describes how to drive it.
 pub struct Session {
     phase: Phase,
     buffers: BufPool,
-    /// The same for data that come unasked.
+    /// The pool handle for unsolicited data.
     pressing_buffers: BufPool,
     depth: u16,
     staging: Staging,
     receive: Receive,
-    /// Whether large data are expected, and for how many PDUs more if none come and none were asked for.
+    /// Non-zero while large data segments are expected. Counts down with each small PDU, unless large data
+    /// has been solicited.
     large: u8,
-    /// The header of the PDU at hand.
+    /// The header of the current PDU.
     current: Bhs,
-    /// PDUs that are here may not have been looked at, because of what is unread.
+    /// True if staged PDUs may be unprocessed because of send backpressure.
     held_back: bool,
-    /// Its data, where they are no command's.
+    /// The data segment of the current PDU, unless it is command data.
     collected: Vec<u8>,
     events: VecDeque<Event>,
     entering: Option<Box<Entering>>,
@@ -185,22 +197,22 @@ pub struct Session {
     tasks: Tasks,
     /// Commands that wait for a buffer before their R2T, oldest first.
     waiting: VecDeque<TaskId>,
-    /// The command whose unasked data have no room yet.
+    /// The command that is waiting for a buffer for its unsolicited data.
     starving: Option<TaskId>,
-    /// Bytes of the stores of commands whose data are not all here, or wait for their command's turn.
+    /// Buffer bytes of commands that are receiving Data-Out or are dormant.
     incoming_bytes: usize,
-    /// Bytes of commands in `incoming_bytes` that came unasked, while nothing more of them was asked for.
+    /// The part of `incoming_bytes` that is unsolicited data of commands without an R2T so far.
     unasked_bytes: usize,
     drains: Vec<Drain>,
     sender: Sender,
     closed: Option<Closed>,
     times: Times,
-    /// PDUs received since they were last asked for.
+    /// PDUs received since the last [`Self::take_pdu_counts`].
     received_pdus: u64,
 }
 
 impl Session {
-    /// A connection just accepted, at `local`.
+    /// Creates the session for a connection accepted at address `local`.
     #[must_use]
     pub fn new(
         limits: &Limits,
@@ -243,30 +255,30 @@ impl Session {
         }
     }
 
-    /// The command in execution or on its way.
+    /// Returns the request of an outstanding command.
     #[must_use]
     pub fn request(&self, id: TaskId) -> &Request {
         &self.tasks.get(id).request
     }
 
-    /// How many commands have arrived and are not completed.
+    /// Returns the number of commands that have arrived and not completed.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.tasks.len()
     }
 
-    /// The configuration changed.
+    /// Applies a new configuration.
     pub fn set_targets(&mut self, targets: Arc<Targets>) {
         self.texts.set_targets(targets);
     }
 
-    /// Whether nothing more is taken for now because replies wait to be sent.
+    /// Returns true if receiving should pause because too many replies are unsent.
     #[must_use]
     pub fn is_congested(&self) -> bool {
         self.pending_bytes() > SENDING_BYTES_MAX || self.is_unread()
     }
 
-    /// Whether the initiator is to read what it asked for before it is answered further.
+    /// Returns true if request processing must pause until the initiator has read earlier responses.
     fn is_unread(&self) -> bool {
         if self.discovery {
             self.pending_bytes() > SENDING_BYTES_DISCOVERY
@@ -275,30 +287,33 @@ impl Session {
         }
     }
 
-    /// Bytes of replies that wait to be sent.
+    /// Returns the number of unsent reply bytes.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.sender.pending_bytes()
     }
 
-    /// Whether [`Self::next_event`] has one that needs no further bytes.
+    /// Returns true if [`Self::next_event`] can make progress without receiving more bytes.
     #[must_use]
     pub fn has_events(&self) -> bool {
         !self.events.is_empty() || self.held_back && !self.is_unread()
     }
 
-    /// How many PDUs were received, and how many were made to be sent, since this was last asked.
+    /// Returns the numbers of PDUs received and of PDUs encoded for sending since the previous call.
     pub fn take_pdu_counts(&mut self) -> (u64, u64) {
         (std::mem::take(&mut self.received_pdus), self.sender.take_pdus())
     }
 
-    /// Ends a command. One that was aborted gets no response.
+    /// Completes a command. An aborted command gets no response.
     ///
     /// # Panics
-    /// If its data are still on their way.
+    /// If the command is still receiving Data-Out.
     pub fn complete(&mut self, id: TaskId, answer: Answer, now: Instant) {
         let state = &self.tasks.get(id).state;
-        assert!(!matches!(state, State::Incoming(_)), "a command completes after its data");
+        assert!(
+            !matches!(state, State::Incoming(_)),
+            "a command must not complete while it is receiving Data-Out"
+        );
         self.end(id, answer, now);
     }
 
@@ -321,7 +336,7 @@ impl Session {
         self.task_gone(id, now);
     }
 
-    /// Frees a task and whatever it has.
+    /// Frees a task and its resources.
     fn release(&mut self, id: TaskId) {
         self.receive.forget(id);
         if self.starving == Some(id) {
@@ -345,19 +360,19 @@ impl Session {
         self.sender.push(reply);
     }
 
-    /// Refuses the PDU at hand.
+    /// Rejects the current PDU.
     fn reject(&mut self, reason: RejectReason, now: Instant) {
         let header = Box::new(self.current);
         self.push(Reply::Reject { reason, header }, now);
     }
 
-    /// Refuses the PDU at hand, and ends the connection.
+    /// Rejects the current PDU and closes the connection.
     fn reject_and_close(&mut self, reason: RejectReason, now: Instant) {
         self.reject(reason, now);
         self.close(Closed::ProtocolError, now);
     }
 
-    /// Nothing is received from now on; what is to be sent still goes.
+    /// Stops receiving. Queued replies are still sent.
     fn close(&mut self, why: Closed, now: Instant) {
         if self.closed.is_some() {
             return;
@@ -369,14 +384,15 @@ impl Session {
         self.times.closing(now);
     }
 
-    /// Asks the initiator to log out within `seconds` (section 11.9.1, event 1).
+    /// Asks the initiator to log out within `seconds` (RFC 7143, section 11.9.1, event 1).
     pub fn ask_for_logout(&mut self, seconds: u16, now: Instant) {
         if self.phase == Phase::Full {
             self.push(Reply::Async { event: 1, seconds }, now);
         }
     }
 
-    /// Tells the initiator that the session ends (section 11.9.1, event 3), and receives nothing more.
+    /// Notifies the initiator that the session is being dropped (RFC 7143, section 11.9.1, event 3), and
+    /// stops receiving.
     pub fn end_session(&mut self, now: Instant) {
         if self.phase == Phase::Full {
             self.push(Reply::Async { event: 3, seconds: 0 }, now);
@@ -384,25 +400,26 @@ impl Session {
         self.close(Closed::ProtocolError, now);
     }
 
-    /// The bytes to send next, gathered into `slices`; returns how many slices. None are left when it is 0.
+    /// Fills `slices` with the next bytes to send. Returns the number of slices used; 0 if there is no
+    /// output.
     pub fn send_slices<'a>(&'a mut self, slices: &mut [std::io::IoSlice<'a>]) -> usize {
         let numbers = CommandNumbers { expected: self.window.expected(), last: self.window.last() };
         self.sender.gather(slices, numbers)
     }
 
-    /// Whether bytes wait to be sent.
+    /// Returns true if there are bytes to send.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.sender.has_pending()
     }
 
-    /// `n` bytes of [`Self::send_slices`] were sent.
+    /// Reports that `n` bytes of [`Self::send_slices`] were sent.
     pub fn sent(&mut self, n: usize, now: Instant) {
         self.sender.advance(n);
         self.times.unread_since = self.sender.has_pending().then_some(now);
     }
 
-    /// Whether all is over: nothing more is received and nothing is left to send.
+    /// Returns true once the session is closed and all output has been sent.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.closed.is_some() && !self.sender.has_pending()

@@ -1,15 +1,16 @@
-//! The order of commands by their task attributes (SAM-5, section 8.6): an ORDERED command begins when all that came
-//! before it have ended, and nothing that came after it begins before it has; HEAD OF QUEUE waits for nobody.
+//! Command ordering by task attribute (SAM-5, section 8.6). An ORDERED command is enabled when all earlier
+//! commands have completed, and later commands stay dormant until it has completed. HEAD OF QUEUE commands
+//! are always enabled.
 //!
-//! What counts is the order of arrival. A write has its place while its data are on their way, whatever is ready to begin
-//! behind it. So that they do come, older commands are the first to be asked for theirs, and data that wait for their
-//! command's turn count as data on their way do.
+//! Order is determined by arrival: a write keeps its position while its Data-Out is in flight, even if later
+//! commands are ready. To guarantee progress, older commands get their R2Ts first, and the data of dormant
+//! commands counts against the same budget as data in flight.
 
 use super::tasks::Task;
 use super::{Session, TaskId};
 use crate::scsi::Attribute;
 
-/// Whose turn it is, until a command ends. Commands are numbered in the order of arrival.
+/// The arrival numbers that determine which commands are enabled. Valid until a command completes.
 #[derive(Clone, Copy, Debug)]
 pub struct Turn {
     oldest: u64,
@@ -27,7 +28,7 @@ impl Turn {
 }
 
 impl Session {
-    /// Whose turn it is now.
+    /// Returns the current ordering state, for use with [`Self::is_enabled`].
     #[must_use]
     pub fn turn(&self) -> Turn {
         let mut turn = Turn { oldest: u64::MAX, oldest_ordered: u64::MAX };
@@ -43,20 +44,21 @@ impl Session {
         turn
     }
 
-    /// Whether a command may begin as far as others are concerned.
+    /// Returns true if the task attributes of the outstanding commands allow command `id` to start.
     #[must_use]
     pub fn is_in_turn(&self, id: TaskId, turn: Turn) -> bool {
         turn.has_come(self.tasks.get(id))
     }
 
-    /// Notes that a command waits for its R2T.
+    /// Queues a command for its R2T, in arrival order.
     pub(super) fn wait_for_r2t(&mut self, id: TaskId) {
         let number = self.tasks.get(id).number;
         let at = self.waiting.partition_point(|other| self.tasks.get(*other).number < number);
         self.waiting.insert(at, id);
     }
 
-    /// A command's data are all here: they are no longer on their way, unless it has to wait for its turn.
+    /// Records that a command's Data-Out is complete. Its buffers stay charged to the session while it is
+    /// dormant.
     pub(super) fn data_are_here(&mut self, id: TaskId, bytes: usize, unasked: usize) {
         self.tasks.get_mut(id).held = Held { bytes, unasked };
         if self.is_in_turn(id, self.turn()) {
@@ -64,7 +66,7 @@ impl Session {
         }
     }
 
-    /// What a command holds counts no longer: it begins, or is gone.
+    /// Uncharges a command's buffers from the session's budgets, when it starts or is dropped.
     pub(super) fn let_go(&mut self, id: TaskId) {
         let held = std::mem::take(&mut self.tasks.get_mut(id).held);
         self.incoming_bytes -= held.bytes;
@@ -72,7 +74,7 @@ impl Session {
     }
 }
 
-/// What data that are here still count for in the session's sums, while their command waits for its turn.
+/// The bytes that a dormant command's received data still charges to the session's budgets.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {
     bytes: usize,

@@ -1,4 +1,4 @@
-//! The receiving half: PDUs out of bytes.
+//! The receive path: parses the byte stream into PDUs.
 
 use std::io::IoSliceMut;
 
@@ -12,33 +12,33 @@ use crate::limits::{PING_BYTES_MAX, RECV_SEGMENT_BYTES, TEXT_BYTES_MAX};
 use crate::wire::response::RejectReason;
 use crate::wire::{BHS_BYTES, Bhs, DIGEST_BYTES, LoginStatus, opcode, padding};
 
-/// Where in the stream of PDUs the connection is.
+/// The receiver's position in the PDU stream.
 pub(super) enum Receive {
     /// At the start of a PDU.
     Header,
-    /// Behind the header of a command that was announced; `len` bytes of data follow.
+    /// Paused after the header of an announced command; `len` bytes of immediate data follow.
     Command { id: TaskId, len: u32 },
-    /// In a data segment: `remaining` of `len` bytes; `crc` is that of those before.
+    /// In a data segment with `remaining` of `len` bytes left; `crc` covers the bytes received so far.
     Payload { sink: Sink, len: u32, remaining: u32, crc: u32 },
-    /// Before padding and digest of a data segment of `len` bytes.
+    /// Before the padding and digest of a data segment of `len` bytes.
     Trailer { sink: Sink, len: u32, crc: u32 },
-    /// Nothing more is received; whether [`Event::Closed`] was given.
+    /// Nothing more is received. `reported` is true once [`Event::Closed`] has been emitted.
     Over { told: bool },
 }
 
-/// Where the data of a PDU go.
+/// The destination of a PDU's data segment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sink {
-    /// To a command; `ends` says that no more of its sequence come.
+    /// A command's buffers. `ends` is true if the PDU ends its sequence.
     Task { id: TaskId, ends: bool },
-    /// To whatever the PDU's opcode says, in memory: so many bytes of them.
+    /// A heap buffer for the opcode's handler, which gets at most `keep` bytes.
     Collect { keep: u32 },
-    /// Nowhere.
+    /// The data is discarded.
     Discard,
 }
 
 impl Receive {
-    /// A command is gone: its data go nowhere.
+    /// Discards the rest of the current data segment if it belongs to task `gone`.
     pub fn forget(&mut self, gone: TaskId) {
         match self {
             Self::Payload { sink, .. } | Self::Trailer { sink, .. } => {
@@ -53,27 +53,27 @@ impl Receive {
         }
     }
 
-    /// At the start of a data segment of `len` bytes.
+    /// Returns the state at the start of a data segment of `len` bytes.
     pub const fn payload(sink: Sink, len: u32) -> Self {
         Self::Payload { sink, len, remaining: len, crc: 0 }
     }
 }
 
-/// From this on it is worth system calls of their own to receive a PDU's data into their buffer, without a copy.
+/// From this size in bytes, receiving a data segment without a copy is worth the extra system calls.
 pub(super) const LARGE_BYTES: u32 = 16 << 10;
-/// Where one PDU with large data came, others are expected until so many came without.
+/// After a large data segment, more are expected until this many small PDUs have arrived.
 pub(super) const PDUS_BETWEEN_LARGE: u8 = 4;
 
 impl Session {
-    /// Where the next bytes received belong, in order: into a command's buffer, then into the staging buffer. Both
-    /// empty when nothing is to be received now.
+    /// Returns the slices to receive into, in order: a command's buffer, then the staging buffer. Both are
+    /// empty once receiving has stopped.
     pub fn recv_slices(&mut self) -> [IoSliceMut<'_>; 2] {
         let before_data = if self.large > 0 { self.bytes_before_data() } else { usize::MAX };
         let mut direct: &mut [u8] = &mut [];
         match self.receive {
             Receive::Over { .. } => return [IoSliceMut::new(&mut []), IoSliceMut::new(&mut [])],
             Receive::Payload { sink: Sink::Task { id, .. }, remaining, .. } => {
-                assert_eq!(self.staging.len(), 0, "staged bytes are taken before more are received");
+                assert_eq!(self.staging.len(), 0, "staged bytes must be consumed before more are received");
                 if let Some(incoming) = self.tasks.incoming(id) {
                     let room = incoming.store.from(incoming.at as usize);
                     let len = room.len().min(remaining as usize);
@@ -89,8 +89,8 @@ impl Session {
         [IoSliceMut::new(direct), IoSliceMut::new(&mut spare[..behind])]
     }
 
-    /// How much may be staged, beside what goes to a command's buffer, without the data of the next PDU being among it:
-    /// they would have to be copied.
+    /// Returns how many bytes can be staged without including data of the next PDU, which would then need a
+    /// copy.
     fn bytes_before_data(&self) -> usize {
         let next = BHS_BYTES + self.header_digest_bytes();
         let digest = if self.has_data_digest() { DIGEST_BYTES } else { 0 };
@@ -104,19 +104,19 @@ impl Session {
                 let segments = segments.map_or(0, |(header, _)| header.length.ahs_bytes());
                 (next + segments).saturating_sub(staged).max(1)
             }
-            // A command waits for a buffer, which is rare.
+            // A command is waiting for a buffer, which is rare.
             Receive::Command { .. } | Receive::Over { .. } => usize::MAX,
         }
     }
 
-    /// `n` bytes were received into [`Self::recv_slices`]; none means that the initiator has finished sending.
+    /// Reports that `n` bytes were received into [`Self::recv_slices`]. 0 means end of stream.
     pub fn received(&mut self, n: usize, now: Instant) {
         if self.closed.is_some() {
             return;
         }
         if n == 0 {
             if self.refuses_at().is_some() {
-                // A wrong secret is told of in its time, whether more could come or not.
+                // The authentication failure is still sent after its delay, even on a half-closed connection.
                 self.receive = Receive::Over { told: true };
                 return;
             }
@@ -136,7 +136,8 @@ impl Session {
         self.staging.filled(n - direct);
     }
 
-    /// The next event. `None` means: receive more, or hand over the buffer asked for, or settle the login.
+    /// Returns the next event. `None` means that the caller must receive more bytes, supply the requested
+    /// buffer, or establish or refuse the login.
     pub fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -161,7 +162,7 @@ impl Session {
         }
     }
 
-    /// Moves staged bytes of a payload to where they belong. Whether there were any.
+    /// Moves staged payload bytes to their sink. Returns true on progress.
     fn take_payload(&mut self, sink: Sink, remaining: u32, now: Instant) -> bool {
         let staged = self.staging.len().min(remaining as usize);
         if staged == 0 && remaining > 0 {
@@ -183,7 +184,7 @@ impl Session {
         let (data, crc) = (self.staging.front(n), self.has_data_digest());
         if let Sink::Collect { keep } = sink {
             let room = (keep as usize).saturating_sub(self.collected.len());
-            // law: allows extend_from_slice, because these are texts and pings
+            // law: allows extend_from_slice, because this is text or ping data
             self.collected.extend_from_slice(&data[..room.min(n)]);
         }
         if let Receive::Payload { crc: sum, .. } = &mut self.receive
@@ -204,7 +205,7 @@ impl Session {
         self.parameters.data_digest && self.phase != Phase::Login
     }
 
-    /// `n` bytes of a payload are in the command's store.
+    /// Digests and accounts for `n` payload bytes that were written to the command's buffers.
     fn payload_arrived(&mut self, n: usize, now: Instant) {
         let digest = self.has_data_digest();
         if let Receive::Payload { sink: Sink::Task { id, .. }, crc, .. } = &mut self.receive
@@ -216,10 +217,10 @@ impl Session {
         self.payload_passed(n, now);
     }
 
-    /// `n` bytes of a payload are dealt with.
+    /// Advances the receive state by `n` payload bytes.
     fn payload_passed(&mut self, n: usize, now: Instant) {
         let Receive::Payload { sink, len, remaining, crc } = self.receive else {
-            unreachable!("payload passes inside a data segment")
+            unreachable!("payload bytes occur only inside a data segment")
         };
         if let Sink::Task { id, .. } = sink
             && let Some(incoming) = self.tasks.incoming(id)
@@ -234,7 +235,8 @@ impl Session {
         };
     }
 
-    /// Behind the data of a PDU: whether all of it is here now.
+    /// Consumes the padding and digest of a data segment and dispatches the PDU. Returns false if bytes are
+    /// missing.
     fn take_trailer(&mut self, sink: Sink, len: u32, crc: u32, now: Instant) -> bool {
         let pad = padding(len as usize);
         let digest = if self.has_data_digest() && len > 0 { DIGEST_BYTES } else { 0 };
@@ -248,7 +250,7 @@ impl Session {
         self.receive = Receive::Header;
         self.times.pdu_since = None;
         if !right {
-            // Nothing can be recovered at ErrorRecoveryLevel 0 (section 7.8).
+            // ErrorRecoveryLevel 0 has no recovery from digest errors (section 7.8).
             self.reject_and_close(RejectReason::DataDigest, now);
             return true;
         }
@@ -263,7 +265,8 @@ impl Session {
         true
     }
 
-    /// Takes one PDU's header off the staging buffer. Whether it was whole.
+    /// Consumes and dispatches the next PDU header from the staging buffer. Returns false if it is
+    /// incomplete.
     fn next_pdu(&mut self, now: Instant) -> bool {
         let digest = self.header_digest_bytes();
         let Ok((header, _)) = Bhs::read_from_prefix(self.staging.staged()) else {
@@ -287,7 +290,7 @@ impl Session {
         self.received_pdus += 1;
         self.large = match self.incoming_bytes - self.unasked_bytes {
             _ if len >= LARGE_BYTES => PDUS_BETWEEN_LARGE,
-            // What was asked for is yet to come.
+            // Solicited data is still outstanding.
             asked if asked >= LARGE_BYTES as usize => self.large,
             _ => self.large.saturating_sub(1),
         };
@@ -310,7 +313,7 @@ impl Session {
         }
     }
 
-    /// Before full feature phase there is nothing but login.
+    /// Handles a header before full feature phase, where only Login Requests are valid.
     fn login_header(&mut self, len: u32, segments: &[u8], now: Instant) {
         if self.current.kind() != opcode::LOGIN {
             return self.refuse(LoginStatus::InvalidDuringLogin, now);
@@ -321,7 +324,7 @@ impl Session {
         self.collect(len, now);
     }
 
-    /// Waits for `len` bytes of data, and keeps them for [`Self::pdu`].
+    /// Collects a data segment of `len` bytes for [`Self::pdu`].
     pub(super) fn collect(&mut self, len: u32, now: Instant) {
         self.collected.clear();
         if len == 0 {
@@ -333,7 +336,7 @@ impl Session {
         self.receive = Receive::payload(Sink::Collect { keep: keep as u32 }, len);
     }
 
-    /// Lets `len` bytes of data pass.
+    /// Discards a data segment of `len` bytes.
     pub(super) fn discard(&mut self, len: u32) {
         if self.closed.is_none() && len > 0 {
             self.receive = Receive::payload(Sink::Discard, len);

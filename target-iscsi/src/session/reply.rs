@@ -1,34 +1,34 @@
-//! What a session tells the initiator.
+//! Replies queued for the initiator.
 
 use crate::scsi::{Data, Status};
 use crate::wire::Bhs;
 use crate::wire::response::{LoginResponse, OVERFLOW, RejectReason, TmfStatus, UNDERFLOW};
 
-/// The end of a command.
+/// A completed command.
 pub(super) struct Done {
     pub tag: u32,
     pub status: Status,
     pub sense: Option<Box<[u8]>>,
-    /// Data-In, of which no more than `in_bytes` go.
+    /// Data-In, of which at most `in_bytes` are sent.
     pub data: Data,
     pub in_bytes: u32,
     pub residual: Residual,
-    /// How many R2Ts there were.
+    /// The number of R2Ts sent for the command.
     pub r2ts: u32,
 }
 
-/// What was moved against what the initiator expected (RFC 7143, section 11.4.5).
+/// The difference between the command's transfer length and the expected one (RFC 7143, section 11.4.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Residual {
     None,
-    /// The command wanted so many bytes more.
+    /// The command needed this many bytes more than expected.
     Overflow(u32),
-    /// So many bytes fewer were moved.
+    /// The command transferred this many bytes fewer than expected.
     Underflow(u32),
 }
 
 impl Residual {
-    /// Of a command that needed `needed` bytes where the initiator expected `expected`.
+    /// Returns the residual of a command that needed `needed` bytes when the initiator expected `expected`.
     pub fn of(needed: u32, expected: u32) -> Self {
         match needed.cmp(&expected) {
             std::cmp::Ordering::Equal => Self::None,
@@ -46,7 +46,7 @@ impl Residual {
     }
 }
 
-/// Something to tell the initiator.
+/// A reply that has not been encoded into PDUs yet.
 pub(super) enum Reply {
     Done(Done),
     R2t { lun: u64, tag: u32, ttt: u32, number: u32, offset: u32, bytes: u32 },

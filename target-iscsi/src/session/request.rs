@@ -1,4 +1,4 @@
-//! What the initiator asks, PDU by PDU, but for login, commands and their data.
+//! Dispatches PDUs in full feature phase, and handles NOP-Out and Logout.
 
 use ashlar_env::clock::Instant;
 use zerocopy::{FromBytes, IntoBytes};
@@ -12,7 +12,7 @@ use crate::wire::response::RejectReason;
 use crate::wire::{NO_TAG, opcode};
 
 impl Session {
-    /// A header in full feature phase; `len` bytes of data follow.
+    /// Dispatches a header in full feature phase; `len` bytes of data follow.
     pub(super) fn header(&mut self, len: u32, segments: &[u8], now: Instant) {
         let kind = self.current.kind();
         let scsi = matches!(kind, opcode::SCSI_COMMAND | opcode::TASK_MANAGEMENT | opcode::DATA_OUT);
@@ -41,7 +41,7 @@ impl Session {
         self.discard(len);
     }
 
-    /// A whole PDU is here.
+    /// Dispatches a PDU whose data segment has been collected.
     pub(super) fn pdu(&mut self, data: &[u8], now: Instant) {
         match self.current.kind() {
             opcode::LOGIN => self.login_request(data, now),
@@ -53,12 +53,12 @@ impl Session {
         }
     }
 
-    /// Whether the PDU at hand is to be dealt with, by its CmdSN.
+    /// Returns true if the current PDU is immediate or its CmdSN is accepted by the command window.
     pub(super) fn in_window(&mut self, cmd_sn: u32) -> bool {
         self.current.is_immediate() || self.window.arrives(cmd_sn)
     }
 
-    /// Rejects the PDU at hand, whose CmdSN is free again.
+    /// Rejects the current PDU and makes its CmdSN available again.
     pub(super) fn reject_numbered(&mut self, cmd_sn: u32, reason: RejectReason, now: Instant) {
         if !self.current.is_immediate() {
             self.window.rejected(cmd_sn);
@@ -66,11 +66,11 @@ impl Session {
         self.reject(reason, now);
     }
 
-    /// RFC 7143, section 11.18.
+    /// Handles a NOP-Out (RFC 7143, section 11.18).
     fn nop_out(&mut self, data: &[u8], now: Instant) {
-        let pdu = NopOut::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = NopOut::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if pdu.itt.get() == NO_TAG {
-            // The answer to a ping, or a sign of life.
+            // A response to the target's ping, or a keep-alive.
             if !self.current.is_immediate() || pdu.flags & FINAL == 0 {
                 return self.reject(RejectReason::ProtocolError, now);
             }
@@ -88,9 +88,9 @@ impl Session {
         self.push(Reply::Nop { tag: pdu.itt.get(), ttt: NO_TAG, data }, now);
     }
 
-    /// Section 11.14: the session ends when its tasks have.
+    /// Handles a Logout Request (RFC 7143, section 11.14). The session closes once its tasks have completed.
     fn logout(&mut self, now: Instant) {
-        let pdu = Logout::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = Logout::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if !self.in_window(pdu.cmd_sn.get()) {
             return;
         }
@@ -118,7 +118,7 @@ impl Session {
         self.push(Reply::Logout { tag, response, wait, retain }, now);
     }
 
-    /// Answers a logout when no task is left.
+    /// Sends the Logout Response if a logout is pending and no task is left.
     pub(super) fn maybe_logged_out(&mut self, now: Instant) {
         if let Phase::LoggingOut { tag } = self.phase
             && self.tasks.len() == 0

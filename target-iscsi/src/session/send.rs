@@ -1,4 +1,4 @@
-//! The sending half: replies into PDUs, many to a batch.
+//! The send path: encodes replies into batches of PDUs.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -19,24 +19,24 @@ use crate::wire::response::{
 };
 use crate::wire::{BHS_BYTES, NO_TAG, opcode};
 
-/// Replies of one batch, at most.
+/// Maximum replies per batch.
 const BATCH_REPLIES: usize = 32;
-/// With more replies than this waiting, batches are of [`BATCH_REPLIES_DEEP`]: large sends in a row run ahead of the
-/// initiator and out of the processor's cache.
+/// With more replies than this queued, batches shrink to [`BATCH_REPLIES_DEEP`], because consecutive large
+/// sends outrun the initiator and overflow the CPU cache.
 const DEEP_REPLIES: usize = 48;
-/// See [`DEEP_REPLIES`].
+/// Maximum replies per batch while more than [`DEEP_REPLIES`] are queued.
 const BATCH_REPLIES_DEEP: usize = 16;
-/// Slices of a batch after which no PDU is added to it.
+/// No further PDU is added to a batch that has this many slices.
 pub const BATCH_SLICES: usize = 3 * BATCH_REPLIES;
 
-/// Data-In that is being cut into PDUs.
+/// Data-In that is being split into PDUs.
 struct Outgoing {
     done: Done,
-    /// Bytes that go to the initiator.
+    /// Total bytes to send.
     total: u32,
     sent: u32,
     data_sn: u32,
-    /// The piece of the data at hand, and how much of it is sent.
+    /// The index of the current buffer; `piece_sent` bytes of it have been sent.
     piece: usize,
     piece_sent: usize,
 }
@@ -44,9 +44,9 @@ struct Outgoing {
 #[derive(Default)]
 pub(super) struct Sender {
     queue: VecDeque<Reply>,
-    /// What the replies in `queue` hold, bytes.
+    /// Bytes held by the replies in `queue`.
     queued_bytes: usize,
-    /// What answers to texts and pings among them hold, and those in `batch`.
+    /// Bytes of Text and NOP-In responses in `queue` and, in the next field, in `batch`.
     queued_answers_bytes: usize,
     batch_answers_bytes: usize,
     outgoing: Option<Outgoing>,
@@ -56,11 +56,11 @@ pub(super) struct Sender {
     data_digest: bool,
     segment_bytes: u32,
     burst_bytes: u32,
-    /// PDUs made since they were last asked for.
+    /// PDUs encoded since the last [`Self::take_pdus`].
     pdus: u64,
 }
 
-/// ExpCmdSN and MaxCmdSN at the moment.
+/// The current ExpCmdSN and MaxCmdSN.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CommandNumbers {
     pub expected: u32,
@@ -68,7 +68,7 @@ pub(super) struct CommandNumbers {
 }
 
 impl Sender {
-    /// Login is over, and its last response is sent: what was agreed is in force.
+    /// Applies the negotiated parameters on entering full feature phase.
     pub fn established(&mut self, parameters: &Parameters, depth: usize) {
         self.header_digest = parameters.header_digest;
         self.data_digest = parameters.data_digest;
@@ -94,7 +94,7 @@ impl Sender {
         self.batch.bytes_left() + outgoing + self.queued_bytes
     }
 
-    /// Bytes of answers to texts and pings that wait to be sent.
+    /// Returns the unsent bytes of Text and NOP-In responses.
     pub fn answers_bytes(&self) -> usize {
         self.queued_answers_bytes + if self.batch.bytes_left() > 0 { self.batch_answers_bytes } else { 0 }
     }
@@ -143,7 +143,7 @@ impl Sender {
         std::mem::take(&mut self.pdus)
     }
 
-    /// The numbers of a PDU that has a status, or of one that has not.
+    /// Returns the sequence numbers for a PDU, and advances StatSN if `counts` is set.
     fn numbers(&mut self, numbers: CommandNumbers, counts: bool) -> Numbers {
         let stat_sn = U32::new(self.stat_sn);
         self.stat_sn = self.stat_sn.wrapping_add(counts.into());
@@ -171,7 +171,7 @@ impl Sender {
                 header.numbers = self.numbers(at, true);
                 header.length = Length::of_data(text.len() as u32);
                 self.pdus += 1;
-                // What was agreed is in force behind it.
+                // Negotiated digests apply only after the final Login Response.
                 self.batch.header(header.as_bytes(), false);
                 self.batch.segment(&text, false);
             }
@@ -187,7 +187,7 @@ impl Sender {
         }
     }
 
-    /// What is seldom said.
+    /// Encodes the infrequent kinds of reply.
     fn rare(&mut self, reply: Reply, at: CommandNumbers) {
         let numbers = self.numbers(at, true);
         match reply {
@@ -223,7 +223,7 @@ impl Sender {
                 self.pdu(&header, rejected.as_bytes());
             }
             Reply::Done(_) | Reply::R2t { .. } | Reply::Login { .. } | Reply::Nop { .. } => {
-                unreachable!("said otherwise")
+                unreachable!("handled by encode")
             }
         }
     }
@@ -236,14 +236,14 @@ impl Sender {
         self.data_in(Outgoing { done, total, sent: 0, data_sn: 0, piece: 0, piece_sent: 0 }, at);
     }
 
-    /// One Data-In PDU of the outgoing data, and the response behind the last if it needs one.
+    /// Encodes the next Data-In PDU, followed by a SCSI Response if the last one cannot carry the status.
     fn data_in(&mut self, mut outgoing: Outgoing, at: CommandNumbers) {
         let in_burst = outgoing.sent % self.burst_bytes;
         let len = self.segment_bytes.min(self.burst_bytes - in_burst).min(outgoing.total - outgoing.sent);
         let ends = outgoing.sent + len == outgoing.total;
         let ends_burst = ends || in_burst + len == self.burst_bytes;
         let done = &outgoing.done;
-        // A status with the data where it is GOOD, and says nothing else.
+        // The status is collapsed into the last Data-In PDU if it is GOOD without a residual.
         let with_status = ends && done.status == Status::Good && done.residual == Residual::None;
         let mut flags = if ends_burst { FINAL } else { 0 };
         let mut numbers = Numbers { stat_sn: U32::ZERO, ..self.numbers(at, false) };
@@ -278,14 +278,15 @@ impl Sender {
         }
     }
 
-    /// Adds the next `len` bytes of the data; their CRC where digests are on.
+    /// Appends the next `len` bytes of Data-In to the batch. Returns their CRC if data digests are enabled.
     fn pieces(&mut self, outgoing: &mut Outgoing, mut len: usize) -> u32 {
         let mut crc = 0;
         while len > 0 {
             let piece_len = outgoing.done.data.piece(outgoing.piece).len();
             let n = len.min(piece_len - outgoing.piece_sent);
             let part = match &mut outgoing.done.data {
-                // Most data are one piece that goes as it is: no need to count it twice.
+                // Usually the data is one buffer that is sent whole. Move it to avoid a reference count
+                // update.
                 Data::One(buf) if n == piece_len => std::mem::replace(buf, Buf::zeroes(n)),
                 data => data.part(outgoing.piece, outgoing.piece_sent, n),
             };
@@ -321,7 +322,7 @@ impl Sender {
     }
 }
 
-/// Bytes of sense data, at most (SPC-4, section 4.5).
+/// Maximum length of sense data in bytes (SPC-4, section 4.5).
 const SENSE_BYTES_MAX: usize = 252;
 
 /// The header of a PDU that is not Data-In.
@@ -330,30 +331,31 @@ trait PduHeader: IntoBytes + zerocopy::Immutable {}
 impl<T: IntoBytes + zerocopy::Immutable> PduHeader for T {}
 
 impl Data {
-    /// The piece with this number, which there is.
+    /// Returns the buffer with index `number`, which must exist.
     fn piece(&self, number: usize) -> &Buf {
         match self {
             Self::One(buf) if number == 0 => buf,
             Self::Many(bufs) => &bufs[number],
-            Self::None | Self::One(_) => unreachable!("pieces are counted before"),
+            Self::None | Self::One(_) => unreachable!("the buffer index is in range"),
         }
     }
 
-    /// `len` bytes of it from `start`.
+    /// Returns `len` bytes of buffer `number`, from offset `start`.
     fn part(&self, number: usize, start: usize, len: usize) -> Buf {
         self.piece(number).slice(start, len)
     }
 }
 
 impl Done {
-    /// Bytes of Data-In that wait in it.
+    /// Returns the number of Data-In bytes to send.
     pub fn data_bytes(&self) -> usize {
         self.data.bytes().min(self.in_bytes as usize)
     }
 }
 
 impl Reply {
-    /// What it holds in memory, bytes: nothing is free, or rejects without end would be.
+    /// Returns the memory charged for this reply, in bytes. Every reply counts at least its header, so that a
+    /// flood of rejects is bounded too.
     fn held_bytes(&self) -> usize {
         let data = match self {
             Self::Done(done) => done.data_bytes(),
@@ -364,13 +366,13 @@ impl Reply {
         BHS_BYTES + data
     }
 
-    /// The same, if it answers a text or a ping.
+    /// Returns the bytes charged for a Text or NOP-In response, and 0 for any other reply.
     fn answer_bytes(&self) -> usize {
         if matches!(self, Self::Text { .. } | Self::Nop { .. }) { self.held_bytes() } else { 0 }
     }
 }
 
-/// A login response that follows from its request.
+/// Builds a Login Response with the fields that are copied from the request.
 pub(super) fn login_response(request: &crate::wire::request::Login) -> Box<LoginResponse> {
     let mut header = LoginResponse::new_zeroed();
     header.opcode = opcode::LOGIN_RESPONSE;

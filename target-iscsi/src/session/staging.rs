@@ -1,5 +1,5 @@
-//! Received bytes that are not consumed yet: a linear buffer, so that a PDU's header and a small capsule are always
-//! contiguous.
+//! The staging buffer for received, unconsumed bytes. It is linear, so that a PDU's header and a small data
+//! segment are always contiguous.
 
 use ashlar_env::copies::{self, CopyPath};
 
@@ -17,7 +17,7 @@ impl Staging {
     pub fn grow(&mut self, capacity: usize) {
         if capacity > self.bytes.len() {
             let mut bytes = vec![0; capacity].into_boxed_slice();
-            // law: allows copy_from_slice, because no payload comes before login
+            // law: allows copy_from_slice, because no command data arrives before login
             bytes[..self.len()].copy_from_slice(self.staged());
             *self = Self { bytes, start: 0, end: self.len() };
         }
@@ -31,12 +31,12 @@ impl Staging {
         &self.bytes[self.start..self.end]
     }
 
-    /// The first bytes, `max` at most.
+    /// Returns up to `max` bytes from the front.
     pub fn front(&self, max: usize) -> &[u8] {
         &self.staged()[..self.len().min(max)]
     }
 
-    /// Room for more, at least as much as the largest capsule lacks.
+    /// Returns the free space at the end. Compacts the buffer first if it is full or more than half consumed.
     pub fn spare(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -49,14 +49,14 @@ impl Staging {
         &mut self.bytes[self.end..]
     }
 
-    /// `n` bytes were put into the spare room.
+    /// Records that `n` bytes were written to [`Self::spare`].
     pub fn filled(&mut self, n: usize) {
-        assert!(n <= self.bytes.len() - self.end, "no more is received than there was room for");
+        assert!(n <= self.bytes.len() - self.end, "cannot receive more bytes than were free");
         self.end += n;
     }
 
     pub fn consume(&mut self, n: usize) {
-        assert!(n <= self.len(), "no more is consumed than there is");
+        assert!(n <= self.len(), "cannot consume more bytes than are staged");
         self.start += n;
     }
 

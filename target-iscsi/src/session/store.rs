@@ -1,4 +1,4 @@
-//! Where a command's Data-Out gathers: one buffer, or several where one is too small.
+//! The buffers that collect a command's Data-Out: one, or several for a large transfer.
 
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::copies::{self, CopyPath};
@@ -11,12 +11,12 @@ pub(super) enum Store {
     #[default]
     None,
     One(BufMut),
-    /// All but the last are of [`MAX_BYTES`].
+    /// All buffers but the last have [`MAX_BYTES`].
     Many(Vec<BufMut>),
 }
 
 impl Store {
-    /// Room for `bytes`, if the pool has it now.
+    /// Allocates buffers for `bytes` without waiting. Returns `None` if the pool cannot supply them.
     pub fn try_new(pool: &BufPool, bytes: usize) -> Option<Self> {
         match bytes {
             0 => Some(Self::None),
@@ -36,7 +36,7 @@ impl Store {
         }
     }
 
-    /// The room from `at` on, as far as it is in one piece; empty behind the end.
+    /// Returns the contiguous space from offset `at` to the end of its buffer; empty past the end.
     pub fn from(&mut self, at: usize) -> &mut [u8] {
         match self {
             Self::None => &mut [],
@@ -48,7 +48,7 @@ impl Store {
         }
     }
 
-    /// Takes over the first `bytes` of `other`.
+    /// Copies the first `bytes` of `other` and releases it.
     pub fn copy_from(&mut self, mut other: Self, bytes: usize) {
         let mut at = 0;
         while at < bytes {

@@ -1,4 +1,4 @@
-//! The tasks of a session: a table by slot.
+//! The task table of a session, indexed by slot.
 
 use super::TaskId;
 use super::incoming::Incoming;
@@ -6,17 +6,17 @@ use super::order::Held;
 use crate::scsi::{Attribute, Request};
 use crate::wire::NO_TAG;
 
-/// A command from its arrival to its response.
+/// The state of a command from its arrival to its response.
 ///
 /// ```text
-/// Arrived -+-> Executing -> (free)                 nothing to fetch
-///          +-> Incoming --> Executing -> (free)    Data-Out, with the command or asked for
+/// Arrived -+-> Executing -> (free)                 no Data-Out
+///          +-> Incoming --> Executing -> (free)    unsolicited or solicited Data-Out
 /// ```
 pub(super) enum State {
     Free,
-    /// Announced; the data that came with it wait in the stream.
+    /// Announced but not admitted; any immediate data is still in the stream.
     Arrived,
-    /// Data-Out is on its way.
+    /// Receiving Data-Out.
     Incoming(Incoming),
     Executing,
 }
@@ -24,32 +24,33 @@ pub(super) enum State {
 pub(super) struct Task {
     pub request: Request,
     pub state: State,
-    /// Not of the window.
+    /// True for an immediate command, which does not occupy the command window.
     pub immediate: bool,
     /// F was not set: unsolicited Data-Out follows.
     pub unsolicited: bool,
-    /// How much Data-Out the command wants, whatever the initiator has.
+    /// The Data-Out length in bytes that the command needs, regardless of the expected transfer length.
     pub wanted: u32,
-    /// How many R2Ts there were, once all data are here.
+    /// The number of R2Ts sent; set when the Data-Out is complete.
     pub r2ts: u32,
-    /// Its execution has begun.
+    /// True once execution has started.
     pub begun: bool,
-    /// Aborted: no response is due.
+    /// True if this session aborted the task; no response is sent.
     pub aborted: bool,
-    /// Aborted by another session before it began: the initiator is told so.
+    /// True if another session aborted the task before it started; it completes with TASK ABORTED.
     pub cleared: bool,
-    /// Its place in the order of arrival; given by [`Tasks::insert`].
+    /// The arrival number, assigned by [`Tasks::insert`].
     pub number: u64,
     /// See [`Held`].
     pub held: Held,
 }
 
-/// Tags looked at together.
+/// The number of tags compared per step of a search.
 const ROW: usize = 32;
 
-/// Slots are reused last in, first out.
+/// The task table. Slots are reused last in, first out.
 pub(super) struct Tasks {
-    /// The initiator task tag of each slot; [`NO_TAG`] where it is free. Beside the tasks, to be searched fast.
+    /// The initiator task tag of each slot, or [`NO_TAG`] if it is free. Separate from `tasks` for fast
+    /// searching.
     tags: Vec<u32>,
     tasks: Vec<Task>,
     free: Vec<u16>,
@@ -94,14 +95,14 @@ impl Tasks {
         if tag == NO_TAG {
             return None;
         }
-        // Whole rows without a branch within, so that a row is a few instructions.
+        // Compare a whole row without branching, so that it compiles to a few instructions.
         let row =
             self.tags.chunks(ROW).position(|row| row.iter().fold(false, |any, of| any | (*of == tag)))?;
         let at = self.tags[row * ROW..].iter().position(|of| *of == tag)?;
         Some(TaskId((row * ROW + at) as u16))
     }
 
-    /// The task in a slot that the initiator named, if it has this tag.
+    /// Returns the task in `slot`, an untrusted index from the initiator, if its tag is `tag`.
     pub fn at(&self, slot: u16, tag: u32) -> Option<TaskId> {
         (tag != NO_TAG && self.tags.get(usize::from(slot)) == Some(&tag)).then_some(TaskId(slot))
     }
@@ -125,12 +126,12 @@ impl Tasks {
         }
     }
 
-    /// Frees the slot; gives its state.
+    /// Frees the slot and returns the task's last state.
     pub fn release(&mut self, id: TaskId) -> State {
         let task = self.get_mut(id);
         let (immediate, ordered) = (task.immediate, task.request.attribute == Attribute::Ordered);
         let state = std::mem::replace(&mut task.state, State::Free);
-        assert!(!matches!(state, State::Free), "a task ends once");
+        assert!(!matches!(state, State::Free), "a task must be released only once");
         self.immediate -= u16::from(immediate);
         self.ordered -= u16::from(ordered);
         self.tags[usize::from(id.0)] = NO_TAG;
@@ -138,7 +139,7 @@ impl Tasks {
         state
     }
 
-    /// The tasks there are.
+    /// Returns the outstanding tasks.
     pub fn iter(&self) -> impl Iterator<Item = (TaskId, &Task)> {
         let live = self.tasks.iter().enumerate().filter(|(_, task)| !matches!(task.state, State::Free));
         live.map(|(slot, task)| (TaskId(slot as u16), task))
@@ -152,7 +153,7 @@ impl Tasks {
         self.immediate
     }
 
-    /// How many are ORDERED.
+    /// Returns the number of ORDERED tasks.
     pub fn ordered(&self) -> u16 {
         self.ordered
     }

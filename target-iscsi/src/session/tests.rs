@@ -1,4 +1,5 @@
-//! Sessions against an initiator made of bytes. Rows of the list of hostile inputs have their number in their name.
+//! Session tests against a byte-level initiator. Tests of hostile inputs carry their row number in their
+//! name.
 
 mod host;
 mod hostile;
@@ -28,7 +29,7 @@ fn writes_and_reads_at_every_split() {
             host.write(1, 5000, &data, true);
             host.expect_good(1);
             assert_eq!(host.written.pop().unwrap(), data);
-            // Some with the command, some behind it, the rest asked for.
+            // Immediate data, then unsolicited Data-Out, then solicited Data-Out.
             let big = pattern(60_001);
             host.write(2, big.len() as u32, &big[..4096], false);
             host.data_out(2, NO_TAG, 0, 4096, &big[4096..8192], false);
@@ -74,7 +75,7 @@ fn several_r2ts_are_sent_at_a_time_and_answered_in_order() {
     let response: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
     assert_eq!((response.itt.get(), response.status, response.exp_data_sn.get()), (1, 0, 6));
     assert_eq!(host.written.pop().unwrap(), data);
-    // The second before the first.
+    // Respond to the second R2T before the first.
     host.command(2, ScsiCommand::WRITE, 2048, 2048);
     host.take(opcode::R2T);
     let second: R2t = host.take(opcode::R2T).header();
@@ -91,7 +92,7 @@ fn large_data_go_where_they_belong_and_only_headers_are_staged() {
     host.write(1, data.len() as u32, &data, true);
     host.expect_good(1);
     assert_eq!(host.session.recv_slices()[1].len(), 48);
-    // Of the second, all comes but a little; and what is behind that is staged no more for it.
+    // The second write arrives except for 48 bytes. Only one header may be staged after them.
     let copied = copied_here(CopyPath::IscsiReceive);
     let mut bytes = host.command_header(2, ScsiCommand::WRITE, data.len() as u32, data.len() as u32);
     bytes.length = crate::wire::bhs::Length::of_data(data.len() as u32);
@@ -102,7 +103,7 @@ fn large_data_go_where_they_belong_and_only_headers_are_staged() {
     host.feed(rest);
     host.expect_good(2);
     assert!(host.written.iter().all(|written| *written == data));
-    // Nor is a small one that is received this way.
+    // A small write that follows large ones is not copied either.
     host.write(3, 512, &data[..512], true);
     host.expect_good(3);
     assert_eq!(copied_here(CopyPath::IscsiReceive), copied);
@@ -115,7 +116,8 @@ fn large_data_go_where_they_belong_and_only_headers_are_staged() {
     assert_eq!(copied_here(CopyPath::IscsiReceive), copied + 512);
 }
 
-/// At every split, with any digests: what was asked for is not copied, though nothing large came before.
+/// Solicited data is received without a copy at any split and with any digests, even with no large PDU
+/// before.
 #[test]
 fn data_that_were_asked_for_are_not_copied() {
     for digests in Digests::ALL {
@@ -181,7 +183,7 @@ fn data_that_wait_for_their_commands_turn_take_no_more_than_their_share() {
         asked.len()
     };
     let before: usize = std::iter::from_fn(|| Some(answer(&mut host)).filter(|asked| *asked > 0)).sum();
-    assert_eq!((before, host.written.len()), (15, 0), "16 MiB with the first command's");
+    assert_eq!((before, host.written.len()), (15, 0), "16 MiB including the first command");
     assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX);
     host.data_out(1, first.ttt.get(), 0, 0, &pattern(512), true);
     while host.written.len() < 41 {
@@ -217,7 +219,7 @@ fn data_in_is_cut_to_segments_and_bursts() {
     }
 }
 
-/// (flags, the initiator expects, the command needs, response flags, residual)
+/// (command flags, expected length, needed length, response flags, residual)
 const RESIDUALS: [(u8, u32, u32, u8, u32); 8] = [
     (ScsiCommand::READ, 512, 512, 0, 0),
     (ScsiCommand::READ, 512, 100, UNDERFLOW, 412),
@@ -280,12 +282,12 @@ fn unwanted_data_are_dropped_and_the_command_ends_behind_them() {
     let mut host = Host::logged_in(Digests::default(), "InitialR2T=No");
     let data = pattern(3000);
     host.write_wanting(1, 3000, 0, &data[..1000], false);
-    assert!(host.try_take().is_none(), "the initiator is not done yet");
+    assert!(host.try_take().is_none(), "unsolicited data is still outstanding");
     host.data_out(1, NO_TAG, 0, 1000, &data[1000..], true);
     let response: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
     assert_eq!((response.status, response.residual.get()), (0, 3000));
     assert_eq!(host.written.pop().unwrap(), []);
-    // Less than was sent.
+    // The command needs less data than was sent.
     host.write_wanting(2, 3000, 512, &data, true);
     let response: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
     assert_eq!(response.residual.get(), 2488);
@@ -301,7 +303,7 @@ fn the_window_closes_and_opens() {
     }
     assert_eq!(host.running.len(), 128);
     host.command(500, ScsiCommand::READ, 512, 512);
-    assert_eq!(host.running.len(), 128, "beyond the window: ignored");
+    assert_eq!(host.running.len(), 128, "a command beyond the window is ignored");
     host.cmd_sn -= 1;
     host.finish_all();
     let received: Vec<_> = std::iter::from_fn(|| host.try_take()).collect();
@@ -321,7 +323,7 @@ fn without_memory_reading_stops_or_the_command_is_busy() {
     host.give_buffers();
     host.expect_good(1);
     assert_eq!(host.written.pop().unwrap(), pattern(512));
-    // A command that owes data is before one without memory.
+    // An earlier command is waiting for data when a later one finds no memory.
     host.write(2, 1024, &pattern(512), false);
     let hold: Vec<_> = std::iter::from_fn(|| host.pool.try_alloc(1)).collect();
     host.write(3, 512, &pattern(512), true);
@@ -329,7 +331,7 @@ fn without_memory_reading_stops_or_the_command_is_busy() {
     assert_eq!((response.itt.get(), response.status), (3, Status::Busy as u8));
     host.data_out(2, NO_TAG, 0, 512, &pattern(512), true);
     host.expect_good(2);
-    // Asked for when there is room.
+    // The R2T is sent once memory is available.
     let rest: Vec<_> = std::iter::from_fn(|| host.pool.try_alloc(1)).collect();
     host.command(4, ScsiCommand::WRITE, 2048, 2048);
     assert_eq!(host.session.wants_buffer(), Some(2048));
@@ -385,7 +387,7 @@ fn many_large_writes_are_asked_for_in_turn() {
         assert!(!asked.is_empty(), "{finished} finished");
         assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX + (8 << 20) + UNASKED_BYTES_MAX);
         for r2t in asked {
-            // The rest of each is dropped with its task: what counts is who is asked.
+            // Abort each task instead of sending its data; only the order of the R2Ts matters.
             host.manage(1000, crate::wire::request::function::ABORT_TASK, r2t.itt.get());
             finished += 1;
         }

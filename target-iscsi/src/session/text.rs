@@ -17,7 +17,7 @@ use crate::wire::request::Text;
 use crate::wire::response::RejectReason;
 use crate::wire::text;
 
-/// The negotiation in progress, and what it may tell of.
+/// The state of the current text negotiation, and the configuration that SendTargets reports.
 pub(super) struct Texts {
     targets: Arc<Targets>,
     local: SocketAddr,
@@ -25,19 +25,19 @@ pub(super) struct Texts {
     /// The session's target; `None` in a discovery session.
     target: Option<String>,
     state: State,
-    /// The number in the last target transfer tag.
+    /// The counter in the most recent target transfer tag.
     exchanges: u16,
 }
 
 enum State {
     Idle,
-    /// The initiator's text goes on under this tag.
+    /// The initiator's request continues in further PDUs under these tags.
     Asking {
         tag: u32,
         ttt: u32,
         text: Vec<u8>,
     },
-    /// The rest of the answer waits to be asked for.
+    /// The rest of the response is waiting for the initiator to request it.
     Answering {
         tag: u32,
         ttt: u32,
@@ -61,13 +61,14 @@ impl Texts {
         self.target.clone_from(&established.target);
     }
 
-    /// A tag that was not used lately.
+    /// Returns a target transfer tag that was not used recently.
     fn next_ttt(&mut self) -> u32 {
         self.exchanges = self.exchanges.wrapping_add(1);
         0xFFFE_0000 | u32::from(self.exchanges)
     }
 
-    /// Takes a request's text. The answer's tag, flags and text, or why there is none.
+    /// Processes a Text Request. Returns the response's target transfer tag, flags and text, or a reject
+    /// reason.
     fn take(&mut self, pdu: &Text, data: &[u8]) -> Result<(u32, u8, Vec<u8>), RejectReason> {
         let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
         let (ends, goes_on) = (pdu.flags & FINAL != 0, pdu.flags & CONTINUE != 0);
@@ -88,7 +89,7 @@ impl Texts {
                 }
                 text
             }
-            // A new request takes the place of an answer that nobody has heard to its end.
+            // A new request discards an unfinished response.
             State::Idle | State::Answering { .. } if ttt == NO_TAG => Vec::new(),
             _ => return Err(RejectReason::ProtocolError),
         };
@@ -105,7 +106,7 @@ impl Texts {
         Ok(self.chunk(tag, answer, 0))
     }
 
-    /// The part of the answer that fits a PDU, from `at`.
+    /// Returns the part of the response from offset `at` that fits into one PDU.
     fn chunk(&mut self, tag: u32, text: Vec<u8>, at: usize) -> (u32, u8, Vec<u8>) {
         let rest = &text[at..];
         if rest.len() <= TEXT_BYTES_MAX {
@@ -122,7 +123,7 @@ impl Texts {
         let (mut out, mut listed) = (Vec::new(), false);
         for (key, value) in pairs {
             match key {
-                // Once is enough: the answer may be long.
+                // Allow it only once per request, because the response may be long.
                 "SendTargets" if std::mem::replace(&mut listed, true) => {
                     return Err(RejectReason::ProtocolError);
                 }
@@ -136,7 +137,8 @@ impl Texts {
         Ok(out)
     }
 
-    /// Appendix C: all targets in a discovery session; the session's own in a normal one.
+    /// Handles SendTargets (appendix C): any target in a discovery session, only the session's own in a
+    /// normal one.
     fn send_targets(&self, which: &str, out: &mut Vec<u8>) {
         let which = which.to_lowercase();
         let wanted = |name: &str| match (&self.target, which.as_str()) {
@@ -164,13 +166,13 @@ impl Texts {
     }
 }
 
-/// Bytes of an answer, at most: some thousands of targets.
+/// Maximum length of a response in bytes; enough for several thousand targets.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 impl Session {
-    /// A text request is here, with its data.
+    /// Handles a complete Text Request.
     pub(super) fn text(&mut self, data: &[u8], now: Instant) {
-        let pdu = Text::read_from_bytes(self.current.as_bytes()).expect("headers have one size");
+        let pdu = Text::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
         if !self.in_window(pdu.cmd_sn.get()) {
             return;
         }

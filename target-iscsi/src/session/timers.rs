@@ -1,4 +1,4 @@
-//! What a session waits for, and for how long.
+//! Session timeouts and keep-alive.
 
 use std::time::Duration;
 
@@ -9,48 +9,49 @@ use super::tasks::State;
 use super::{Closed, Phase, Session};
 use crate::wire::NO_TAG;
 
-/// How long a PDU may take from its first byte to its last, how long an initiator may leave an R2T unanswered, and how
-/// long it may leave our bytes unread.
+/// Timeout for receiving the rest of a PDU, for Data-Out after an R2T, and for an initiator that does not
+/// read.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the last bytes may take to leave.
+/// Timeout for sending the remaining output on close.
 const LINGER: Duration = Duration::from_secs(5);
-/// How long tasks may take to end at logout.
+/// Timeout for tasks to complete on logout.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(60);
-/// After so much silence the initiator may soon take the connection for lost, and send by another path what it has under way here:
-/// open-iscsi does when a ping of its own has had no answer for 5 s.
+/// After this much silence, the initiator may soon declare the connection lost and retry its in-flight
+/// commands on another path. open-iscsi does so when its own ping gets no response for 5 s.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
-/// After so much silence the initiator is pinged.
+/// The target pings the initiator after this much silence.
 const PING_AFTER: Duration = Duration::from_secs(30);
-/// After so much silence an initiator is gone that has answered a ping before.
+/// Silence timeout for an initiator that has responded to a ping before.
 const SILENCE_MAX: Duration = Duration::from_secs(60 + 5);
-/// The same for one that never has: some never do, and live.
+/// Silence timeout for an initiator that has never responded to a ping. Some working initiators never do.
 const SILENCE_MAX_MUTE: Duration = Duration::from_secs(600);
-/// How long a command may wait for memory.
+/// Timeout for a command that is waiting for memory.
 const STARVING_MAX: Duration = Duration::from_secs(5);
 
-/// The tag of our pings. There is one at a time.
+/// The target transfer tag of the target's pings. Only one is outstanding at a time.
 const PING_TAG: u32 = 0xFFFF_0000;
 
-/// Since when something is owed; `None` where nothing is.
+/// The session's timers. `None` means that a timer is not running.
 pub(super) struct Times {
-    /// By when login must be done, or the last bytes be sent.
+    /// The deadline for login, logout, or sending the remaining output.
     step_deadline: Option<Instant>,
-    /// When a wrong secret is to be told of.
+    /// The time at which to send a delayed authentication failure.
     pub refuse_at: Option<Instant>,
-    /// When the unfinished PDU began.
+    /// The time at which the incomplete PDU started.
     pub pdu_since: Option<Instant>,
-    /// When data last came that were owed.
+    /// The time of the last progress on outstanding Data-Out.
     pub data_since: Option<Instant>,
-    /// When the initiator last took bytes while there were some.
+    /// The time of the last send progress while output is pending.
     pub unread_since: Option<Instant>,
-    /// Since when the oldest command waits for memory.
+    /// The time since which the oldest command has been waiting for memory.
     pub starving_since: Option<Instant>,
-    /// When the initiator was last heard of; in full feature phase.
+    /// The time at which bytes were last received; set only in full feature phase.
     heard: Option<Instant>,
     pinged: bool,
-    /// The initiator is one that answers pings.
+    /// True if the initiator has ever responded to a ping.
     pub ping_answered: bool,
-    /// It has sent something after one, and may be one that does not answer.
+    /// True if the initiator has sent any bytes after a ping. Without `ping_answered`, it may be ignoring
+    /// pings.
     ping_ignored: bool,
 }
 
@@ -109,13 +110,14 @@ impl Times {
 }
 
 impl Session {
-    /// When [`Self::handle_timeout`] must be called next. Changes after any call.
+    /// Returns the time at which to call [`Self::handle_timeout`]. Any other call may change it.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.times.next()
     }
 
-    /// Does what is due: ends a login, a ping, a wait for memory, or the connection of an initiator that is late.
+    /// Handles expired timers: sends a delayed login failure or a ping, fails a command that is waiting for
+    /// memory, or closes the connection of an initiator that timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = |at: Option<Instant>| at.is_some_and(|at| now >= at);
         if due(self.times.refuse_at) {
@@ -139,8 +141,9 @@ impl Session {
         }
     }
 
-    /// When the initiator has been silent for so long that nobody can rely on it still waiting for its commands. Nothing tells of one that
-    /// does not answer pings, nor while it is this side that does not read.
+    /// Returns the time from which the initiator counts as unresponsive and may have abandoned its commands.
+    /// Returns the far future if silence proves nothing: the initiator ignores pings, or the target is
+    /// waiting for memory.
     #[must_use]
     pub fn silent_at(&self) -> Instant {
         let times = &self.times;
@@ -150,7 +153,7 @@ impl Session {
         heard.map_or(Instant::FAR_FUTURE, |heard| heard.plus(SILENT_AFTER))
     }
 
-    /// Asks the initiator for a sign of life, if it has not been asked since the last.
+    /// Pings the initiator, unless a ping has been sent since bytes were last received.
     pub fn ping(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.times.pinged, true) && self.phase == Phase::Full {
             self.push(Reply::Nop { tag: NO_TAG, ttt: PING_TAG, data: Box::default() }, now);
@@ -163,7 +166,7 @@ impl Session {
             .any(|(_, task)| matches!(&task.state, State::Incoming(incoming) if incoming.is_open()))
     }
 
-    /// The initiator is late, or gone: nothing more is said to it.
+    /// Closes the connection on a timeout and discards all unsent output.
     fn give_up(&mut self, now: Instant) {
         self.sender.clear();
         self.close(Closed::TimedOut, now);

@@ -1,20 +1,20 @@
-//! The command window: which CmdSN may come (RFC 7143, section 4.2.2.1).
+//! The command window: the range of acceptable CmdSN values (RFC 7143, section 4.2.2.1).
 //!
-//! A session has one connection, on which commands come in order, so nothing is ever held back to be put in order: a
-//! number that was skipped, or whose command was rejected, may still come, and what came after it is not kept waiting.
-//! Some initiators send such a command again under its number, others go on with the next.
+//! A session has one connection, which delivers commands in order, so commands are never held back for
+//! reordering. A CmdSN that was skipped or rejected may still arrive later and does not delay its successors.
+//! Some initiators resend a rejected command with the same CmdSN; others continue with the next.
 
 use crate::wire::before;
 
 pub(super) struct Window {
-    /// The next number expected.
+    /// ExpCmdSN.
     expected: u32,
-    /// The last number that may come, as the initiator was told. It never goes back.
+    /// The last MaxCmdSN sent to the initiator. It never decreases.
     last: u32,
     depth: u16,
-    /// Commands of the window in execution.
+    /// The number of outstanding non-immediate commands.
     outstanding: u16,
-    /// Bit `n`: the number `expected - 1 - n` has not come.
+    /// Bit `n` is set if CmdSN `expected - 1 - n` has not arrived.
     missing: u128,
 }
 
@@ -28,7 +28,7 @@ impl Window {
         self.expected
     }
 
-    /// The last number that the initiator is told it may use.
+    /// Updates and returns MaxCmdSN.
     pub fn last(&mut self) -> u32 {
         let free = self.depth.saturating_sub(self.outstanding);
         let last = self.expected.wrapping_add(u32::from(free)).wrapping_sub(1);
@@ -38,7 +38,7 @@ impl Window {
         self.last
     }
 
-    /// A PDU with this number came. Whether it is to be dealt with; if not, it is to be ignored.
+    /// Records the arrival of a CmdSN. Returns false if the PDU must be ignored.
     pub fn arrives(&mut self, number: u32) -> bool {
         if before(self.last, number) {
             return false;
@@ -57,18 +57,18 @@ impl Window {
         true
     }
 
-    /// The PDU with this number was rejected: the number is free again.
+    /// Makes the CmdSN of a rejected PDU available again.
     pub fn rejected(&mut self, number: u32) {
         let back = self.expected.wrapping_sub(1).wrapping_sub(number);
         self.missing |= 1_u128.checked_shl(back).unwrap_or(0);
     }
 
-    /// A command that came is a task now.
+    /// Records that a command has become a task.
     pub fn begins(&mut self) {
         self.outstanding += 1;
     }
 
-    /// A task ended.
+    /// Records that a task has ended.
     pub fn ends(&mut self) {
         self.outstanding -= 1;
     }

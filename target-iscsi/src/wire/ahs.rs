@@ -1,23 +1,23 @@
-//! Additional header segments (RFC 7143, section 11.2.2): only an extended CDB is taken.
+//! Additional header segments (RFC 7143, section 11.2.2). Only the extended CDB is supported.
 
 /// AHSType of an extended CDB.
 const EXTENDED_CDB: u8 = 1;
-/// Bytes of a command descriptor block, at most (SPC-4, section 4.2.3).
+/// Maximum length of a CDB in bytes (SPC-4, section 4.2.3).
 const CDB_BYTES_MAX: usize = 260;
 
-/// Why additional headers are not taken.
+/// An error in the additional header segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AhsError {
-    /// their lengths disagree, or are not allowed
+    /// The lengths are inconsistent or out of range.
     Malformed,
-    /// a type that is not served here: bidirectional commands, or unknown
+    /// The type is unknown, or belongs to a bidirectional command.
     Unsupported,
 }
 
-/// The bytes of a command descriptor block behind its first 16; empty where no segment brings any.
+/// Returns the CDB bytes after the first 16; empty if there are no additional header segments.
 ///
 /// # Errors
-/// Where `segments` are more or other than one extended CDB.
+/// Fails if `segments` contains anything other than one valid extended CDB.
 pub fn extended_cdb(segments: &[u8]) -> Result<&[u8], AhsError> {
     if segments.is_empty() {
         return Ok(&[]);
@@ -26,7 +26,7 @@ pub fn extended_cdb(segments: &[u8]) -> Result<&[u8], AhsError> {
     if kind & 0x3F != EXTENDED_CDB {
         return Err(AhsError::Unsupported);
     }
-    // AHSLength counts all behind the type: a reserved byte and the CDB, without padding.
+    // AHSLength covers a reserved byte and the CDB bytes, but not the padding.
     let length = usize::from(u16::from_be_bytes([high, low]));
     let cdb = length.checked_sub(1).filter(|&cdb| cdb > 0 && 16 + cdb <= CDB_BYTES_MAX);
     let cdb = cdb.and_then(|cdb| Some((rest.get(..cdb)?, rest.get(cdb + super::padding(cdb)..)?)));

@@ -1,17 +1,17 @@
-//! The basic header segment: what all PDUs have in common (RFC 7143, section 11.2.1).
+//! The basic header segment, common to all PDUs (RFC 7143, section 11.2.1).
 
 use zerocopy::big_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Bytes of a basic header segment.
+/// Length of a basic header segment in bytes.
 pub const BHS_BYTES: usize = 48;
 
-/// The tag that names no task.
+/// The reserved tag value, which identifies no task.
 pub const NO_TAG: u32 = u32::MAX;
 
 /// Opcodes (section 11.2.1.2).
 pub mod opcode {
-    /// The bit that asks for immediate delivery.
+    /// The I bit, which requests immediate delivery.
     pub const IMMEDIATE: u8 = 0x40;
     /// The bits of the opcode itself.
     pub const MASK: u8 = 0x3F;
@@ -66,43 +66,43 @@ pub struct Length {
 }
 
 impl Length {
-    /// Without additional headers; `data` bytes of data, below 2^24.
+    /// Creates the lengths for `data` bytes of data (below 2^24) and no additional header segments.
     #[must_use]
     pub const fn of_data(data: u32) -> Self {
         let [_, a, b, c] = data.to_be_bytes();
         Self { ahs_words: 0, data: [a, b, c] }
     }
 
-    /// The same with `words` of four bytes of additional header segments.
+    /// Sets TotalAHSLength, in 4-byte words.
     #[must_use]
     pub const fn with_ahs_words(self, words: u8) -> Self {
         Self { ahs_words: words, ..self }
     }
 
-    /// Bytes of additional header segments.
+    /// Returns the length of the additional header segments in bytes.
     #[must_use]
     pub const fn ahs_bytes(self) -> usize {
         self.ahs_words as usize * 4
     }
 
-    /// Bytes of data, without padding.
+    /// Returns the length of the data segment in bytes, without padding.
     #[must_use]
     pub const fn data_bytes(self) -> u32 {
         u32::from_be_bytes([0, self.data[0], self.data[1], self.data[2]])
     }
 }
 
-/// A header of which only the common fields are known.
+/// A header of any opcode, with only the common fields decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct Bhs {
     /// The I bit and the opcode.
     pub opcode: u8,
-    /// F and what is specific to the opcode.
+    /// The F bit and opcode-specific flags.
     pub flags: u8,
     /// Specific to the opcode.
     pub specific: [u8; 2],
-    /// What follows the header.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
     /// The logical unit number, or specific to the opcode.
     pub lun: U64,
@@ -113,22 +113,22 @@ pub struct Bhs {
 }
 
 impl Bhs {
-    /// The opcode without the I bit.
+    /// Returns the opcode without the I bit.
     #[must_use]
     pub const fn kind(&self) -> u8 {
         self.opcode & opcode::MASK
     }
 
-    /// Whether immediate delivery is asked for.
+    /// Returns true if the PDU requests immediate delivery.
     #[must_use]
     pub const fn is_immediate(&self) -> bool {
         self.opcode & opcode::IMMEDIATE != 0
     }
 }
 
-/// F: the last PDU of a sequence (in login T: to the next stage).
+/// F: the last PDU of a sequence. In a Login PDU this is the T (transit) bit.
 pub const FINAL: u8 = 0x80;
-/// C: the text goes on in the next PDU.
+/// C: the text continues in the next PDU.
 pub const CONTINUE: u8 = 0x40;
 
 const _: () = assert!(size_of::<Bhs>() == BHS_BYTES);

@@ -1,4 +1,4 @@
-//! What travels: headers of PDUs (RFC 7143, section 11), additional header segments, and text (section 6).
+//! The wire format: PDU headers (RFC 7143, section 11), additional header segments, and text (section 6).
 
 pub mod ahs;
 pub mod bhs;
@@ -9,16 +9,16 @@ pub mod text;
 pub use bhs::{BHS_BYTES, Bhs, Length, NO_TAG, opcode};
 pub use response::LoginStatus;
 
-/// Bytes of a digest.
+/// Length of a digest in bytes.
 pub const DIGEST_BYTES: usize = 4;
 
-/// The bytes that fill `len` up to a multiple of four (section 11.2.3).
+/// Returns the number of bytes that pad `len` to a multiple of 4 (section 11.2.3).
 #[must_use]
 pub const fn padding(len: usize) -> usize {
     len.wrapping_neg() & 3
 }
 
-/// Whether sequence number `a` comes before `b` (RFC 1982, with 32 bits).
+/// Returns true if sequence number `a` precedes `b` in 32-bit serial number arithmetic (RFC 1982).
 #[must_use]
 pub const fn before(a: u32, b: u32) -> bool {
     (a.wrapping_sub(b) as i32) < 0

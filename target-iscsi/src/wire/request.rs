@@ -1,4 +1,4 @@
-//! Headers from the initiator.
+//! Headers of PDUs that the initiator sends.
 
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -15,7 +15,7 @@ pub struct ScsiCommand {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
     /// The logical unit number.
     pub lun: U64,
@@ -48,19 +48,19 @@ pub struct TaskManagement {
     pub function: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// The logical unit number.
     pub lun: U64,
     /// The initiator task tag of the function itself.
     pub itt: U32,
-    /// The task concerned.
+    /// Referenced Task Tag: the task to abort.
     pub referenced_tag: U32,
     /// CmdSN.
     pub cmd_sn: U32,
     /// ExpStatSN.
     pub exp_stat_sn: U32,
-    /// The CmdSN of the task concerned.
+    /// RefCmdSN: the CmdSN of the referenced task.
     pub referenced_cmd_sn: U32,
     /// ExpDataSN, for TASK REASSIGN.
     pub exp_data_sn: U32,
@@ -70,21 +70,21 @@ pub struct TaskManagement {
 
 /// Task management functions (section 11.5.1).
 pub mod function {
-    /// One task.
+    /// Aborts one task.
     pub const ABORT_TASK: u8 = 1;
-    /// All of the session's tasks on a logical unit.
+    /// Aborts all of the session's tasks on a logical unit.
     pub const ABORT_TASK_SET: u8 = 2;
-    /// Auto contingent allegiance.
+    /// Clears an auto contingent allegiance condition.
     pub const CLEAR_ACA: u8 = 3;
-    /// All tasks of all sessions on a logical unit.
+    /// Aborts the tasks of all sessions on a logical unit.
     pub const CLEAR_TASK_SET: u8 = 4;
-    /// The logical unit.
+    /// Resets a logical unit.
     pub const LOGICAL_UNIT_RESET: u8 = 5;
-    /// All logical units.
+    /// Resets all logical units.
     pub const TARGET_WARM_RESET: u8 = 6;
-    /// All logical units, and all sessions end.
+    /// Resets all logical units and terminates all sessions.
     pub const TARGET_COLD_RESET: u8 = 7;
-    /// A task to another connection.
+    /// Reassigns a task to another connection.
     pub const TASK_REASSIGN: u8 = 8;
 }
 
@@ -98,9 +98,9 @@ pub struct DataOut {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
-    /// The logical unit number. Windows gets it wrong.
+    /// The logical unit number. Windows sets it incorrectly.
     pub lun: U64,
     /// The initiator task tag.
     pub itt: U32,
@@ -112,9 +112,9 @@ pub struct DataOut {
     pub exp_stat_sn: U32,
     /// Reserved.
     pub reserved3: [u8; 4],
-    /// The number of the PDU in its sequence.
+    /// DataSN: the number of the PDU within its sequence.
     pub data_sn: U32,
-    /// Where the data belong, bytes from the beginning of the transfer.
+    /// Buffer Offset, in bytes from the start of the transfer.
     pub offset: U32,
     /// Reserved.
     pub reserved4: [u8; 4],
@@ -130,13 +130,13 @@ pub struct Text {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
-    /// The logical unit number, as the target gave it with its tag.
+    /// The logical unit number, copied from the response that carried the target transfer tag.
     pub lun: U64,
     /// The initiator task tag.
     pub itt: U32,
-    /// The target transfer tag of the last response; all ones at first.
+    /// The target transfer tag of the previous response; all ones in the first request.
     pub ttt: U32,
     /// CmdSN.
     pub cmd_sn: U32,
@@ -146,30 +146,30 @@ pub struct Text {
     pub reserved2: [u8; 16],
 }
 
-/// An initiator's part of a session's name (section 11.12.5).
+/// The initiator's part of the session identifier (section 11.12.5).
 pub type Isid = [u8; 6];
 
 /// Login Request (section 11.12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct Login {
-    /// 43h; some send 03h.
+    /// 43h; some initiators send 03h.
     pub opcode: u8,
     /// T, C, CSG (bits 3:2) and NSG (bits 1:0).
     pub flags: u8,
-    /// The highest version the initiator knows.
+    /// The highest version that the initiator supports.
     pub version_max: u8,
-    /// The lowest version the initiator knows.
+    /// The lowest version that the initiator supports.
     pub version_min: u8,
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
     /// The initiator's part of the session identifier.
     pub isid: Isid,
-    /// The target's part; 0 for a new session.
+    /// TSIH: the target's part of the session identifier; 0 for a new session.
     pub tsih: U16,
-    /// The initiator task tag, the same in the whole login.
+    /// The initiator task tag, constant throughout the login.
     pub itt: U32,
-    /// The connection's number in its session.
+    /// CID: identifies the connection within its session.
     pub cid: U16,
     /// Reserved.
     pub reserved: [u8; 2],
@@ -191,13 +191,13 @@ pub struct Logout {
     pub reason: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// Reserved.
     pub reserved2: [u8; 8],
     /// The initiator task tag.
     pub itt: U32,
-    /// The connection concerned.
+    /// CID of the connection to close.
     pub cid: U16,
     /// Reserved.
     pub reserved3: [u8; 2],
@@ -219,13 +219,13 @@ pub struct NopOut {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
-    /// As in the NOP-In that is answered.
+    /// Copied from the NOP-In that this PDU responds to.
     pub lun: U64,
-    /// The initiator task tag; all ones where no answer is wanted.
+    /// The initiator task tag; all ones if no response is requested.
     pub itt: U32,
-    /// The target transfer tag of the NOP-In that is answered, or all ones.
+    /// The target transfer tag of the NOP-In that this PDU responds to, or all ones.
     pub ttt: U32,
     /// CmdSN.
     pub cmd_sn: U32,

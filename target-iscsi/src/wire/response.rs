@@ -1,4 +1,5 @@
-//! Headers to the initiator. All carry StatSN, ExpCmdSN and MaxCmdSN in the same place: [`Numbers`].
+//! Headers of PDUs that the target sends. All carry StatSN, ExpCmdSN and MaxCmdSN at the same offset; see
+//! [`Numbers`].
 
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -12,11 +13,11 @@ use super::request::Isid;
 )]
 #[repr(C)]
 pub struct Numbers {
-    /// The number of this status, or the next.
+    /// StatSN: the number of this status, or of the next one if the PDU carries none.
     pub stat_sn: U32,
-    /// The next command expected.
+    /// ExpCmdSN: the next CmdSN expected.
     pub exp_cmd_sn: U32,
-    /// The last command that may be sent.
+    /// MaxCmdSN: the highest CmdSN that the initiator may send.
     pub max_cmd_sn: U32,
 }
 
@@ -32,7 +33,7 @@ pub struct ScsiResponse {
     pub response: u8,
     /// The SCSI status.
     pub status: u8,
-    /// What follows: sense data behind their length.
+    /// TotalAHSLength and DataSegmentLength. The data segment holds SenseLength and the sense data.
     pub length: Length,
     /// Reserved.
     pub reserved: [u8; 8],
@@ -40,19 +41,19 @@ pub struct ScsiResponse {
     pub itt: U32,
     /// The SNACK tag: 0.
     pub snack_tag: U32,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
-    /// How many Data-In PDUs and R2Ts were sent.
+    /// ExpDataSN: the number of Data-In and R2T PDUs sent for the command.
     pub exp_data_sn: U32,
-    /// Of bidirectional commands.
+    /// Bidirectional Read Residual Count.
     pub bidirectional_residual: U32,
     /// The residual count, bytes.
     pub residual: U32,
 }
 
-/// O: the command needed more than the initiator offered.
+/// O: residual overflow; the command needed more than the expected transfer length.
 pub const OVERFLOW: u8 = 0x04;
-/// U: the command moved less than the initiator offered.
+/// U: residual underflow; the command transferred less than the expected transfer length.
 pub const UNDERFLOW: u8 = 0x02;
 
 /// SCSI Task Management Function Response (section 11.6).
@@ -67,7 +68,7 @@ pub struct TaskManagementResponse {
     pub response: u8,
     /// Reserved.
     pub reserved: u8,
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// Reserved.
     pub reserved2: [u8; 8],
@@ -75,27 +76,27 @@ pub struct TaskManagementResponse {
     pub itt: U32,
     /// Reserved.
     pub reserved3: [u8; 4],
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
     /// Reserved.
     pub reserved4: [u8; 12],
 }
 
-/// How a task management function ended (section 11.6.1).
+/// The response to a task management function (section 11.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum TmfStatus {
-    /// done
+    /// Function complete.
     Complete = 0,
-    /// there is no such task
+    /// Task does not exist.
     NoTask = 1,
-    /// there is no such logical unit
+    /// LUN does not exist.
     NoUnit = 2,
-    /// reassignment needs ErrorRecoveryLevel 2
+    /// Task allegiance reassignment not supported; it needs ErrorRecoveryLevel 2.
     ReassignNotSupported = 4,
-    /// an unknown function
+    /// Task management function not supported.
     NotSupported = 5,
-    /// refused
+    /// Function rejected.
     Rejected = 0xFF,
 }
 
@@ -109,28 +110,28 @@ pub struct DataIn {
     pub flags: u8,
     /// Reserved.
     pub reserved: u8,
-    /// The SCSI status, with S.
+    /// The SCSI status; valid only if S is set.
     pub status: u8,
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
-    /// The logical unit number, with A: 0.
+    /// The logical unit number; 0 because A is never set.
     pub lun: U64,
     /// The initiator task tag.
     pub itt: U32,
     /// All ones: no SNACK is expected.
     pub ttt: U32,
-    /// Numbers; StatSN only with S.
+    /// The sequence numbers. StatSN is valid only if S is set.
     pub numbers: Numbers,
-    /// The number of the PDU in its command.
+    /// DataSN: the number of the PDU within its command.
     pub data_sn: U32,
-    /// Where the data belong, bytes from the beginning of the transfer.
+    /// Buffer Offset, in bytes from the start of the transfer.
     pub offset: U32,
-    /// The residual count, with S: 0.
+    /// The residual count; always 0, because a residual is reported in a SCSI Response.
     pub residual: U32,
 }
 
 impl DataIn {
-    /// S: the PDU carries the status, too.
+    /// S: the PDU also carries the status.
     pub const STATUS: u8 = 0x01;
 }
 
@@ -144,7 +145,7 @@ pub struct R2t {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// The logical unit number of the command.
     pub lun: U64,
@@ -152,13 +153,13 @@ pub struct R2t {
     pub itt: U32,
     /// The target transfer tag.
     pub ttt: U32,
-    /// Numbers; StatSN is the next.
+    /// The sequence numbers. StatSN is not advanced.
     pub numbers: Numbers,
-    /// The number of the R2T in its command.
+    /// R2TSN: the number of the R2T within its command.
     pub r2t_sn: U32,
-    /// Where the data begin, bytes from the beginning of the transfer.
+    /// Buffer Offset, in bytes from the start of the transfer.
     pub offset: U32,
-    /// How many bytes are wanted.
+    /// Desired Data Transfer Length, in bytes.
     pub wanted_bytes: U32,
 }
 
@@ -172,7 +173,7 @@ pub struct Async {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// The logical unit number of a SCSI event.
     pub lun: U64,
@@ -180,17 +181,17 @@ pub struct Async {
     pub itt: U32,
     /// Reserved.
     pub reserved2: [u8; 4],
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
-    /// 1: the target wants the initiator to log out; 2: the connection ends; 3: all connections end.
+    /// AsyncEvent. 1: the target requests a logout; 2: it drops the connection; 3: it drops all connections.
     pub event: u8,
-    /// Of vendors.
+    /// AsyncVCode, vendor specific.
     pub vendor_code: u8,
     /// Specific to the event.
     pub parameter1: U16,
     /// Specific to the event.
     pub parameter2: U16,
-    /// Specific to the event; event 1: within how many seconds.
+    /// Specific to the event. For event 1, the time allowed for the logout, in seconds.
     pub parameter3: U16,
     /// Reserved.
     pub reserved3: [u8; 4],
@@ -206,15 +207,15 @@ pub struct TextResponse {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
     /// 0.
     pub lun: U64,
     /// The initiator task tag.
     pub itt: U32,
-    /// The target transfer tag; all ones with F.
+    /// The target transfer tag; all ones if F is set.
     pub ttt: U32,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
     /// Reserved.
     pub reserved2: [u8; 12],
@@ -228,61 +229,61 @@ pub struct LoginResponse {
     pub opcode: u8,
     /// T, C, CSG and NSG.
     pub flags: u8,
-    /// The highest version the target knows: 0.
+    /// The highest version that the target supports: 0.
     pub version_max: u8,
-    /// The version in force: 0.
+    /// The active version: 0.
     pub version_active: u8,
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
-    /// As in the request.
+    /// Copied from the request.
     pub isid: Isid,
-    /// The session's number, in the last response of a login that succeeds.
+    /// TSIH: assigned in the final response of a successful login.
     pub tsih: U16,
     /// The initiator task tag.
     pub itt: U32,
     /// Reserved.
     pub reserved: [u8; 4],
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
-    /// The status, class and detail.
+    /// Status-Class and Status-Detail.
     pub status: U16,
     /// Reserved.
     pub reserved2: [u8; 10],
 }
 
-/// How a login goes (section 11.13.5): class and detail.
+/// Status-Class and Status-Detail of a Login Response (section 11.13.5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum LoginStatus {
-    /// so far so good
+    /// The login is proceeding or has succeeded.
     Success = 0x0000,
-    /// the target is to be had at another address, for now
+    /// The target has temporarily moved to another address.
     MovedTemporarily = 0x0101,
-    /// the initiator broke the rules
+    /// The initiator violated the protocol.
     InitiatorError = 0x0200,
-    /// the initiator could not show who it is
+    /// The initiator could not be authenticated.
     AuthenticationFailed = 0x0201,
-    /// the initiator may not use the target
+    /// The initiator is not allowed to access the target.
     NotAuthorized = 0x0202,
-    /// there is no such target here
+    /// The target does not exist at this address.
     TargetNotFound = 0x0203,
-    /// the target is gone
+    /// The target has been removed.
     TargetRemoved = 0x0204,
-    /// no common version
+    /// The target supports none of the initiator's versions.
     UnsupportedVersion = 0x0205,
-    /// the session has all the connections it may have
+    /// The session already has the maximum number of connections.
     TooManyConnections = 0x0206,
-    /// a key that must be there is not
+    /// A required key is missing.
     MissingParameter = 0x0207,
-    /// SessionType is neither Normal nor Discovery
+    /// SessionType is neither Normal nor Discovery.
     SessionTypeNotSupported = 0x0209,
-    /// there is no such session
+    /// The session does not exist.
     NoSuchSession = 0x020A,
-    /// another PDU in the middle of a login
+    /// The PDU type is invalid during login.
     InvalidDuringLogin = 0x020B,
-    /// not now
+    /// The target is temporarily unavailable.
     ServiceUnavailable = 0x0301,
-    /// no room for another session
+    /// The target has no resources for another session.
     OutOfResources = 0x0302,
 }
 
@@ -298,7 +299,7 @@ pub struct LogoutResponse {
     pub response: u8,
     /// Reserved.
     pub reserved: u8,
-    /// What follows: nothing.
+    /// TotalAHSLength and DataSegmentLength: both 0.
     pub length: Length,
     /// Reserved.
     pub reserved2: [u8; 8],
@@ -306,13 +307,13 @@ pub struct LogoutResponse {
     pub itt: U32,
     /// Reserved.
     pub reserved3: [u8; 4],
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
     /// Reserved.
     pub reserved4: [u8; 4],
-    /// Seconds to wait before logging in again.
+    /// Time2Wait: seconds to wait before logging in again.
     pub time_to_wait: U16,
-    /// Seconds for which tasks are kept.
+    /// Time2Retain: seconds for which the target retains tasks.
     pub time_to_retain: U16,
     /// Reserved.
     pub reserved5: [u8; 4],
@@ -330,7 +331,7 @@ pub struct Reject {
     pub reason: u8,
     /// Reserved.
     pub reserved: u8,
-    /// What follows: the header rejected.
+    /// TotalAHSLength and DataSegmentLength. The data segment holds the rejected header.
     pub length: Length,
     /// Reserved.
     pub reserved2: [u8; 8],
@@ -338,33 +339,33 @@ pub struct Reject {
     pub itt: U32,
     /// Reserved.
     pub reserved3: [u8; 4],
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
-    /// Of Data-Out and SNACK.
+    /// DataSN or R2TSN; valid only when rejecting a SNACK.
     pub data_sn: U32,
     /// Reserved.
     pub reserved4: [u8; 8],
 }
 
-/// Why a PDU is rejected (section 11.17.1).
+/// The reason for rejecting a PDU (section 11.17.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RejectReason {
-    /// the data digest is wrong
+    /// Data digest error.
     DataDigest = 0x02,
-    /// there is no SNACK at ErrorRecoveryLevel 0
+    /// SNACK is not supported at ErrorRecoveryLevel 0.
     Snack = 0x03,
-    /// it breaks the protocol
+    /// Protocol error.
     ProtocolError = 0x04,
-    /// the opcode is not known
+    /// The opcode is not supported.
     NotSupported = 0x05,
-    /// too many immediate commands
+    /// Too many immediate commands.
     ImmediateRejected = 0x06,
-    /// the tag is that of a task in progress
+    /// The task tag belongs to a task in progress.
     TaskInProgress = 0x07,
-    /// a field is invalid
+    /// Invalid PDU field.
     InvalidField = 0x09,
-    /// no room for it
+    /// Out of resources.
     NoResources = 0x0A,
 }
 
@@ -378,15 +379,15 @@ pub struct NopIn {
     pub flags: u8,
     /// Reserved.
     pub reserved: [u8; 2],
-    /// What follows.
+    /// TotalAHSLength and DataSegmentLength.
     pub length: Length,
     /// 0.
     pub lun: U64,
-    /// The initiator task tag of the NOP-Out answered, or all ones.
+    /// The initiator task tag of the NOP-Out that this PDU responds to, or all ones.
     pub itt: U32,
     /// The target transfer tag of a ping, or all ones.
     pub ttt: U32,
-    /// Numbers.
+    /// StatSN, ExpCmdSN and MaxCmdSN.
     pub numbers: Numbers,
     /// Reserved.
     pub reserved2: [u8; 12],

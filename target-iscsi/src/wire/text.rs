@@ -1,26 +1,26 @@
-//! Text: `key=value` pairs, each ended by a NUL (RFC 7143, section 6.1).
+//! Text format: NUL-terminated `key=value` pairs (RFC 7143, section 6.1).
 
 use crate::limits::LONG_TEXT_BYTES_MAX;
 
-/// Bytes of a key's name, at most.
+/// Maximum length of a key name in bytes.
 const KEY_BYTES_MAX: usize = 63;
-/// Bytes of a value of CHAP, at most. That it is too long for what it is, is a matter of authentication, not of text.
+/// Maximum length of a CHAP value in bytes. An overlong value should fail authentication, not parsing.
 const VALUE_BYTES_MAX: usize = LONG_TEXT_BYTES_MAX;
-/// Bytes of any other value, at most.
+/// Maximum length of any other value in bytes.
 pub const SIMPLE_VALUE_BYTES_MAX: usize = 255;
 
-/// The text breaks a rule: no final NUL, no `=`, or a name or value of a wrong length.
+/// The text is malformed: a missing final NUL, a missing `=`, or a key or value of invalid length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
-/// The pairs of `text`, in order.
+/// Returns the key-value pairs of `text` in order.
 ///
 /// # Errors
-/// At the first pair that breaks a rule; nothing follows it.
+/// Yields [`Malformed`] for the first invalid pair and then ends.
 pub fn pairs(text: &[u8]) -> impl Iterator<Item = Result<(&str, &str), Malformed>> {
     let mut rest = text;
     std::iter::from_fn(move || {
-        // Padding that was counted as data: NULs without a pair.
+        // Skip extra NULs: padding that the initiator counted as data.
         while let [0, tail @ ..] = rest {
             rest = tail;
         }
@@ -54,19 +54,20 @@ pub fn push(text: &mut Vec<u8>, key: &str, value: &str) {
     text.push(0);
 }
 
-/// A number: decimal, or hexadecimal after `0x`.
+/// Parses a decimal number, or a hexadecimal one with prefix `0x`.
 #[must_use]
 pub fn number(value: &str) -> Option<u32> {
     let hex = value.strip_prefix("0x").or_else(|| value.strip_prefix("0X"));
     let (digits, radix) = hex.map_or((value, 10), |hex| (hex, 16));
-    // The parser would take a sign.
+    // `from_str_radix` would accept a sign.
     if digits.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
     u32::from_str_radix(digits, radix).ok()
 }
 
-/// Bytes in hexadecimal after `0x`, or in base64 after `0b` (section 6.1); `max` bytes at most.
+/// Decodes a binary value of at most `max` bytes: hexadecimal with prefix `0x`, or base64 with prefix `0b`
+/// (section 6.1).
 #[must_use]
 pub fn binary(value: &str, max: usize) -> Option<Vec<u8>> {
     let (prefix, digits) = value.split_at_checked(2)?;
@@ -120,7 +121,7 @@ fn sextet(digit: u8) -> Option<u8> {
     }
 }
 
-/// Bytes as hexadecimal after `0x`.
+/// Encodes bytes as hexadecimal with prefix `0x`.
 #[must_use]
 pub fn to_hex(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(2 + 2 * bytes.len());

@@ -58,7 +58,7 @@ pub struct Received {
 impl Received {
     /// The header as what its opcode says.
     pub fn header<T: FromBytes + KnownLayout + Immutable>(&self) -> T {
-        T::read_from_bytes(self.bhs.as_bytes()).expect("headers have one size")
+        T::read_from_bytes(self.bhs.as_bytes()).expect("every BHS is 48 bytes")
     }
 
     /// The data as text, its NULs as blanks.

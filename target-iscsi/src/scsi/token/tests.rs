@@ -265,7 +265,11 @@ fn list_identifiers_are_the_nexus_own() {
     let (host, other) = (bench.login("a"), bench.login("b"));
     assert_eq!(populate(&bench, &host, 1, 0xFFFF_FFFF, &[(0, 1)]), None);
     assert_eq!(information(&bench, &other, 1, 0xFFFF_FFFF), Err(Some((5, 0x24, 0))));
-    assert_eq!(information(&bench, &host, 2, 0xFFFF_FFFF), Err(Some((5, 0x24, 0))), "also scoped to the unit");
+    assert_eq!(
+        information(&bench, &host, 2, 0xFFFF_FFFF),
+        Err(Some((5, 0x24, 0))),
+        "also scoped to the unit"
+    );
     assert_eq!(information(&bench, &host, 1, 1), Err(Some((5, 0x24, 0))));
     assert!(information(&bench, &host, 1, 0xFFFF_FFFF).is_ok());
 }

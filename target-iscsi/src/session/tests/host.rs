@@ -1,4 +1,4 @@
-//! An initiator made of bytes, and a device that reads patterns and keeps what is written.
+//! A byte-level initiator, and a fake device that returns a pattern on reads and records writes.
 
 #[path = "../../../tests/common/bytes.rs"]
 pub mod bytes;
@@ -29,7 +29,7 @@ impl Rng for Fixed {
     }
 }
 
-/// The first `len` bytes of what the device holds.
+/// Returns the first `len` bytes of the device's content.
 pub fn pattern(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 7 + at / 251) as u8).collect()
 }
@@ -51,7 +51,7 @@ pub fn targets(count: usize) -> Arc<Targets> {
 }
 
 thread_local! {
-    /// Bytes that hosts of this test send at once.
+    /// The default for [`Host::step`] in this test thread.
     pub static STEP: Cell<usize> = const { Cell::new(1 << 20) };
 }
 
@@ -61,15 +61,15 @@ pub struct Host {
     pub now: Instant,
     pub digests: Digests,
     pub cmd_sn: u32,
-    /// Bytes fed at once.
+    /// Maximum bytes fed to the session per call.
     pub step: usize,
     incoming: Vec<u8>,
-    /// What commands wrote.
+    /// The Data-Out of each write.
     pub written: Vec<Vec<u8>>,
-    /// Commands are kept running rather than finished.
+    /// If set, commands keep running until [`Self::finish_all`].
     pub manual: bool,
     pub running: Vec<TaskId>,
-    /// What has its data, and is to begin in its turn.
+    /// Commands that have their data and start once they are enabled.
     ready: Vec<(TaskId, Data)>,
     pub quiet: Vec<u64>,
     pub refused: Vec<Refused>,
@@ -84,7 +84,7 @@ impl Host {
         Self::over(targets, [8, 8, 4, 2, 2])
     }
 
-    /// A session over a pool of these buffers.
+    /// Logs in to a session whose pool has `limits` buffers per size class.
     pub fn with_pool(keys: &str, limits: [usize; 5]) -> Self {
         let mut host = Self::over(targets(1), limits);
         host.log_in(Digests::default(), &format!("TargetName={TARGET} {keys}"));
@@ -157,7 +157,7 @@ impl Host {
         self.feed(&bytes::pdu(self.digests, header, data));
     }
 
-    /// Gives the session bytes, and does what it asks for.
+    /// Feeds bytes to the session and handles the resulting events.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let mut taken = 0;
@@ -175,7 +175,7 @@ impl Host {
         }
     }
 
-    /// Deals with events.
+    /// Handles all pending events.
     pub fn work(&mut self) {
         while let Some(event) = self.session.next_event(self.now) {
             match event {
@@ -194,7 +194,7 @@ impl Host {
                     let complete = crate::wire::response::TmfStatus::Complete;
                     self.session.finish_management(what.tag, complete, self.now);
                 }
-                // What executes here has begun.
+                // Commands here have already started, so there is nothing to cancel.
                 Event::Aborted(_) => {}
                 Event::Quiet(job) => self.quiet.push(job),
                 Event::Refused(refused) => self.refused.push(*refused),
@@ -232,7 +232,7 @@ impl Host {
             let data = if cdb[0] == 1 || len == 0 {
                 Data::None
             } else {
-                // In two pieces, to be put together.
+                // Use two buffers to exercise reassembly.
                 let bytes = pattern(len);
                 let (a, b) = bytes.split_at(len / 3);
                 Data::Many(vec![ashlar_env::Buf::from_heap(a.into()), ashlar_env::Buf::from_heap(b.into())])
@@ -242,7 +242,7 @@ impl Host {
         self.work();
     }
 
-    /// All that the session has sent and nobody has taken yet.
+    /// Drains the session's output into `incoming`.
     pub fn sent(&mut self) {
         while self.session.has_output() {
             let mut slices = [std::io::IoSlice::new(&[]); SEND_SLICES_MAX];
@@ -261,12 +261,12 @@ impl Host {
 
     pub fn try_take(&mut self) -> Option<Received> {
         self.sent();
-        let received = bytes::take(self.digests, &mut self.incoming).expect("a sound PDU")?;
+        let received = bytes::take(self.digests, &mut self.incoming).expect("a valid PDU")?;
         self.check_numbers(&received);
         Some(received)
     }
 
-    /// StatSN goes up by one with each status, and with nothing else.
+    /// Checks that StatSN advances by 1 with each status and not otherwise.
     fn check_numbers(&mut self, received: &Received) {
         let kind = received.bhs.kind();
         let number = u32::from_be_bytes(received.bhs.rest[4..8].try_into().unwrap());
@@ -349,7 +349,7 @@ impl Host {
         }
     }
 
-    /// A task management function, for immediate delivery.
+    /// Sends a task management function for immediate delivery.
     pub fn manage(&mut self, tag: u32, function: u8, referenced: u32) {
         self.manage_unit(tag, function, referenced, 1 << 48);
     }
@@ -395,7 +395,7 @@ impl Host {
         self.send(&header, text);
     }
 
-    /// Hands over what the session waits for.
+    /// Supplies the buffers that the session is waiting for.
     pub fn give_buffers(&mut self) {
         while let Some(len) = self.session.wants_buffer() {
             let buf = self.pool.try_alloc(len).expect("the pool has buffers again");

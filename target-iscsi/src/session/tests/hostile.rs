@@ -1,4 +1,4 @@
-//! Rows of the list of hostile inputs that a session alone can show.
+//! The hostile inputs that can be tested with a session alone.
 
 use zerocopy::big_endian::U32;
 use zerocopy::{FromZeros, IntoBytes};
@@ -10,18 +10,19 @@ use crate::wire::Bhs;
 use crate::wire::request::{DataOut, NopOut};
 use crate::wire::response::LoginResponse;
 
-/// The status of a login that is refused, after which the connection ends.
+/// Returns the status of a failed login, and checks that the connection has closed.
 fn refused(host: &mut Host) -> u16 {
     let response: LoginResponse = host.take(opcode::LOGIN_RESPONSE).header();
     assert_eq!(host.closed, Some(Closed::Refused));
     assert!(host.session.is_over());
-    assert_eq!(host.refused.len(), 1, "the operator hears of it once");
+    assert_eq!(host.refused.len(), 1, "the failure is reported exactly once");
     response.status.get()
 }
 
 #[test]
 fn i07_nothing_is_said_of_a_session_without_its_secret() {
-    // Registration comes after the secret: see the login's tests. Here: a login that is refused asks for none.
+    // The login tests check that authentication precedes registration. This checks that a failed login never
+    // requests registration.
     let mut host = Host::new(targets(1));
     host.send_login(0x87, "InitiatorName=iqn.host TargetName=iqn.other");
     assert_eq!(refused(&mut host), 0x0203);
@@ -72,7 +73,7 @@ fn i11_additional_headers_that_lie() {
         host.cmd_sn -= 1;
         host.read(1, 512, 512);
     }
-    // Bytes that never come.
+    // The announced additional header segments never arrive.
     let mut host = Host::logged_in(Digests::default(), "");
     let mut header = host.command_header(1, ScsiCommand::READ, 512, 512).as_bytes().to_vec();
     header[4] = 255;
@@ -100,7 +101,7 @@ fn i12a_no_direction_or_both() {
     assert_eq!(rejected(&mut host), 9);
     host.command(2, ScsiCommand::READ | ScsiCommand::WRITE, 512, 512);
     assert_eq!(rejected(&mut host), 9);
-    // Whether the number is used again or not, the session goes on.
+    // The session continues whether or not the rejected CmdSN is reused.
     host.read(3, 512, 512);
     host.cmd_sn -= 2;
     host.read(4, 512, 512);
@@ -133,7 +134,7 @@ fn i12c_more_data_than_a_pdu_may_have() {
     }
 }
 
-/// A host whose write of 2048 bytes was asked for; the tag of the R2T.
+/// Returns a host with an outstanding R2T for a 2048-byte write, and the target transfer tag.
 fn asked() -> (Host, u32) {
     let mut host = Host::logged_in(Digests::default(), "MaxBurstLength=1024");
     host.command(1, ScsiCommand::WRITE, 2048, 2048);
@@ -154,7 +155,7 @@ fn i13a_data_that_were_not_asked_for() {
     let (mut host, ttt) = asked();
     host.data_out(7, ttt, 0, 0, &pattern(1024), true);
     host.data_out(7, NO_TAG, 0, 0, &pattern(1024), true);
-    assert!(host.try_take().is_none(), "no such task: the data pass");
+    assert!(host.try_take().is_none(), "data for an unknown task is discarded");
     host.data_out(1, ttt, 0, 0, &pattern(1024), true);
     host.take(opcode::R2T);
     let cases: [(u32, u32, usize, bool); 5] = [
@@ -169,7 +170,7 @@ fn i13a_data_that_were_not_asked_for() {
         host.data_out(1, ttt ^ other, 0, offset, &pattern(len), last);
         failed(&mut host, 1);
     }
-    // After F.
+    // Data-Out after the F bit.
     let (mut host, ttt) = asked();
     host.data_out(1, ttt, 0, 0, &pattern(1024), true);
     host.take(opcode::R2T);
@@ -275,7 +276,7 @@ fn i19a_wrong_header_digests() {
 #[test]
 fn i19b_wrong_data_digests() {
     let digests = Digests { header: false, data: true };
-    // In the data, in the padding, in the digest.
+    // Corrupt the data, the padding and the digest.
     for at in [48, 49, 50, 51, 52] {
         let mut host = Host::logged_in(digests, "");
         let header = host.command_header(1, ScsiCommand::WRITE, 2, 2);
@@ -335,7 +336,7 @@ fn i26_a_login_that_falls_silent() {
 
 proptest::proptest! {
     #![proptest_config(proptest::prelude::ProptestConfig::with_cases(24))]
-    /// Whatever arrives, whole or in pieces: no panic, and all memory comes back.
+    /// No input, however it is split, may cause a panic or leak a buffer.
     #[test]
     fn arbitrary_pdus(
         digests in 0..4_usize,
@@ -383,11 +384,11 @@ proptest::proptest! {
 
 impl Bhs {
     fn read_from(bytes: &[u8]) -> Self {
-        zerocopy::FromBytes::read_from_bytes(bytes).expect("headers have one size")
+        zerocopy::FromBytes::read_from_bytes(bytes).expect("every BHS is 48 bytes")
     }
 }
 
-/// How the network cuts the bytes changes nothing.
+/// The results must not depend on how the network splits the stream.
 #[test]
 fn all_of_it_byte_by_byte_and_across_headers() {
     let cases = [

@@ -32,16 +32,16 @@ fn a_function_is_answered_when_what_it_aborted_has_ended() {
     ] {
         let mut host = busy_host();
         host.manage(50, which, 1);
-        assert!(host.try_take().is_none(), "operations are under way");
+        assert!(host.try_take().is_none(), "operations are still in flight");
         host.finish_all();
         if which == function::ABORT_TASK {
             assert_eq!(response(&mut host, 50), 0);
             let other = host.take(opcode::DATA_IN);
-            assert_eq!(other.bhs.itt.get(), 2, "the other task lives on");
+            assert_eq!(other.bhs.itt.get(), 2, "the other task is unaffected");
         } else {
             assert_eq!(response(&mut host, 50), 0);
         }
-        assert!(host.try_take().is_none(), "no response of an aborted task");
+        assert!(host.try_take().is_none(), "an aborted task gets no response");
         assert_eq!(host.session.outstanding(), left);
         host.data_out(3, 2 << 16, 0, 0, &pattern(512), true);
         assert_eq!(host.written.len(), left);
@@ -57,10 +57,10 @@ fn a_unit_has_two_names_and_one_task_set() {
         header.lun = (task << 48).into();
         host.send(&header, &[]);
         host.manage_unit(50, function::LOGICAL_UNIT_RESET, 1, unit << 48);
-        assert!(host.try_take().is_none(), "the operation is under way");
+        assert!(host.try_take().is_none(), "the operation is still in flight");
         host.finish_all();
         assert_eq!(response(&mut host, 50), 0);
-        assert!(host.try_take().is_none(), "no response of an aborted task");
+        assert!(host.try_take().is_none(), "an aborted task gets no response");
     }
 }
 
@@ -69,7 +69,7 @@ fn tasks_that_are_gone_or_never_were() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.read(1, 512, 512);
     host.manage(50, function::ABORT_TASK, 1);
-    assert_eq!(response(&mut host, 50), 0, "what has ended may be aborted");
+    assert_eq!(response(&mut host, 50), 0, "aborting a completed task succeeds");
     host.manage(51, function::CLEAR_ACA, 1);
     assert_eq!(response(&mut host, 51), 5);
 }
@@ -91,7 +91,7 @@ fn i17c_abort_of_itself_and_of_strangers() {
     host.manage(51, function::ABORT_TASK, 777);
     assert!(matches!(response(&mut host, 51), 0 | 1));
     host.finish_all();
-    assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), 1, "no task was harmed");
+    assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), 1, "no task was aborted");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn another_session_waits_for_what_executes_and_aborts_what_waits() {
     host.finish_all();
     assert_eq!(host.quiet, [9]);
     for tag in [1, 2] {
-        assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), tag, "they came before");
+        assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), tag, "started tasks complete normally");
     }
     host.session.quiet(10, |_| true, host.now);
     host.work();
@@ -159,7 +159,7 @@ fn i18b_a_logout_amid_io() {
         let mut host = busy_host();
         host.log_out(7, reason, 3);
         host.command(9, ScsiCommand::READ, 512, 512);
-        assert!(host.try_take().is_none(), "tasks end first, and nothing more is taken");
+        assert!(host.try_take().is_none(), "tasks complete first, and new commands are ignored");
         host.finish_all();
         for tag in [1, 2] {
             assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), tag);

@@ -102,7 +102,7 @@ fn pings_are_answered_with_their_data() {
     }
 }
 
-/// Who asks and does not read is answered no further; when it has read, the session goes on where it was.
+/// An initiator that does not read its responses is paused. The session resumes once it has read them.
 #[test]
 fn unread_answers_are_few() {
     let ping = |host: &Host| bytes::pdu(host.digests, &host.nop_header(9), &[7; 64 << 10]);
