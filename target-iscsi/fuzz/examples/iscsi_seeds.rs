@@ -1,4 +1,4 @@
-//! Writes the corpora: `cargo run --example iscsi_seeds`, in this folder.
+//! Writes the seed corpora. Run `cargo run --example iscsi_seeds` in this folder.
 
 use std::fs;
 use std::path::Path;
@@ -9,8 +9,8 @@ use ashlar_iscsi_fuzz::{login, scsi};
 
 fn save(target: &str, name: &str, bytes: &[u8]) {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
-    fs::create_dir_all(&folder).expect("the folder of the corpus");
-    fs::write(folder.join(name), bytes).expect("an input");
+    fs::create_dir_all(&folder).expect("create the corpus folder");
+    fs::write(folder.join(name), bytes).expect("write the seed");
     match target {
         "iscsi_login" => login::run(bytes),
         "iscsi_connection" => connection::run(bytes),
@@ -18,7 +18,7 @@ fn save(target: &str, name: &str, bytes: &[u8]) {
     }
 }
 
-/// A login of these requests: flags, and text with newlines for the ends of pairs.
+/// Saves a login seed. Each request is its flags and its text, with a newline in place of each NUL.
 fn login(name: &str, requests: &[(u8, &str)]) {
     let mut script = vec![0];
     for (flags, text) in requests {
@@ -62,7 +62,7 @@ fn logins() {
     login("not-text", &[(0x87, "InitiatorName\n=\n\n\n")]);
 }
 
-/// One command: the nexus, what is to be sent and taken, the CDB, the data.
+/// Appends one command: nexus, expected Data-Out and Data-In lengths, CDB and data.
 fn command(script: &mut Vec<u8>, nexus: u8, (out, take): (u16, u16), cdb: &[u8], data: &[u8]) {
     let mut record = vec![1];
     record.extend(out.to_le_bytes());
@@ -77,7 +77,7 @@ type Row<'a> = (u8, (u16, u16), &'a [u8], &'a [u8]);
 
 fn commands(name: &str, rows: &[Row<'_>]) {
     let mut script = vec![];
-    // Each nexus hears first that it is new.
+    // Clear the initial unit attention of each nexus.
     for nexus in [0, 1] {
         command(&mut script, nexus, (0, 0), &[0; 6], &[]);
     }
@@ -197,7 +197,7 @@ fn copies() {
     );
 }
 
-/// A header: opcode, flags, task, and what else is not zero.
+/// Builds a header from its opcode, flags, task tag and any other non-zero bytes as (offset, value).
 fn header(opcode: u8, flags: u8, task: u8, rest: &[(usize, u8)]) -> [u8; 48] {
     let mut header = [0; 48];
     (header[0], header[1], header[19]) = (opcode, flags, task);
@@ -212,7 +212,7 @@ fn pdu(script: &mut Vec<u8>, header: [u8; 48], data: &[u8]) {
     push(script, op::PDU, &[&[0, 0x80], &header[..], data].concat());
 }
 
-/// A command of 32 bytes, whose CDB goes on in an additional segment; then segments that nobody takes.
+/// Saves a seed with a 32-byte CDB in an additional header segment, followed by invalid segments.
 fn long_commands() {
     let mut script = vec![0, 0];
     let mut with = |task: u8, opcode: u8, segments: &[u8]| {
@@ -230,14 +230,14 @@ fn long_commands() {
     save("iscsi_connection", "long-commands", &script);
 }
 
-/// A little of everything a session does.
+/// Appends a sample of each kind of session traffic.
 fn session(script: &mut Vec<u8>, ended_by_script: bool) {
     let complete = |script: &mut Vec<u8>| {
         if ended_by_script {
             push(script, op::COMPLETE, &[0]);
         }
     };
-    // The nexus is new; then a write with immediate data, one that is asked for, and a read.
+    // Clear the unit attention; then a write with immediate data, a solicited write, and a read.
     pdu(script, header(0x01, 0x81, 1, &[]), &[]);
     pdu(script, header(0x01, 0xA1, 2, &[(22, 2), (32, 0x2A), (40, 1)]), &[5; 512]);
     complete(script);

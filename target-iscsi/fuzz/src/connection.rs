@@ -1,12 +1,14 @@
-//! Whole connections: the server as a node runs it, from bytes to a volume, and initiators that send anything.
+//! Fuzzes whole connections: the real server, from received bytes down to a volume, against arbitrary
+//! initiators.
 //!
-//! The first byte says how it begins: bits 1:0 the digests of a session that is logged in before the script, bit 2 that
-//! there is none, bit 3 that the disk's operations end by the script. The second is the size of received pieces, 0 for
-//! whatever there is.
+//! The first input byte selects the setup. Bits 1:0 are the digests of a session that logs in before the
+//! script runs; bit 2 skips that login; bit 3 lets the script complete disk operations. The second byte is
+//! the size of each receive in bytes, or 0 for no limit.
 //!
-//! Checked throughout: what the target says is well-formed, StatSN and data lengths included, and not more than what was asked can
-//! have as an answer; until a login succeeds a connection holds no more than 48 KiB; no task spins. Checked at the end:
-//! with all initiators gone and the disk done, everything is given back, and another one is served.
+//! Checked throughout: the target's output is well-formed, including StatSN and data lengths, and bounded by
+//! the requests; a connection holds at most 48 KiB before login succeeds; no task spins. Checked at the end,
+//! after all initiators have left and the disk is idle: all resources are released and a new initiator is
+//! served.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,41 +34,42 @@ use crate::disk::ScriptDisk;
 use crate::script::Script;
 use crate::world::{ADDRESS, Alone, Pipe, World};
 
-/// What the records of a script do. The first byte of most chooses a connection.
+/// The operations of script records. In most records, the first byte selects a connection.
 pub mod op {
-    /// Bytes arrive as they are.
+    /// Sends raw bytes.
     pub const RAW: u8 = 0;
-    /// A PDU arrives: its header of 48 bytes, additional segments, then its data; lengths and digests are made right. Of the
-    /// byte before the header bit 7 says that CmdSN is, too, and the others how many words of additional segments there are.
+    /// Sends a PDU: a 48-byte header, additional header segments, then data. Lengths and digests are
+    /// corrected. In the byte before the header, bit 7 also corrects CmdSN, and bits 6:0 give the number of
+    /// AHS words.
     pub const PDU: u8 = 1;
-    /// The oldest R2T is answered as it should be, with data of one byte.
+    /// Responds correctly to the oldest R2T, with data that repeats one byte.
     pub const ANSWER: u8 = 2;
-    /// An operation of the disk ends; a byte says which and how.
+    /// Completes a disk operation. One byte selects the operation and its result.
     pub const COMPLETE: u8 = 3;
-    /// So many milliseconds pass.
+    /// Advances the clock by a number of milliseconds.
     pub const WAIT: u8 = 4;
-    /// The initiator reads so many bytes; until its first such record it reads everything.
+    /// Lets the initiator read a number of bytes. Before its first such record, it reads everything.
     pub const READ: u8 = 5;
-    /// The initiator leaves: 0 by FIN, else by a reset.
+    /// Disconnects: with FIN if the byte is 0, else with a reset.
     pub const LEAVE: u8 = 6;
-    /// One more connection; logs in unless the byte is 0.
+    /// Opens another connection, which logs in unless the byte is 0.
     pub const DIAL: u8 = 7;
-    /// A buffer of a size (in units of 16 bytes) is taken away from the pool, or with 0 all are given back.
+    /// Takes a buffer from the pool (size in units of 16 bytes). Size 0 returns all taken buffers.
     pub const STARVE: u8 = 8;
 }
 
-/// The target.
+/// The target's iSCSI name.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:one";
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 const DISK_BYTES: usize = 256 << 10;
 const CONNECTIONS_MAX: usize = 10;
-/// What one connection may hold before its login succeeds.
+/// Maximum bytes that one connection may hold before its login succeeds.
 const BYTES_BEFORE_LOGIN: i64 = 48 << 10;
-/// What the server itself grows by while connections come.
+/// Allowance in bytes for the server's own growth as connections arrive.
 const BYTES_BESIDE: i64 = 32 << 10;
-/// Data of a PDU that is no Data-In, at most.
+/// Maximum data segment length in bytes of any PDU other than Data-In.
 const PLAIN_DATA_BYTES_MAX: usize = 8192;
-/// How long what initiators left behind may last.
+/// Time allowed for the server to clean up after the initiators have left.
 const SETTLE: Duration = Duration::from_secs(120);
 
 type TestVolume = PassThrough<World, ScriptDisk, NoStore>;
@@ -76,7 +79,7 @@ struct Host {
     pipe: Rc<Pipe>,
     digests: Digests,
     said: Vec<u8>,
-    /// R2Ts not answered: task, tag, offset, bytes.
+    /// Outstanding R2Ts: initiator task tag, target transfer tag, offset, bytes.
     asked: Vec<(u32, u32, u32, u32)>,
     /// The last status: initiator task tag and SCSI status.
     ended: Option<(u32, u8)>,
@@ -94,9 +97,9 @@ struct Bench {
     held: Vec<BufMut>,
     digests: Digests,
     piece: usize,
-    /// Tasks of the target while there is no connection.
+    /// The number of target tasks while there are no connections.
     tasks: usize,
-    /// Nobody ever logged in.
+    /// True until the first successful login.
     fresh: bool,
     grown_bytes: i64,
 }
@@ -104,7 +107,7 @@ struct Bench {
 /// Runs one input.
 ///
 /// # Panics
-/// If the target breaks a rule.
+/// If the target violates an invariant.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
@@ -132,12 +135,12 @@ impl Bench {
             reservations: Reservations::default().into(),
             scratch: scratch_pool(),
         };
-        let volume = PassThrough::new(world.clone(), disk.clone(), settings, NoStore).expect("a sound disk");
+        let volume = PassThrough::new(world.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
         let limits = Limits { sessions_max: 8, queue_depth: 16, ..Limits::default() };
         let server =
             TestServer::new(world.clone(), Alone, limits, Alone::HERE, Arc::new(Shared::default()), 1);
         server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
-        server.listen(ADDRESS).expect("there is nobody else");
+        server.listen(ADDRESS).expect("the address is free");
         let digests = Digests { header: how & 1 != 0, data: how & 2 != 0 };
         let mut bench = Self {
             world,
@@ -168,7 +171,7 @@ impl Bench {
                     self.dial();
                     if record.byte() != 0 {
                         let session = self.hosts.len() as u8;
-                        let host = self.hosts.last_mut().expect("just dialled");
+                        let host = self.hosts.last_mut().expect("a connection was just opened");
                         host.send_login(session, self.digests);
                     }
                 }
@@ -213,7 +216,7 @@ impl Bench {
 
     fn complete(&self, how: u8) {
         let verdict = match how & 7 {
-            1 => Err(DiskError::Medium("as the script says".into())),
+            1 => Err(DiskError::Medium("injected by the script".into())),
             2 => Err(DiskError::NoSpace),
             3 => Err(DiskError::Gone),
             _ => Ok(()),
@@ -227,7 +230,7 @@ impl Bench {
         self.grown_bytes += grown.bytes_current;
     }
 
-    /// Lets the server work, and looks at what it says.
+    /// Runs the server until it is idle and checks its output.
     fn settle(&mut self) {
         self.pass(Duration::ZERO);
         for host in &mut self.hosts {
@@ -247,16 +250,16 @@ impl Bench {
         self.settle();
     }
 
-    /// The last connection logs in, which must succeed.
+    /// Logs in on the last connection and asserts success.
     fn log_in(&mut self, session: u8) {
         let digests = self.digests;
-        self.hosts.last_mut().expect("somebody dialled").send_login(session, digests);
+        self.hosts.last_mut().expect("a connection is open").send_login(session, digests);
         self.settle();
-        let host = self.hosts.last().expect("somebody dialled");
+        let host = self.hosts.last().expect("a connection is open");
         assert_eq!(host.digests, digests, "the login has not succeeded");
     }
 
-    /// Everybody goes; then all is as at the beginning, and somebody else is served.
+    /// Disconnects all initiators, then checks that all resources are released and a new initiator is served.
     fn end(mut self) {
         self.held.clear();
         self.disk.release();
@@ -266,7 +269,7 @@ impl Bench {
             } else {
                 host.pipe.reset();
             }
-            // Who is gone takes what is left in the socket nowhere.
+            // Discard any output that is still in the socket.
             host.pipe.open(usize::MAX / 2);
         }
         self.pass(SETTLE);
@@ -274,7 +277,7 @@ impl Bench {
         assert_eq!((self.server.connections(), self.server.sessions().len()), (0, 0));
         assert!(self.hosts.iter().all(|host| host.pipe.is_over()));
         let fresh = World::new();
-        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers are lost");
+        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         assert!(self.world.task_count() <= self.tasks + 2, "{} tasks are left", self.world.task_count());
         self.hosts.clear();
         self.piece = 0;
@@ -284,8 +287,9 @@ impl Bench {
             self.hosts[0].read(tag);
             self.settle();
         }
-        // The first one hears that the nexus is new; the second may meet what the script reserved.
-        let (tag, status) = self.hosts[0].ended.expect("an answer");
+        // The first read gets the unit attention; the second may conflict with a reservation made by the
+        // script.
+        let (tag, status) = self.hosts[0].ended.expect("a response");
         assert_eq!(tag, 2);
         assert!([0, 0x18].contains(&status), "status {status:#x}");
         self.world.close();
@@ -367,15 +371,15 @@ impl Host {
         self.send(&bytes::pdu(self.digests, &header, &data));
     }
 
-    /// Takes what the target has said.
+    /// Receives and checks the target's output.
     fn hear(&mut self) {
         let heard = self.pipe.take();
         self.said_bytes += heard.len();
         self.said.extend(heard);
-        // A login is answered with text, a command with data that its initiator said it can take.
+        // A login response carries text; a command's response carries at most the data that was requested.
         let most = 1024 + self.sent_pdus * (PLAIN_DATA_BYTES_MAX + 1024) + self.sent_pdus * DISK_BYTES * 2;
-        assert!(self.said_bytes <= most, "{} bytes said", self.said_bytes);
-        while let Some(received) = bytes::take(self.digests, &mut self.said).expect("a sound PDU") {
+        assert!(self.said_bytes <= most, "the target sent {} bytes", self.said_bytes);
+        while let Some(received) = bytes::take(self.digests, &mut self.said).expect("a valid PDU") {
             self.check(&received);
         }
     }
@@ -407,7 +411,7 @@ impl Host {
             }
             opcode::R2T => {
                 let r2t: R2t = received.header();
-                assert!(r2t.wanted_bytes.get() > 0, "an R2T for nothing");
+                assert!(r2t.wanted_bytes.get() > 0, "a zero-length R2T");
                 self.asked.push((r2t.itt.get(), r2t.ttt.get(), r2t.offset.get(), r2t.wanted_bytes.get()));
                 false
             }
@@ -422,7 +426,7 @@ impl Host {
                 }
                 true
             }
-            // A NOP-In that asks carries the next number and uses none.
+            // A NOP-In ping carries the next StatSN without advancing it.
             opcode::NOP_IN => received.bhs.itt.get() != u32::MAX,
             opcode::TASK_MANAGEMENT_RESPONSE
             | opcode::TEXT_RESPONSE
@@ -434,7 +438,7 @@ impl Host {
         if counts {
             let number = u32::from_be_bytes(bytes[24..28].try_into().expect("four bytes"));
             let expected = self.stat_sn.map(|last| last.wrapping_add(1));
-            // A login that is refused may begin anywhere.
+            // A failed login may carry any StatSN.
             let refused = kind == opcode::LOGIN_RESPONSE && bytes[36] != 0;
             assert!(refused || expected.is_none_or(|expected| expected == number), "StatSN {number}");
             self.stat_sn = Some(number);

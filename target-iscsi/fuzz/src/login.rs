@@ -1,11 +1,12 @@
-//! Logins of initiators that say anything.
+//! Fuzzes the login state machine with arbitrary requests.
 //!
-//! A record is one login request: its operation is the byte of flags, its bytes the text, in which a newline stands
-//! for the NUL between pairs and `\r` for the response to the challenge of the first record that had one. Bit 7 of the first byte of the
-//! input has the request name a session that exists.
+//! Each record is one Login Request: its operation is the flags byte and its payload the text. In the text, a
+//! newline stands for the NUL between pairs and `\r` for the correct CHAP response. If bit 7 of the first
+//! input byte is set, the requests name an existing session.
 //!
-//! Checked: whoever did not prove the secret does not get in where one is asked for; what is agreed lies within what
-//! the protocol allows; an answer is well-formed text of bounded length; nothing follows an end.
+//! Checked: a target that requires CHAP admits no initiator without the correct response; negotiated values
+//! are within the protocol's limits; responses are well-formed text of bounded length; nothing follows the
+//! end of a login.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,13 +20,13 @@ use zerocopy::FromZeros;
 use crate::script::Script;
 use crate::world::{ADDRESS, World};
 
-/// A target that lets everybody in.
+/// A target that admits any initiator.
 pub const OPEN: &str = "iqn.2026-11.io.ashlar:open";
-/// One that asks [`INITIATOR`] for [`SECRET`].
+/// A target that requires [`INITIATOR`] to authenticate with [`SECRET`].
 pub const CLOSED: &str = "iqn.2026-11.io.ashlar:closed";
-/// Who may log in there.
+/// The initiator that may log in to [`CLOSED`].
 pub const INITIATOR: &str = "iqn.2026-11.io.ashlar:host";
-/// With this secret.
+/// The CHAP secret of [`INITIATOR`].
 pub const SECRET: &[u8] = b"twelve bytes";
 
 fn targets() -> Targets {
@@ -56,7 +57,7 @@ fn targets() -> Targets {
 /// Runs one input.
 ///
 /// # Panics
-/// If the login breaks a rule.
+/// If the login violates an invariant.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
@@ -77,7 +78,7 @@ pub fn run(data: &[u8]) {
             Verdict::Done(response, established) => {
                 check(&response.text);
                 let name = established.target.as_deref();
-                assert!(name != Some(CLOSED) || proved, "let in without the secret");
+                assert!(name != Some(CLOSED) || proved, "admitted without the secret");
                 assert!(name.is_none_or(|name| [OPEN, CLOSED].contains(&name)));
                 return;
             }
@@ -86,7 +87,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// The text of a record, and whether it holds the proof of the secret by any algorithm.
+/// Expands a record into login text. Also returns true if it contains the correct CHAP response.
 fn expand(record: &[u8], challenge: &Challenge) -> (Vec<u8>, bool) {
     let mut proves = false;
     let mut text = Vec::new();
@@ -109,7 +110,7 @@ fn check(answer: &[u8]) {
     assert!(answer.len() <= 8192);
     let mut keys = BTreeSet::new();
     for pair in text::pairs(answer) {
-        let (key, _) = pair.expect("an answer is well-formed");
+        let (key, _) = pair.expect("a well-formed response");
         assert!(keys.insert(key), "{key} twice");
     }
 }

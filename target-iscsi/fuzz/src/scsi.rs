@@ -1,11 +1,12 @@
 //! SCSI commands of two initiators on two logical units, with any CDB and any parameter list.
 //!
-//! A record is one command: its operation says by which nexus (bit 0) and with which attribute (bits 3:1); its bytes
-//! are the LUN (one byte), the expected lengths out and in (16 bits each, in units of 8 bytes with the highest bit, else of
-//! 1), the length of the CDB, the CDB, and Data-Out, which is repeated as far as it is needed.
+//! Each record is one command. Its operation selects the nexus (bit 0) and the task attribute (bits 3:1). Its
+//! payload is the LUN (1 byte); the expected Data-Out and Data-In lengths (16 bits each, in units of 8 bytes
+//! if the top bit is set, else in bytes); the CDB length; the CDB; and the Data-Out, repeated as needed.
 //!
-//! Checked: sense data come with CHECK CONDITION and with nothing else; Data-In is bounded; every command ends, since
-//! the disk answers everything; at the end all buffers are given back, and a third initiator can read.
+//! Checked: sense data accompanies CHECK CONDITION and no other status; Data-In is bounded; every command
+//! completes, because the disk completes every operation. At the end, all buffers are released and a third
+//! initiator can read.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -42,7 +43,7 @@ struct Bench {
 /// Runs one input.
 ///
 /// # Panics
-/// If the device server breaks a rule.
+/// If the device server violates an invariant.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let mut bench = Bench::new();
@@ -92,7 +93,7 @@ impl Bench {
             target: NAME.into(),
             portal_tag: 1,
         };
-        self.nexuses.push(self.shared.begin(name, session, &self.target).expect("a sound name"));
+        self.nexuses.push(self.shared.begin(name, session, &self.target).expect("a valid initiator name"));
     }
 
     fn command(&mut self, operation: u8, mut record: Script<'_>) {
@@ -135,7 +136,7 @@ impl Bench {
             }),
         }
         self.world.settle();
-        answer.take().expect("the disk has answered everything, so the command has ended")
+        answer.take().expect("the command completes once the disk is idle")
     }
 
     fn end(mut self) {
@@ -148,7 +149,7 @@ impl Bench {
             out_bytes: 0,
             in_bytes: 512,
         };
-        // The first command hears that the nexus is new.
+        // The first command gets the new nexus's unit attention.
         let first = self.execute(2, &read(0), Data::None);
         assert_eq!(first.status, Status::CheckCondition);
         let second = self.execute(2, &read(1), Data::None);
@@ -159,7 +160,7 @@ impl Bench {
         self.world.settle();
         assert!(self.world.task_count() <= self.tasks + 2, "{} tasks are left", self.world.task_count());
         let fresh = World::new();
-        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers are lost");
+        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         self.world.close();
     }
 }
@@ -173,10 +174,10 @@ fn volume(world: &World, number: u128) -> TestVolume {
         scratch: scratch_pool(),
     };
     PassThrough::new(world.clone(), ScriptDisk::new(DISK_BYTES, false), settings, NoStore)
-        .expect("a sound disk")
+        .expect("a valid disk")
 }
 
-/// `pattern` over and over, in buffers as the session has them.
+/// Repeats `pattern` to a length of `bytes`, split into buffers as the session would.
 fn repeat(pattern: &[u8], bytes: usize) -> Data {
     if bytes == 0 {
         return Data::None;

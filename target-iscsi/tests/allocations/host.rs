@@ -1,4 +1,4 @@
-//! An initiator that answers R2T out of bytes made beforehand, and allocates nothing itself.
+//! An initiator that does not allocate: commands and Data-Out are encoded in advance.
 
 use std::rc::Rc;
 
@@ -14,10 +14,10 @@ use zerocopy::{FromBytes, FromZeros};
 use crate::bytes::{self, Digests};
 
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:test";
-/// Turns in which an answer must come.
+/// Maximum reactor iterations to wait for a response.
 const TURNS_MAX: usize = 10_000;
 
-/// How a command's data travel.
+/// How a command's data is transferred.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Read,
@@ -33,12 +33,12 @@ pub struct Host {
     cmd_sn: u32,
 }
 
-/// Commands to be sent at once.
+/// Commands that are sent together.
 pub struct Batch {
     bytes: Vec<u8>,
-    /// Where each command begins.
+    /// The offset of each command in `bytes`.
     commands: Vec<usize>,
-    /// The Data-Out of each command that gets an R2T, in its place; the tag is filled in.
+    /// The Data-Out PDU of each command, by task tag. The target transfer tag is filled in from the R2T.
     data: Vec<Vec<u8>>,
 }
 
@@ -74,7 +74,7 @@ impl Host {
         header
     }
 
-    /// A batch of these commands, each in its own part of a volume of `blocks`.
+    /// Encodes a batch of commands, each for its own region of a volume of `blocks` blocks.
     pub fn batch(&self, commands: impl Iterator<Item = (Kind, u32)>, blocks: u64) -> Batch {
         let mut batch = Batch { bytes: Vec::new(), commands: Vec::new(), data: Vec::new() };
         for (tag, (kind, count)) in (0..).zip(commands) {
@@ -95,13 +95,13 @@ impl Host {
         batch
     }
 
-    /// Sends a batch and waits for its end.
+    /// Sends a batch and waits for all its commands to complete.
     pub fn run(&mut self, batch: &mut Batch) {
         self.send(batch);
         self.await_ends(batch.commands.len(), &mut batch.data);
     }
 
-    /// Bytes that came and were not looked at.
+    /// Returns the number of received bytes that have not been processed.
     pub fn received_bytes(&self) -> usize {
         self.pipe.to_host.borrow().len()
     }
@@ -116,7 +116,7 @@ impl Host {
         self.pipe.to_server.borrow_mut().extend_from_slice(&batch.bytes);
     }
 
-    /// Puts the header digest right.
+    /// Recomputes the header digest.
     fn mend(&self, pdu: &mut [u8]) {
         if self.digests.header {
             let digest = crc32c(&pdu[..BHS_BYTES]).to_le_bytes();
@@ -124,7 +124,7 @@ impl Host {
         }
     }
 
-    /// Turns until so many commands have ended; answers R2T out of `data`.
+    /// Runs the reactor until `count` commands have completed, responding to R2Ts from `data`.
     fn await_ends(&self, count: usize, data: &mut [Vec<u8>]) {
         let (mut done, mut at) = (0, 0);
         for _ in 0..TURNS_MAX {
@@ -142,7 +142,7 @@ impl Host {
                     opcode::DATA_IN => done += usize::from(header.flags & DataIn::STATUS),
                     opcode::R2T => self.answer(R2t::ref_from_prefix(pdu).unwrap().0, data),
                     opcode::LOGIN_RESPONSE => done += 1,
-                    other => panic!("a PDU {other:#x}"),
+                    other => panic!("unexpected opcode {other:#x}"),
                 }
             }
             if done == count && at == bytes.len() {
@@ -151,10 +151,10 @@ impl Host {
                 return;
             }
         }
-        panic!("{done} of {count} commands ended")
+        panic!("only {done} of {count} commands completed")
     }
 
-    /// The header and the length of the next PDU, if it is whole.
+    /// Returns the header and the length of the next PDU, if it is complete.
     fn next(&self, bytes: &[u8]) -> Option<(Bhs, usize)> {
         let (header, _) = Bhs::read_from_prefix(bytes).ok()?;
         let data = header.length.data_bytes() as usize;

@@ -1,6 +1,7 @@
-//! Reads and writes allocate nothing once the session's depth has been seen: bytes to bytes, through the server,
-//! the session, the device server and a volume. Everything runs on this thread; the initiator's bytes are made
-//! beforehand. In the same way: how much a connection does before others get their turn (`turns.rs`).
+//! Checks that reads and writes do not allocate once a session has reached its queue depth, along the whole
+//! path through server, session, device server and volume. Everything runs on the test thread, and the
+//! initiator's PDUs are encoded in advance. `fairness.rs` uses the same setup to check time slicing between
+//! connections.
 
 #[allow(dead_code, reason = "each test uses a part")]
 #[path = "../common/bytes.rs"]
@@ -29,7 +30,7 @@ const BLOCKS: u64 = 8192;
 const DEPTH: u32 = 32;
 const ROUNDS: usize = 20;
 
-/// What a batch is made of, by the number of the command: what, and how many blocks.
+/// Maps a command's index in a batch to its kind and its block count.
 type Mix = fn(u32) -> (Kind, u32);
 
 const READS: Mix = |n| (Kind::Read, if n.is_multiple_of(2) { 8 } else { 64 });
@@ -57,7 +58,7 @@ fn serve<V: Volume>(env: &StillEnv, volume: &V) {
     server.listen(ADDRESS).unwrap();
 }
 
-/// How often the second of two equal loads allocates.
+/// Runs the same load twice and returns the number of allocations during the second run.
 fn allocations<V: Volume>(volume: impl FnOnce(&StillEnv) -> V, digests: Digests, mix: Mix) -> u64 {
     let env = StillEnv::new();
     serve(&env, &volume(&env));

@@ -1,4 +1,4 @@
-//! A flood of commands on one connection does not keep those of another waiting: each does a bounded part at a time.
+//! A flood of commands on one connection must not delay another connection: each gets a bounded time slice.
 
 use ashlar_sim::still::StillEnv;
 
@@ -6,11 +6,11 @@ use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
 use crate::host::{Host, Kind};
 
-/// Commands of the flood, all there at once.
+/// The number of commands in the flood, all sent at once.
 const FLOOD: usize = 128;
-/// Those of them that may go before a command of another connection.
+/// The maximum number of flood commands that may run ahead of another connection's command.
 const BEFORE_OTHERS: usize = 16;
-/// Bytes of an access.
+/// The size of each read in bytes.
 const BYTES: usize = 4096;
 
 #[test]
@@ -20,7 +20,7 @@ fn a_flood_is_served_a_part_at_a_time() {
     let [mut quiet, mut flood] =
         ["iqn.quiet", "iqn.flood"].map(|name| Host::log_in(&env, name, Digests::default()));
     let mut one = quiet.batch([(Kind::Read, 8)].into_iter(), BLOCKS);
-    // It has one command at a time, and is known for that.
+    // Establish this connection as one with queue depth 1.
     (0..100).for_each(|_| quiet.run(&mut one));
     let mut batch = flood.batch((0..FLOOD).map(|_| (Kind::Read, 8)), BLOCKS);
     flood.send(&mut batch);
@@ -29,9 +29,9 @@ fn a_flood_is_served_a_part_at_a_time() {
         let before = quiet.received_bytes();
         quiet.send(&mut one);
         env.turn();
-        assert!(quiet.received_bytes() >= before + BYTES, "it has its turn beside the flood");
+        assert!(quiet.received_bytes() >= before + BYTES, "the other connection is served during the flood");
         let now = flood.received_bytes() / BYTES;
-        assert!(now - served <= BEFORE_OTHERS, "{} commands in one turn", now - served);
+        assert!(now - served <= BEFORE_OTHERS, "{} commands in one time slice", now - served);
         served = now;
     }
 }

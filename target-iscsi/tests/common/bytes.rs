@@ -1,4 +1,4 @@
-//! PDUs as an initiator makes and takes them apart: what several test programs share.
+//! Initiator-side PDU encoding and decoding, shared by several test programs.
 
 use ashlar_codec::crc32c;
 use ashlar_iscsi::wire::{BHS_BYTES, Bhs, padding};
@@ -7,9 +7,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 /// Which digests a connection carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digests {
-    /// of the header
+    /// HeaderDigest is CRC32C.
     pub header: bool,
-    /// of the data
+    /// DataDigest is CRC32C.
     pub data: bool,
 }
 
@@ -23,7 +23,8 @@ impl Digests {
     ];
 }
 
-/// A PDU: the header with its lengths filled in, additional header segments (a multiple of four bytes), data.
+/// Encodes a PDU from a header, additional header segments (a multiple of 4 bytes) and data. Fills in the
+/// length fields.
 pub fn pdu_with(digests: Digests, header: &(impl IntoBytes + Immutable), ahs: &[u8], data: &[u8]) -> Vec<u8> {
     let mut bytes = header.as_bytes().to_vec();
     bytes[4] = (ahs.len() / 4) as u8;
@@ -41,7 +42,7 @@ pub fn pdu_with(digests: Digests, header: &(impl IntoBytes + Immutable), ahs: &[
     bytes
 }
 
-/// A PDU without additional header segments.
+/// Encodes a PDU without additional header segments.
 pub fn pdu(digests: Digests, header: &(impl IntoBytes + Immutable), data: &[u8]) -> Vec<u8> {
     pdu_with(digests, header, &[], data)
 }
@@ -56,21 +57,22 @@ pub struct Received {
 }
 
 impl Received {
-    /// The header as what its opcode says.
+    /// Returns the header as the opcode-specific type `T`.
     pub fn header<T: FromBytes + KnownLayout + Immutable>(&self) -> T {
         T::read_from_bytes(self.bhs.as_bytes()).expect("every BHS is 48 bytes")
     }
 
-    /// The data as text, its NULs as blanks.
+    /// Returns the data as text, with spaces in place of NULs.
     pub fn text(&self) -> String {
         String::from_utf8(self.data.clone()).expect("text").replace('\0', " ")
     }
 }
 
-/// Takes the first PDU off `bytes`, if it is whole.
+/// Removes and returns the first PDU of `bytes`, if it is complete.
 ///
 /// # Errors
-/// What is wrong with it: additional header segments, which a target never sends, a digest, or the padding.
+/// Describes the defect: additional header segments (which a target never sends), a wrong digest, or non-zero
+/// padding.
 pub fn take(digests: Digests, bytes: &mut Vec<u8>) -> Result<Option<Received>, &'static str> {
     let Ok((bhs, _)) = Bhs::read_from_prefix(bytes) else { return Ok(None) };
     if bhs.length.ahs_bytes() > 0 {
@@ -90,14 +92,14 @@ pub fn take(digests: Digests, bytes: &mut Vec<u8>) -> Result<Option<Received>, &
         return Err("wrong data digest");
     }
     if bytes[data_at + len..data_end].iter().any(|byte| *byte != 0) {
-        return Err("padding that is not zeros");
+        return Err("non-zero padding");
     }
     let data = bytes[data_at..data_at + len].to_vec();
     bytes.drain(..end);
     Ok(Some(Received { bhs, data }))
 }
 
-/// A text of pairs that blanks separate.
+/// Encodes whitespace-separated `key=value` pairs as iSCSI text.
 pub fn text(pairs: &str) -> Vec<u8> {
     pairs.split_whitespace().flat_map(|pair| [pair.as_bytes(), b"\0"].concat()).collect()
 }

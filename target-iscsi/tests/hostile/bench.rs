@@ -1,5 +1,5 @@
-//! A target with three volumes in the simulator, witnesses that must never notice anything, and what is checked after
-//! every case.
+//! The test fixture: a simulated target with three volumes, the witnesses (well-behaved initiators that must
+//! never be disturbed), and the checks that follow every case.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,25 +29,26 @@ use crate::raw::Raw;
 
 /// The target that any host may use, with a unit for each volume.
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:hostile";
-/// The same units for hosts that prove who they are by CHAP.
+/// A target with the same units that requires CHAP.
 pub const GUARDED: &str = "iqn.2026-11.io.ashlar:guarded";
-/// What proves that a host is [`CULPRIT`], and that the target is itself.
+/// The CHAP secret of [`ATTACKER`]. [`MUTUAL`] is the target's secret.
 pub const SECRET: &[u8] = b"secret-of-the-culprit";
 const MUTUAL: &[u8] = b"secret-of-the-target";
 
-/// The units: where cases and two witnesses work, where the third does, and one that cases may reset.
+/// The LUNs: one shared by the cases and two witnesses, one for the third witness, and one that cases may
+/// reset.
 pub const UNITS: [u16; 3] = [1, 2, 3];
 /// The unit that cases may reset.
 pub const RESET_UNIT: u16 = 3;
-/// A unit that is there when a case attaches a volume as it.
+/// The LUN at which a case can attach a volume.
 pub const ATTACHED_UNIT: u16 = 4;
-/// The blocks that cases work on, from 0; those of the witnesses follow.
+/// The number of blocks, from LBA 0, that cases may use. The witnesses' blocks follow.
 const CASE_BLOCKS: u64 = 1024;
 const VOLUME_BYTES: u64 = 4 << 20;
 /// Blocks of a volume.
 pub const VOLUME_BLOCKS: u64 = VOLUME_BYTES / 512;
 const REACTORS: u16 = 2;
-/// How long everything may take to be as it was.
+/// Timeout for the target's resource usage to return to the baseline.
 const SETTLE: Duration = Duration::from_secs(30);
 
 type Carried = Message<SimAccepted>;
@@ -65,29 +66,29 @@ pub fn limits() -> Limits {
     }
 }
 
-/// The host that does what the cases do.
+/// The initiator name that the cases use.
 pub const CULPRIT: &str = "iqn.2026-11.test:culprit";
-/// The witnesses: what they are, the host, the unit, the blocks of every eighth command. The last is the culprit itself by
-/// another session.
+/// The witnesses: description, initiator name, LUN, and the block count of every 8th command. The last one is
+/// the attacker's own host on another session.
 const WITNESSES: [(&str, &str, u16, u16); 3] = [
     ("another host on the same volume", "iqn.2026-11.test:neighbour", 1, 256),
     ("another host on another volume", "iqn.2026-11.test:stranger", 2, 8),
     ("the same host", CULPRIT, 1, 128),
 ];
-/// The last byte of a witness' ISID; cases have others.
+/// The last byte of a witness's ISID; cases use other values.
 const WITNESS_ISID: u8 = 0xEE;
-/// Blocks of each witness.
+/// The number of blocks that each witness uses.
 const WITNESS_BLOCKS: u64 = 1024;
 
-/// Buffers of each reactor: for the transfers of the witnesses and of one hostile connection that keeps all it can
-/// get, but not for as many as that asks for.
+/// Buffers per reactor: enough for the witnesses plus one hostile connection at its limits, but fewer than
+/// that connection requests.
 const POOL: PoolPlan = PoolPlan { limits: [64, 32, 16, 72, 8] };
 
-/// What a case works with.
+/// The environment of a case.
 #[derive(Clone)]
 pub struct Arena {
     pub env: SimEnv,
-    /// Another host, which is none of the witnesses.
+    /// Another host, distinct from all witnesses.
     pub crowd: SimEnv,
     pub address: SocketAddr,
     control: Control,
@@ -95,9 +96,9 @@ pub struct Arena {
     servers: Rc<Vec<TestServer>>,
     volumes: Rc<Vec<TestVolume>>,
     disks: [DiskId; UNITS.len()],
-    /// The case at hand, for what witnesses say.
+    /// The name of the current case, for the witnesses' error messages.
     playing: Rc<RefCell<String>>,
-    /// What the target has when only the witnesses are there, between their commands.
+    /// The target's resource usage with only idle witnesses connected.
     baseline: Option<Resources>,
 }
 
@@ -110,7 +111,7 @@ pub struct Resources {
     free_buffers: usize,
 }
 
-/// Runs `play` against a fresh target, with the witnesses at work throughout.
+/// Runs `play` against a fresh target while the witnesses do I/O.
 pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
     play: impl FnOnce(Arena) -> F + 'static,
@@ -176,7 +177,7 @@ fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
                 reservations: Reservations::default().into(),
                 scratch: scratch_pool(),
             };
-            PassThrough::new(here.clone(), here.open_disk(*disk), settings, NoStore).expect("a sound disk")
+            PassThrough::new(here.clone(), here.open_disk(*disk), settings, NoStore).expect("a valid disk")
         })
         .collect()
 }
@@ -202,7 +203,7 @@ fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
     servers
 }
 
-/// Both targets, with a volume attached beside those that are always there, or none.
+/// Builds both targets, optionally with volume `attached` also mapped at [`ATTACHED_UNIT`].
 fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) -> Targets {
     let attached = attached.map(|at| (&volumes[at], ATTACHED_UNIT));
     let unit = |(volume, unit): (&TestVolume, u16)| {
@@ -229,8 +230,8 @@ fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) 
     }
 }
 
-/// A host like any other: writes and reads its own blocks until all is over; an answer later than a second, an
-/// error, or data that are not what it wrote end the run.
+/// Runs a well-behaved initiator that writes and verifies its own blocks until the test ends. Fails on any
+/// error, data mismatch, or latency above 1 s.
 async fn witness(
     env: &SimEnv,
     address: SocketAddr,
@@ -246,13 +247,13 @@ async fn witness(
     let mut round: u8 = 0;
     ready.set(ready.get() + 1);
     while !over.get() {
-        // The large ones are what takes time here.
+        // Large transfers dominate the test's run time, so keep them rare.
         let blocks = if round.is_multiple_of(8) { blocks } else { 8 };
         let data = vec![host.len() as u8 ^ round; usize::from(blocks) * 512];
         let lba = first + u64::from(round) * u64::from(blocks) % WITNESS_BLOCKS;
         raw.write(unit, lba, &data).await?;
         if raw.read(unit, lba, blocks).await? != data {
-            return Err(format!("round {round}: what was written is not what is read"));
+            return Err(format!("round {round}: read data differs from written data"));
         }
         round = round.wrapping_add(1);
         env.sleep_until(env.now().plus(Duration::from_millis(500))).await;
@@ -265,20 +266,20 @@ impl Arena {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    /// Attaches a volume as [`ATTACHED_UNIT`], or none; the one that was there is detached.
+    /// Maps `volume` at [`ATTACHED_UNIT`], replacing any volume there. `None` unmaps the LUN.
     pub fn attach(&self, volume: Option<usize>) {
         let targets = Arc::new(targets(&self.volumes, volume, self.address));
         let open = |id| self.volumes.iter().find(|volume| volume.info().id == id).cloned();
         self.servers.iter().for_each(|server| server.set_targets(&targets, open));
     }
 
-    /// Free buffers of the target, over all its reactors.
+    /// Returns the number of free buffers across the target's reactors.
     pub fn free_buffers(&self) -> usize {
         let free = |reactor| self.control.env(self.target, reactor).buffers().free_count();
         (0..REACTORS).map(free).sum()
     }
 
-    /// Connections that the target serves.
+    /// Returns the number of the target's connections.
     pub fn connections(&self) -> usize {
         self.servers.iter().map(|server| server.connections()).sum()
     }
@@ -292,18 +293,19 @@ impl Arena {
         }
     }
 
-    /// The media of all volumes, where the cases work.
+    /// Returns the content of the blocks that cases use, for each volume.
     fn media(&self) -> [Vec<u8>; UNITS.len()] {
         self.disks.map(|disk| self.control.image(disk).read(0, CASE_BLOCKS as usize * 512))
     }
 
-    /// Who is registered and what is reserved where the witnesses are.
+    /// Returns the reservation state of the units that the witnesses use.
     fn reservations(&self) -> Vec<Reservations> {
         let used = self.volumes.iter().zip(UNITS).filter(|(_, unit)| *unit != RESET_UNIT);
         used.map(|(volume, _)| volume.reservations()).collect()
     }
 
-    /// Runs one case: afterwards the media and the reservations are as before, a host can log in and read, and all resources come back.
+    /// Runs one case. Then checks that media and reservations are unchanged, that a host can log in and read,
+    /// and that all resources have been released.
     pub async fn case<F: Future<Output = Result<(), String>>>(
         &self,
         name: &str,
@@ -324,15 +326,15 @@ impl Arena {
         let mut host = after.map_err(|error| in_case(format!("no host can log in afterwards: {error}")))?;
         let read = host.read(1, 0, 8).await.map_err(in_case)?;
         if read != media[0][..4096] {
-            return Err(in_case("a host reads something else afterwards".into()));
+            return Err(in_case("a read after the case returned wrong data".into()));
         }
         drop(host);
         self.settle().await.map_err(in_case)
     }
 
-    /// The resources while no command of a witness is under way.
+    /// Returns the resource usage while no witness command is in flight.
     async fn resources_at_rest(&self) -> Resources {
-        // What is made on first use is there by then.
+        // Wait until lazily created resources exist.
         self.sleep(Duration::from_secs(2)).await;
         let mut best = self.resources();
         for _ in 0..20 {
@@ -345,7 +347,7 @@ impl Arena {
         best
     }
 
-    /// Waits until the target has the resources it had.
+    /// Waits until the target's resource usage is back at the baseline.
     pub async fn settle(&self) -> Result<(), String> {
         let until = self.env.now().plus(SETTLE);
         while Some(self.resources()) != self.baseline {

@@ -1,4 +1,4 @@
-//! Commands and parameter lists that no sound host sends: I20 to I25 and I27.
+//! Malformed CDBs and parameter lists: I20 to I25 and I27.
 
 use ashlar_iscsi::wire::request::ScsiCommand;
 
@@ -16,7 +16,7 @@ const BAD_CDB: Expect = K(5, 0x24, 0);
 const NO_UNIT: Expect = K(5, 0x25, 0);
 const BAD_LIST: Expect = K(5, 0x26, 0);
 
-/// A row for sessions without digests and with both: what a command says has nothing to do with them.
+/// Builds a row that runs only with no digests and with both, because digests do not affect command parsing.
 fn row(
     id: impl Into<String>,
     given: &'static [Given],
@@ -26,13 +26,13 @@ fn row(
     rows::row(id, given, expect, bytes).with(|digests| digests.header == digests.data)
 }
 
-/// A command with its data in the same PDU.
+/// Encodes a command with immediate data.
 fn send(c: &Ctx, cdb: &[u8], data: &[u8]) -> Vec<u8> {
     let flags = if data.is_empty() { 0 } else { ScsiCommand::WRITE };
     bytes::pdu(c.digests, &requests::command(c, flags, cdb, data.len() as u32), data)
 }
 
-/// A row for each list; the CDB comes from its length.
+/// Adds a row for each parameter list. `cdb` builds the CDB from the list's length.
 fn lists(
     rows: &mut Vec<Row>,
     cdb: fn(u16) -> Vec<u8>,
@@ -43,13 +43,13 @@ fn lists(
     }
 }
 
-/// A CDB of ten bytes with the length of a list near its end.
+/// Builds a 10-byte CDB with a parameter list length.
 fn ten(opcode: u8, action: u8, len: u16) -> Vec<u8> {
     let [high, low] = len.to_be_bytes();
     vec![opcode, action, 0, 0, 0, 0, 0, high, low, 0]
 }
 
-/// A list of UNMAP with one descriptor and the length that it says of this.
+/// Builds an UNMAP parameter list with one descriptor and a declared descriptor length of `declared` bytes.
 fn unmap(said: u8, lba: u64, blocks: u32) -> Vec<u8> {
     let header = [0, said + 6, 0, said, 0, 0, 0, 0];
     [&header[..], &lba.to_be_bytes(), &blocks.to_be_bytes(), &[0; 4]].concat()
@@ -63,11 +63,11 @@ pub fn parameters() -> Vec<Row> {
     });
     let whole = [
         ("I20 a descriptor beyond the UNMAP list", unmap(32, 0, 1), BAD_LIST),
-        ("I20 a part of an UNMAP descriptor", unmap(15, 0, 1), Good),
+        ("I20 a partial UNMAP descriptor", unmap(15, 0, 1), Good),
         ("I20 UNMAP of more blocks than the maximum", unmap(16, 0, u32::MAX), BAD_LIST),
         ("I20 UNMAP whose range wraps", unmap(16, u64::MAX - 1, 8), BAD_RANGE),
         ("I20 UNMAP beyond the end", unmap(16, VOLUME_BLOCKS - 1, 2), BAD_RANGE),
-        ("I20 UNMAP of no list", Vec::new(), Good),
+        ("I20 UNMAP with an empty list", Vec::new(), Good),
     ];
     let whole = whole.map(|(id, list, expect)| (id.to_owned(), list, expect));
     lists(&mut rows, |len| ten(0x42, 0, len), cut.chain(whole));
@@ -85,7 +85,7 @@ pub fn parameters() -> Vec<Row> {
     );
     for len in [0, 9, 11, 0xFF] {
         let list = [&[0; 4], &[0x0A, len][..], &[0; 10]].concat();
-        let id = format!("I23b a mode page that says {len} bytes");
+        let id = format!("I23b a mode page with page length {len}");
         rows.push(row(id, &[Full], &[BAD_LENGTH, BAD_LIST], move |c| {
             send(c, &[0x15, 0x10, 0, 0, 16, 0], &list)
         }));
@@ -93,7 +93,7 @@ pub fn parameters() -> Vec<Row> {
     rows
 }
 
-/// What is not supported: I22, I23 and I27.
+/// Unsupported commands and options: I22, I23 and I27.
 pub fn unsupported() -> Vec<Row> {
     let mut rows = Vec::new();
     for (options, opcode) in [(1, 0x9E), (2, 0x28), (4, 0x28), (7, 0)] {
@@ -117,12 +117,12 @@ pub fn unsupported() -> Vec<Row> {
             send(c, &cdb, &vec![0; len.into()])
         }));
     }
-    rows.push(row("I27 what became of a list that nobody began", &[Full], &[BAD_CDB], |c| {
+    rows.push(row("I27 token information for an unknown list identifier", &[Full], &[BAD_CDB], |c| {
         let cdb = [0x84, 7, 0, 0, 0, 99, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
         let header = requests::command(c, ScsiCommand::READ, &cdb, 1024);
         bytes::pdu(c.digests, &header, &[])
     }));
-    // INVALID TOKEN OPERATION and its reasons: all zeros, and noise.
+    // An all-zero token and a garbage token fail with INVALID TOKEN OPERATION.
     for byte in [0, 0xA5] {
         let id = format!("I27 a token of {byte:02X}h");
         rows.push(row(
@@ -143,20 +143,20 @@ pub fn unsupported() -> Vec<Row> {
     rows
 }
 
-/// Blocks and units that are not there, and data of other lengths: I24 and I25a.
+/// Out-of-range LBAs, unmapped LUNs and wrong Data-Out lengths: I24 and I25a.
 pub fn ranges() -> Vec<Row> {
     let mut rows = Vec::new();
     for bytes in [512, 1023, 1536] {
         let id = format!("I24a COMPARE AND WRITE of a block with {bytes} bytes");
         rows.push(row(id, &[Full], &[BAD_CDB], move |c| send(c, &blocks(0x89, 0, 1), &vec![0; bytes])));
     }
-    rows.push(row("I24a COMPARE AND WRITE of nothing", &[Full], &[Good], |c| {
+    rows.push(row("I24a COMPARE AND WRITE of 0 blocks", &[Full], &[Good], |c| {
         send(c, &blocks(0x89, 0, 0), &[])
     }));
-    rows.push(row("I24b WRITE SAME of nothing", &[Full], &[BAD_CDB], |c| {
+    rows.push(row("I24b WRITE SAME of 0 blocks", &[Full], &[BAD_CDB], |c| {
         send(c, &blocks(0x93, 0, 0), &[0xEE; 512])
     }));
-    rows.push(row("I24b WRITE SAME without data, and with them", &[Full], &[BAD_CDB], |c| {
+    rows.push(row("I24b WRITE SAME with NDOB and Data-Out", &[Full], &[BAD_CDB], |c| {
         let mut cdb = blocks(0x93, 0, 8);
         cdb[1] = 1;
         send(c, &cdb, &[0xEE; 512])
@@ -183,7 +183,7 @@ pub fn ranges() -> Vec<Row> {
             bytes::pdu(c.digests, &header, &[0xEE; 512])
         }));
     }
-    rows.push(row("I25a a unit in flat form", &[Full], &[Good], |c| {
+    rows.push(row("I25a a LUN in flat space addressing", &[Full], &[Good], |c| {
         let mut header = requests::write_header(c, 1);
         header.lun = (0x4001 << 48).into();
         bytes::pdu(c.digests, &header, &[0; 512])

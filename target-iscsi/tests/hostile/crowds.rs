@@ -1,4 +1,5 @@
-//! One host with many sessions, each of which takes all it may and gives nothing back: the others must go on.
+//! Resource exhaustion: one host opens many sessions that each hold as much memory as they can. Other hosts
+//! must be unaffected.
 
 use std::time::Duration;
 
@@ -15,19 +16,19 @@ use crate::raw::{PATIENCE, Raw, said};
 use crate::requests::{self, Ctx, blocks};
 use crate::scenes::Outcome;
 
-/// Sessions of the host: half of them on each reactor.
+/// The number of sessions that the host opens; half of them land on each reactor.
 const SESSIONS: u8 = 8;
-/// How long it keeps them: until what is owed is too late.
+/// How long the host holds the sessions: longer than the target's timeout for missing data.
 const STAY: Duration = Duration::from_secs(35);
 
-/// What each session asks for, without end.
+/// The requests with which each session fills its queue.
 #[derive(Clone, Copy, Debug)]
 pub enum Greed {
-    /// Writes whose data never come: data that are asked for, or some that are to come unasked.
+    /// Writes whose Data-Out, solicited or unsolicited, is never sent.
     Writes { unasked: bool },
-    /// Writes with all their data, behind one whose data never come.
+    /// Writes with all their data, queued after an ORDERED write whose data is never sent.
     Behind,
-    /// Reads, of which nothing is taken.
+    /// Reads whose Data-In is never read.
     Reads,
 }
 
@@ -39,13 +40,13 @@ impl Greed {
         }
     }
 
-    /// Blocks of its requests.
+    /// Returns the request sizes to test, in blocks.
     const fn counts(self) -> &'static [u32] {
-        // No more come unasked.
+        // FirstBurstLength limits unsolicited data to 512 blocks.
         if matches!(self, Self::Behind) { &[8, 128, 512] } else { &[8, 128, 512, 2048] }
     }
 
-    /// The request of number `n`, for so many blocks.
+    /// Encodes request number `n`, for `count` blocks.
     fn request(self, c: &Ctx, n: u32, count: u32) -> Vec<u8> {
         const ORDERED: u8 = 2;
         let mut write = requests::write_header(c, count);
@@ -67,11 +68,11 @@ impl Greed {
     }
 }
 
-/// Requests of all sizes, by a host that is always the same, and by one that has a name for each session.
+/// Runs the attack with each request size, once under one initiator name and once with a name per session.
 pub async fn crowds(arena: Arena, greed: Greed) -> Outcome {
     for count in greed.counts() {
         for liar in [false, true] {
-            let name = format!("{greed:?} of {count} blocks, names of its own: {liar}");
+            let name = format!("{attack:?} of {count} blocks, distinct names: {distinct_names}");
             arena.case(&name, crowd(&arena, greed, *count, liar)).await?;
         }
     }
@@ -84,12 +85,12 @@ async fn crowd(arena: &Arena, greed: Greed, count: u32, liar: bool) -> Outcome {
         let name = format!("iqn.2026-11.test:crowd-{}", if liar { isid } else { 0 });
         let digests = Digests::default();
         let raw = Raw::log_in(&arena.crowd, arena.address, (&name, isid), digests, greed.keys()).await;
-        // There may be no more room for its sessions.
+        // The target may have reached its session limit.
         let Ok(mut raw) = raw else { break };
         for n in 0..limits().queue_depth.into() {
             let ctx = Ctx { tag: 100 + n, cmd_sn: raw.ctx.cmd_sn + n, ..raw.ctx.clone() };
             let request = greed.request(&ctx, n, count);
-            // The target need not read on for ever.
+            // The target may stop reading.
             let sent = within(&arena.crowd, Duration::from_millis(10), raw.send(&request)).await;
             if !matches!(sent, Some(Ok(()))) {
                 break;
@@ -98,10 +99,10 @@ async fn crowd(arena: &Arena, greed: Greed, count: u32, liar: bool) -> Outcome {
         sessions.push(raw);
     }
     arena.sleep(STAY).await;
-    if sessions.len() < 2 { Err("no crowd".into()) } else { Ok(()) }
+    if sessions.len() < 2 { Err("fewer than 2 sessions were opened".into()) } else { Ok(()) }
 }
 
-/// Anybody may discover, under any name, and ask without end and read nothing: others log in all the same.
+/// Opens discovery sessions under many names that send pings and never read. Other hosts must still log in.
 pub async fn discoverers(arena: &Arena) -> Outcome {
     let mut sessions = Vec::new();
     loop {
@@ -118,19 +119,19 @@ pub async fn discoverers(arena: &Arena) -> Outcome {
     let who = (CULPRIT, 1);
     let mut host = Raw::log_in(&arena.env, arena.address, who, Digests::default(), "").await?;
     host.read(1, 0, 8).await?;
-    if sessions.len() < 2 { Err("no crowd".into()) } else { Ok(()) }
+    if sessions.len() < 2 { Err("fewer than 2 sessions were opened".into()) } else { Ok(()) }
 }
 
-/// Bytes that each session of a host that means well writes at once, at most.
+/// Maximum bytes in flight per session of the well-behaved host.
 const BUSY_BYTES: u32 = 8 << 20;
 
-/// As many sessions of a host whose data come when they are due, with the writes or asked for: all writes are done, though
-/// there are not buffers for all of them at once.
+/// Runs as many sessions of a well-behaved host that sends its immediate or solicited data promptly. All
+/// writes must succeed, although there are not enough buffers for all at once.
 pub async fn busy(arena: Arena) -> Outcome {
     for (unasked, count) in [(true, 8), (true, 128), (true, 512), (false, 8), (false, 128), (false, 2048)] {
         let sessions = (1..=SESSIONS).map(|isid| well_meant(&arena, isid, unasked, count));
         let all = async { join(sessions).await.into_iter().collect() };
-        arena.case(&format!("many writes of {count} blocks, data with them: {unasked}"), all).await?;
+        arena.case(&format!("many writes of {count} blocks, immediate data: {unsolicited}"), all).await?;
     }
     Ok(())
 }

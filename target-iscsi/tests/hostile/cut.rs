@@ -1,5 +1,5 @@
-//! Connections that end where no PDU does, by FIN and by reset: within a header, a digest, data, the data of an R2T,
-//! the data of a read; beyond I18c.
+//! Connections that end with FIN or reset in the middle of a PDU: in a header, a digest, immediate data,
+//! solicited data or Data-In. Extends I18c.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::requests::{self, Ctx};
 use crate::rows::{Given, R2T_BYTES, names, prepare};
 use crate::scenes::Outcome;
 
-/// How the host leaves.
+/// How the host disconnects.
 #[derive(Clone, Copy, Debug)]
 pub enum End {
     Fin,
@@ -31,10 +31,10 @@ impl End {
     }
 }
 
-/// The states of a connection, and what the host sends of in each.
+/// The connection states in which the host disconnects.
 const STATES: [Given; 5] = [Given::Tcp, Given::Login, Given::Discovery, Given::Full, Given::R2t];
 
-/// Every state, cut at every boundary and beside it.
+/// Disconnects in every state, at and next to every boundary within a PDU.
 pub async fn connections(arena: Arena) -> Outcome {
     for given in STATES {
         for &digests in given.digests() {
@@ -50,7 +50,7 @@ pub async fn connections(arena: Arena) -> Outcome {
         for wait_us in [0, 20, 100, 300, 1000, 3000] {
             let name = format!("reads, {end:?} after {wait_us} us");
             arena.case(&name, amid_commands(&arena, end, wait_us, |c| requests::read(c, 256))).await?;
-            let name = format!("R2Ts on their way, {end:?} after {wait_us} us");
+            let name = format!("R2Ts in flight, {end:?} after {wait_us} us");
             let write = |c: &Ctx| requests::write(c, 64, &[]);
             arena.case(&name, amid_commands(&arena, end, wait_us, write)).await?;
         }
@@ -58,8 +58,8 @@ pub async fn connections(arena: Arena) -> Outcome {
     Ok(())
 }
 
-/// Where to cut `len` bytes: at and beside the header with and without a digest, the middle, and the last digest; never
-/// at the end, where the request would be whole.
+/// Returns the offsets at which to truncate `len` bytes: around the end of the header with and without a
+/// digest, in the middle, and in the last digest. Never `len` itself, which would complete the request.
 fn places(len: usize) -> Vec<usize> {
     let edges = [0, 1, 7, 8, 47, 48, 49, 51, 52, 53];
     let ends = [len / 2, len - 5, len - 4, len - 1];
@@ -69,7 +69,7 @@ fn places(len: usize) -> Vec<usize> {
     places
 }
 
-/// What would change something if it were executed.
+/// Returns a request that would have a visible effect if it were executed.
 fn payload(given: Given, ctx: &Ctx) -> Vec<u8> {
     match given {
         Given::Tcp | Given::Login | Given::Challenged => {
@@ -91,10 +91,10 @@ async fn cut(arena: &Arena, given: Given, digests: Digests, end: End, at: usize)
     raw.send(&payload(given, &raw.ctx)[..at]).await?;
     end.leave(&raw);
     let said = raw.expect_close(PATIENCE).await?;
-    if said.is_empty() { Ok(()) } else { Err(format!("half a PDU is answered: {said:?}")) }
+    if said.is_empty() { Ok(()) } else { Err(format!("a partial PDU got a response: {responses:?}")) }
 }
 
-/// The host leaves while commands are under way.
+/// Disconnects while commands are in flight.
 async fn amid_commands(arena: &Arena, end: End, wait_us: u64, one: impl Fn(&Ctx) -> Vec<u8>) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::ALL[3], "").await?;
     for n in 0..32 {
@@ -102,7 +102,7 @@ async fn amid_commands(arena: &Arena, end: End, wait_us: u64, one: impl Fn(&Ctx)
         raw.send(&one(&ctx)).await?;
     }
     arena.sleep(Duration::from_micros(wait_us)).await;
-    // What was asked for before a FIN still comes, or does not; then the target closes.
+    // Responses to commands sent before a FIN may or may not arrive; then the target closes.
     end.leave(&raw);
     raw.expect_close(PATIENCE).await.map(drop)
 }

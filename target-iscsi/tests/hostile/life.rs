@@ -1,5 +1,5 @@
-//! Sessions that begin and end in a hurry: logins that race for one place, and hosts that are gone before they hear what
-//! they asked for.
+//! Session lifecycle races: concurrent logins for the same session, and hosts that disconnect before they get
+//! a response.
 
 use std::time::Duration;
 
@@ -16,24 +16,25 @@ use crate::requests::{self, Ctx};
 use crate::rows::{Given, names, prepare, rounds};
 use crate::scenes::Outcome;
 
-/// Logins for one place at a time: fewer than may be under way from one address.
+/// The number of concurrent logins for one session; below the per-address limit on unauthenticated
+/// connections.
 const RIVALS: u64 = 6;
-/// Hosts that are gone, in each round.
+/// The number of hosts that disconnect in each round.
 const VANISHING_HOSTS: u64 = 200;
 
 pub async fn sessions(arena: Arena) -> Outcome {
     for _ in 0..rounds() {
         for apart_us in [0, 5, 20, 50, 100, 200, 500] {
-            let name = format!("logins for one place, {apart_us} us apart");
+            let name = format!("logins for one session, {apart_us} us apart");
             arena.case(&name, rivals(&arena, apart_us)).await?;
         }
-        arena.case("logged in and gone", logged_in_and_gone(&arena)).await?;
-        arena.case("a reset, and gone", reset_and_gone(&arena)).await?;
+        arena.case("disconnect after a login request", logged_in_and_gone(&arena)).await?;
+        arena.case("disconnect after a reset request", reset_and_gone(&arena)).await?;
     }
-    arena.case("another volume has the number", renumbered(&arena)).await
+    arena.case("the LUN is remapped during a write", renumbered(&arena)).await
 }
 
-/// Data of a write come when the volume that it was for is detached, and another has its number.
+/// Sends a write's Data-Out after its LUN has been remapped to another volume.
 async fn renumbered(arena: &Arena) -> Outcome {
     const BLOCKS: u32 = 32;
     arena.attach(Some(0));
@@ -55,14 +56,15 @@ async fn renumbered(arena: &Arena) -> Outcome {
     if ended.sense == (5, 0x25, 0) { Ok(()) } else { Err(format!("{ended:?}")) }
 }
 
-/// Sessions of one name and ISID take each other's place: each login is answered, and one session is left.
+/// Logins with the same name and ISID reinstate each other's session. Each gets a response, and one session
+/// remains.
 async fn rivals(arena: &Arena, apart_us: u64) -> Outcome {
     let one = async |place: u64| -> Result<Option<Raw>, String> {
         arena.sleep(Duration::from_micros(apart_us * place)).await;
         let mut raw = Raw::dial(&arena.env, arena.address).await?;
         match raw.login(0x87, &names(TARGET)).await?.0 {
             0 => Ok(Some(raw)),
-            // Another came for the same place.
+            // Another login for the same session superseded this one.
             0x0301 => Ok(None),
             status => Err(format!("login status {status:04X}h")),
         }
@@ -70,7 +72,7 @@ async fn rivals(arena: &Arena, apart_us: u64) -> Outcome {
     let mut left = 0;
     for raw in join_all((0..RIVALS).map(one)).await {
         let Some(mut raw) = raw? else { continue };
-        // A session whose place is taken says so, and ends.
+        // A replaced session gets an Asynchronous Message and closes.
         match raw.hear(PATIENCE).await? {
             Heard::Nothing => {
                 while raw.command(1, 0, &[0; 6], &[], 0).await?.status != 0 {}
@@ -78,17 +80,17 @@ async fn rivals(arena: &Arena, apart_us: u64) -> Outcome {
             }
             Heard::Pdu(told) if told.bhs.kind() == opcode::ASYNC => {}
             Heard::Pdu(other) => return Err(said(&other)),
-            Heard::Closed => return Err("a session ends without a word".into()),
+            Heard::Closed => return Err("a session closed without an Asynchronous Message".into()),
         }
     }
     if left == 1 { Ok(()) } else { Err(format!("{left} sessions are left")) }
 }
 
-/// The login is whole, and the host does not wait for its answer.
+/// Sends a complete login request and disconnects without waiting for the response.
 async fn logged_in_and_gone(arena: &Arena) -> Outcome {
     for round in 0..VANISHING_HOSTS {
         let mut raw = Raw::dial(&arena.env, arena.address).await?;
-        // Some for one place, some for places of their own.
+        // Some logins share an ISID and some do not.
         raw.ctx.isid[5] = (round % 4) as u8;
         raw.send(&requests::login(&raw.ctx, 0x87, &bytes::text(&names(TARGET)))).await?;
         arena.sleep(Duration::from_micros(round % 9 * 25)).await;
@@ -100,7 +102,8 @@ async fn logged_in_and_gone(arena: &Arena) -> Outcome {
     Ok(())
 }
 
-/// A host resets the unit and is gone; a command of another that was under way ends, and so does the next reset.
+/// One host resets the unit and disconnects. Another session's in-flight command and next reset must
+/// complete.
 async fn reset_and_gone(arena: &Arena) -> Outcome {
     let who = (CULPRIT, 2);
     let mut other = Raw::log_in(&arena.env, arena.address, who, Digests::default(), "").await?;
@@ -113,7 +116,7 @@ async fn reset_and_gone(arena: &Arena) -> Outcome {
         raw.send(&requests::manage(&raw.ctx, function::LOGICAL_UNIT_RESET, RESET_UNIT, 0)).await?;
         arena.sleep(Duration::from_micros(round % 9 * 25)).await;
         End::BOTH[(round % 2) as usize].leave(raw);
-        // It is aborted, or its data are wanted: the reset may never have been heard of.
+        // The write is either aborted or completes normally, because the reset may never have arrived.
         let ended = other.finish(100, &[0; 4096]).await?;
         if !matches!(ended.status, 0 | 0x40) {
             return Err(format!("round {round}: status {:02X}h", ended.status));

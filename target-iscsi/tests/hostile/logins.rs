@@ -1,4 +1,4 @@
-//! Logins that break the rules: I01 to I06 and I08.
+//! Invalid logins: I01 to I06 and I08.
 
 use ashlar_iscsi::login::chap::Algorithm;
 use ashlar_iscsi::wire::request::Login;
@@ -14,22 +14,23 @@ use crate::rows::{Row, names, row};
 const ERROR: u16 = 0x0200;
 const NOT_PROVEN: u16 = 0x0201;
 const NOT_NOW: u16 = 0x020B;
-/// From the security stage to the next, and from the operational stage to the end.
+/// Flags that request a transit from the security stage to the operational stage, and from there to full
+/// feature phase.
 const SECURITY_ON: u8 = 0x81;
 const OPERATIONAL_ON: u8 = 0x87;
 
-/// One request whose text names host and target, and goes on with `keys`.
+/// Encodes a first request with the initiator and target names, followed by `keys`.
 fn first(c: &Ctx, flags: u8, keys: &str) -> Vec<u8> {
     requests::login(c, flags, &bytes::text(&format!("{} {keys}", names(TARGET))))
 }
 
-/// Texts: I01 to I03 and I08c.
+/// Malformed login text: I01 to I03 and I08c.
 pub fn texts() -> Vec<Row> {
     let broken = [
         ("I01 an unknown key of 64 characters", format!("{}=1", "x".repeat(64))),
         ("I08c a key without a value", "novalue".into()),
-        ("I08c a key twice", "X=1 X=2".into()),
-        ("I08c a key of the target's", "TargetPortalGroupTag=1".into()),
+        ("I08c a duplicate key", "X=1 X=2".into()),
+        ("I08c a key that only targets send", "TargetPortalGroupTag=1".into()),
     ];
     let mut rows: Vec<Row> =
         broken.map(|(id, keys)| row(id, &[Tcp], &[L(ERROR)], move |c| first(c, SECURITY_ON, &keys))).into();
@@ -51,25 +52,25 @@ pub fn texts() -> Vec<Row> {
             let more = (0..30).map(|_| requests::login(c, 0, &[]));
             [first(c, 0, "")].into_iter().chain(more).flatten().collect()
         }),
-        row("I08a a text that does not end", &[Tcp], &[L(ERROR)], |c| {
+        row("I08a text that is continued without end", &[Tcp], &[L(ERROR)], |c| {
             requests::login(c, 0x40, &[b'x'; 8192]).repeat(4)
         }),
     ]);
     rows
 }
 
-/// What is done to a header, and to a response.
+/// A modification of a header; [`ResponseChange`] modifies a CHAP response.
 type Change = fn(&mut Login);
 type Answer = fn(String) -> String;
 
-/// A Login Request with a header changed.
+/// Encodes a Login Request with a modified header.
 fn changed(c: &Ctx, change: Change, text: &[u8]) -> Vec<u8> {
     let mut header = requests::login_header(c, OPERATIONAL_ON);
     change(&mut header);
     bytes::pdu(Digests::default(), &header, text)
 }
 
-/// Headers and what is no login: I06, I08a and I08b.
+/// Invalid headers, and other PDUs during login: I06, I08a and I08b.
 pub fn headers() -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     for flags in [0x08, 0x8B, 0xC1, 0x80, 0x82, 0x85, 0x84] {
@@ -82,18 +83,18 @@ pub fn headers() -> Vec<Row> {
         ("another version", |header| header.version_max = 1),
         ("another TSIH", |header| header.tsih = 1.into()),
         ("another CID", |header| header.cid = 2.into()),
-        ("a stage back", |header| header.flags = SECURITY_ON),
+        ("an earlier stage", |header| header.flags = SECURITY_ON),
     ];
     for (what, change) in changes {
         let id = format!("I06 {what} in the second request");
         rows.push(row(id, &[Begun], &[L(ERROR)], move |c| changed(c, change, &[])));
     }
-    rows.push(row("I06 a later version alone", &[Tcp], &[L(0x0205)], |c| {
+    rows.push(row("I06 only newer versions", &[Tcp], &[L(0x0205)], |c| {
         let later = |header: &mut Login| (header.version_min, header.version_max) = (1, 2);
         changed(c, later, &bytes::text(&names(TARGET)))
     }));
     for (id, flags) in
-        [("I06 CHAP is passed over", OPERATIONAL_ON), ("I06 no method where CHAP is wanted", SECURITY_ON)]
+        [("I06 the security stage is skipped", OPERATIONAL_ON), ("I06 AuthMethod=None when CHAP is required", SECURITY_ON)]
     {
         rows.push(row(id, &[Tcp], &[L(NOT_PROVEN)], move |c| {
             let keys = format!("{} AuthMethod=None", names(GUARDED));
@@ -118,7 +119,7 @@ pub fn headers() -> Vec<Row> {
     rows
 }
 
-/// The response to the challenge, changed, and more keys.
+/// Encodes a request with a modified CHAP response and additional keys.
 fn response(c: &Ctx, change: impl Fn(String) -> String, name: &str, more: &str) -> Vec<u8> {
     let (id, challenge) = &c.challenge;
     let right = text::to_hex(&Algorithm::Sha256.respond(*id, SECRET, challenge));
@@ -133,10 +134,10 @@ pub fn secrets() -> Vec<Row> {
         ("shorter than the digest", |right| format!("0x{}", &right[4..])),
         ("of 2000 bytes", |_| format!("0x{}", "00".repeat(2000))),
         ("too long in base64", |_| format!("0b{}", "A".repeat(64))),
-        ("with an odd digit", |_| "0xABC".into()),
-        ("with nothing", |_| "0x".into()),
-        ("of no digits", |_| "0xZZ".into()),
-        ("of no base64", |_| "0b!!!!".into()),
+        ("with an odd number of digits", |_| "0xABC".into()),
+        ("that is empty", |_| "0x".into()),
+        ("with invalid hex digits", |_| "0xZZ".into()),
+        ("with invalid base64", |_| "0b!!!!".into()),
         ("without its prefix", |right| right[2..].into()),
     ];
     let mut rows: Vec<Row> = Vec::new();
@@ -152,9 +153,9 @@ pub fn secrets() -> Vec<Row> {
         ("I05a identifier 0x100", "CHAP_N=culprit", "CHAP_I=0x100 CHAP_C=0x01"),
         ("I05a a challenge without an identifier", "CHAP_N=culprit", "CHAP_C=0x01"),
         ("I05a a challenge of 1025 bytes", "CHAP_N=culprit", &long),
-        ("I05b our own challenge", "CHAP_N=culprit", "CHAP_I=1 CHAP_C={own}"),
+        ("I05b a reflected challenge", "CHAP_N=culprit", "CHAP_I=1 CHAP_C={own}"),
         ("I05b no name", "", ""),
-        ("I05c a name like a number", "CHAP_N=0x63756c70726974", ""),
+        ("I05c a hex-encoded name", "CHAP_N=0x63756c70726974", ""),
     ] {
         let more = more.to_owned();
         rows.push(row(id, &[Challenged], &[L(NOT_PROVEN)], move |c| response(c, |right| right, name, &more)));

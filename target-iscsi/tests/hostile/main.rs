@@ -1,16 +1,16 @@
-//! What a host, a broken host or an attacker can send, against the real server in the simulator: deterministic, in
-//! virtual time, so that waiting costs nothing.
+//! Sends input from broken or malicious hosts to the real server in the simulator. The tests are
+//! deterministic and run in virtual time, so timeouts cost nothing.
 //!
-//! The numbers are those of the project's list of hostile inputs for iSCSI. In every case three witnesses (another
-//! host on another volume, another host on the same volume, the same host by another session) write and read what
-//! they wrote, and must see no error and wait no longer than a second for anything. After every case the media and
-//! the reservations are as before, a host from the same address can log in and read, and connections, sessions, tasks
-//! and buffers are as many as before.
+//! The case numbers refer to the project's list of hostile iSCSI inputs. During every case, three witnesses
+//! (another host on another volume, another host on the same volume, and the same host on another session)
+//! write and verify data. They must see no error and no latency above 1 s. After every case, the media and
+//! the reservations must be unchanged, a host from the same address must be able to log in and read, and the
+//! counts of connections, sessions, tasks and buffers must be back at their baseline.
 //!
-//! `ASHLAR_ROUNDS=1000` runs every case a thousand times, which takes hours; an ordinary run does it once.
+//! `ASHLAR_ROUNDS=1000` runs every case 1000 times, which takes hours. The default is 1.
 //!
-//! What needs no connection to be seen has more cases beside the session, the login and the device server (`hostile`
-//! and `tests` in `src`).
+//! Further cases that need no connection are among the unit tests of the session, the login and the device
+//! server (`hostile` and `tests` in `src`).
 
 mod bench;
 #[path = "../common/bytes.rs"]

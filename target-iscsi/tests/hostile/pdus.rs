@@ -1,4 +1,4 @@
-//! PDUs of sessions that break the transport's rules: I09 to I19, I28 and I29.
+//! PDUs that violate the transport protocol in full feature phase: I09 to I19, I28 and I29.
 
 use ashlar_iscsi::wire::bhs::{CONTINUE, FINAL};
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
@@ -12,14 +12,14 @@ use crate::rows::Given::{self, Discovery, Full, R2t};
 use crate::rows::{R2T_BYTES, Row, row};
 
 const SESSIONS: &[Given] = &[Discovery, Full, R2t];
-/// Bytes of the first R2T.
+/// The number of bytes that the first R2T requests.
 const ASKED: usize = R2T_BYTES as usize / 2;
 /// UNEXPECTED UNSOLICITED DATA
 const UNASKED: Expect = K(0xB, 0xC, 0xC);
 /// DATA PHASE ERROR
 const SEQUENCE: Expect = K(0xB, 0x4B, 0);
 
-/// Data-Out for the case's own command.
+/// Encodes Data-Out for the case's own command.
 fn own_data(c: &Ctx, data: &[u8]) -> Vec<u8> {
     requests::data_out(&Ctx { write: c.tag, ..c.clone() }, 0, 0, data, true)
 }
@@ -28,12 +28,12 @@ fn own_data(c: &Ctx, data: &[u8]) -> Vec<u8> {
 pub fn texts() -> Vec<Row> {
     const PROTOCOL: &[Expect] = &[R(4), R(0xB)];
     vec![
-        row("I09 a text that goes on with nothing", SESSIONS, &[R(4)], |c| {
+        row("I09 C bit with empty text", SESSIONS, &[R(4)], |c| {
             requests::text(c, NO_TAG, CONTINUE, &[])
         }),
         row("I10a F and C", SESSIONS, PROTOCOL, |c| requests::text(c, NO_TAG, FINAL | CONTINUE, b"a=b\0")),
         row("I10a an unknown transfer tag", SESSIONS, PROTOCOL, |c| requests::text(c, 1234, FINAL, &[])),
-        row("I10a another task tag amid a text", SESSIONS, PROTOCOL, |c| {
+        row("I10a another task tag during a text sequence", SESSIONS, PROTOCOL, |c| {
             let begun = requests::text(&Ctx { tag: 8, ..c.clone() }, NO_TAG, CONTINUE, b"a=");
             [begun, requests::text(c, NO_TAG, FINAL, b"b\0")].concat()
         }),
@@ -44,10 +44,10 @@ pub fn texts() -> Vec<Row> {
         row("I10b a text of more than 8 KiB", SESSIONS, PROTOCOL, |c| {
             requests::text(c, NO_TAG, FINAL, &[b'x'; 8193])
         }),
-        row("I10b a key of login", SESSIONS, &[Good, R(4)], |c| {
+        row("I10b a login-only key", SESSIONS, &[Good, R(4)], |c| {
             requests::text(c, NO_TAG, FINAL, b"MaxBurstLength=512\0")
         }),
-        row("I16 a sign of life that is numbered", SESSIONS, &[R(4)], |c| {
+        row("I16 a non-immediate keep-alive", SESSIONS, &[R(4)], |c| {
             let mut ping = requests::ping(&Ctx { tag: NO_TAG, ..c.clone() });
             ping.opcode = opcode::NOP_OUT;
             bytes::pdu(c.digests, &ping, &[])
@@ -57,7 +57,7 @@ pub fn texts() -> Vec<Row> {
             ping.flags = 0;
             bytes::pdu(c.digests, &ping, &[1, 2, 3])
         }),
-        row("I16 a ping of more than a PDU may have", SESSIONS, &[Rc(4)], |c| {
+        row("I16 a ping above MaxRecvDataSegmentLength", SESSIONS, &[Rc(4)], |c| {
             requests::cut_off(c.digests, &bytes::pdu(c.digests, &requests::ping(c), &[]), (256 << 10) + 1)
         }),
     ]
@@ -66,10 +66,10 @@ pub fn texts() -> Vec<Row> {
 /// Additional headers, directions and lengths: I11 and I12.
 pub fn lengths() -> Vec<Row> {
     let segments: [(&str, &[u8], &[Expect]); 7] = [
-        ("an additional header of no length", &[0, 0, 1, 0], &[R(9)]),
+        ("a zero-length additional header", &[0, 0, 1, 0], &[R(9)]),
         ("an additional header of FFFFh bytes", &[0xFF, 0xFF, 1, 0], &[R(9)]),
-        ("an additional header that is cut off", &[0, 250, 1, 0], &[R(9)]),
-        ("a second direction", &[0, 5, 2, 0, 0, 0, 2, 0], &[R(5)]),
+        ("a truncated additional header", &[0, 250, 1, 0], &[R(9)]),
+        ("a bidirectional read length header", &[0, 5, 2, 0, 0, 0, 2, 0], &[R(5)]),
         ("an additional header of type 3Fh", &[0, 1, 0x3F, 0], &[R(5)]),
         ("a CDB of more than 260 bytes", &[1, 0, 1, 0, 0, 0, 0, 0], &[R(5), R(9)]),
         ("1020 bytes of additional headers", &[0; 1020], &[R(5), R(9)]),
@@ -88,11 +88,11 @@ pub fn lengths() -> Vec<Row> {
         }));
     }
     for (what, keys, blocks, len) in [
-        ("more than the command wants", "ImmediateData=Yes", 1, 516),
+        ("more than the expected transfer length", "ImmediateData=Yes", 1, 516),
         ("more than FirstBurstLength", "FirstBurstLength=1024", 16, 1028),
-        ("none may be", "ImmediateData=No", 1, 512),
+        ("not negotiated", "ImmediateData=No", 1, 512),
     ] {
-        let id = format!("I12b data with a command, {what}");
+        let id = format!("I12b immediate data, {what}");
         let bytes = move |c: &Ctx| requests::write(c, blocks, &vec![0xEE; len]);
         rows.push(row(id, &[Full], &[R(4), R(9)], bytes).keys(keys));
     }
@@ -104,14 +104,14 @@ pub fn lengths() -> Vec<Row> {
     rows
 }
 
-/// Data that nobody asked for, or not so: I13 and I14.
+/// Unexpected and out-of-sequence Data-Out: I13 and I14.
 pub fn data() -> Vec<Row> {
     let ee = |len: usize| vec![0xEE; len];
     let mut rows = vec![
-        row("I13a data of no task", &[Full, R2t], &[Ignored], move |c| {
+        row("I13a data for an unknown task", &[Full, R2t], &[Ignored], move |c| {
             requests::data_out(&Ctx { write: 99, ..c.clone() }, 0, 0, &ee(ASKED), true)
         }),
-        row("I13a data of no task, unasked", &[Full, R2t], &[Ignored], move |c| {
+        row("I13a unsolicited data for an unknown task", &[Full, R2t], &[Ignored], move |c| {
             requests::data_out(&Ctx { write: 99, ttt: NO_TAG, ..c.clone() }, 0, 0, &ee(ASKED), true)
         }),
         row("I13a data after F", &[R2t], &[SEQUENCE, UNASKED], move |c| {
@@ -122,11 +122,11 @@ pub fn data() -> Vec<Row> {
             let data = own_data(c, &ee(512));
             [requests::read(c, 1), data.clone(), data].concat()
         }),
-        row("I13c data that come unasked where none may", &[Full], &[UNASKED], move |c| {
+        row("I13c unsolicited data with InitialR2T=Yes", &[Full], &[UNASKED], move |c| {
             [requests::write(c, 8, &[]), own_data(c, &ee(4096))].concat()
         })
         .keys("InitialR2T=Yes"),
-        row("I13c unasked data beyond FirstBurstLength", &[Full], &[SEQUENCE, UNASKED], move |c| {
+        row("I13c unsolicited data beyond FirstBurstLength", &[Full], &[SEQUENCE, UNASKED], move |c| {
             let mut header = requests::write_header(c, 16);
             header.flags &= !FINAL;
             let command = bytes::pdu(c.digests, &header, &[]);
@@ -136,10 +136,10 @@ pub fn data() -> Vec<Row> {
     ];
     for (what, tag, offset, len, last) in [
         ("for another transfer tag", 0x10, 0, ASKED, true),
-        ("ahead", 0, 512, 512, true),
+        ("at a later offset", 0, 512, 512, true),
         ("whose end wraps", 0, u32::MAX - 511, 1024, true),
         ("beyond the R2T", 0, 0, ASKED + 4, true),
-        ("that end early", 0, 0, 512, true),
+        ("that ends early", 0, 0, 512, true),
     ] {
         rows.push(row(format!("I13a data {what}"), &[R2t], &[SEQUENCE, UNASKED], move |c| {
             requests::data_out(&Ctx { ttt: c.ttt ^ tag, ..c.clone() }, 0, offset, &ee(len), last)
@@ -159,16 +159,16 @@ pub fn data() -> Vec<Row> {
 pub fn order() -> Vec<Row> {
     let mut rows = Vec::new();
     let depth = u32::from(limits().queue_depth);
-    for (what, ahead) in [("beyond the window", depth), ("of before", u32::MAX), ("2^31 away", 1 << 31)] {
+    for (what, ahead) in [("beyond the window", depth), ("before the window", u32::MAX), ("2^31 away", 1 << 31)] {
         rows.push(row(format!("I15a CmdSN {what}"), &[Full, R2t], &[Ignored], move |c| {
             let c = Ctx { cmd_sn: c.cmd_sn.wrapping_add(ahead), ..c.clone() };
             requests::write(&c, 8, &[0xEE; 4096])
         }));
     }
-    rows.push(row("a task tag that another command has", &[R2t], &[R(4), R(7), R(9)], |c| {
+    rows.push(row("a duplicate task tag", &[R2t], &[R(4), R(7), R(9)], |c| {
         requests::write(&Ctx { tag: c.write, ..c.clone() }, 8, &[0xEE; 4096])
     }));
-    rows.push(row("an answer to a ping that nobody sent", SESSIONS, &[Ignored], |c| {
+    rows.push(row("a response to a ping that was never sent", SESSIONS, &[Ignored], |c| {
         let mut pong = requests::ping(&Ctx { tag: NO_TAG, ..c.clone() });
         pong.ttt = 1234.into();
         bytes::pdu(c.digests, &pong, &[0xEE; 100])
@@ -183,8 +183,8 @@ pub fn order() -> Vec<Row> {
         ("I17b TASK REASSIGN", function::TASK_REASSIGN, 1, &[M(4)]),
         ("I17b CLEAR ACA", function::CLEAR_ACA, 1, &[M(5)]),
         ("I17b function 7Fh", 0x7F, 1, &[M(5)]),
-        ("I17b a unit that is not there", function::LOGICAL_UNIT_RESET, 9, &[M(2)]),
-        ("I17c ABORT TASK of a stranger's", function::ABORT_TASK, 1, &[M(0), M(1), M(0xFF)]),
+        ("I17b an unmapped LUN", function::LOGICAL_UNIT_RESET, 9, &[M(2)]),
+        ("I17c ABORT TASK of an unknown task", function::ABORT_TASK, 1, &[M(0), M(1), M(0xFF)]),
         ("I17d a reset", function::LOGICAL_UNIT_RESET, RESET_UNIT, &[M(0)]),
     ];
     for (id, function, unit, expect) in functions {
@@ -248,7 +248,7 @@ pub fn digests() -> Vec<Row> {
     rows
 }
 
-/// Opcodes that are no requests, or not here: I28 and I29.
+/// Opcodes that are not requests or are invalid in the current phase: I28 and I29.
 pub fn opcodes() -> Vec<Row> {
     let mut rows = Vec::new();
     for kind in (7..0x40).filter(|kind| *kind != opcode::SNACK) {
@@ -259,7 +259,7 @@ pub fn opcodes() -> Vec<Row> {
             .with(|digests| digests.header == digests.data),
         );
     }
-    rows.push(row("I28 a login amid a session", SESSIONS, &[R(4)], |c| {
+    rows.push(row("I28 a login in full feature phase", SESSIONS, &[R(4)], |c| {
         bytes::pdu(c.digests, &requests::login_header(c, 0x87), b"InitiatorName=iqn.a\0")
     }));
     for kind in [opcode::SCSI_COMMAND, opcode::TASK_MANAGEMENT, opcode::DATA_OUT] {

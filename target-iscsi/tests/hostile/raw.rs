@@ -1,4 +1,4 @@
-//! An initiator that speaks bytes, in the simulator. Nothing is checked on the way out; what comes in must be sound.
+//! A byte-level initiator for the simulator. It sends anything, but validates all that it receives.
 
 use std::future::{Future, poll_fn};
 use std::io::IoSliceMut;
@@ -18,27 +18,27 @@ use crate::bench::{TARGET, UNITS};
 use crate::bytes::{self, Digests, Received};
 use crate::requests::{self, Ctx};
 
-/// How long a well-behaved target may take to answer: the bound that no other host's doings may break.
+/// The target's maximum response latency, which no other host's behaviour may cause it to exceed.
 pub const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What came of waiting.
+/// The result of waiting for a PDU.
 #[derive(Clone, Debug)]
 pub enum Heard {
-    /// A PDU, whole.
+    /// A complete PDU.
     Pdu(Received),
     /// The target closed the connection, or reset it.
     Closed,
-    /// Nothing came in time.
+    /// The wait timed out.
     Nothing,
 }
 
-/// How a command ended.
+/// A completed command.
 #[derive(Clone, Debug)]
 pub struct Done {
     pub status: u8,
     /// Sense key, additional sense code and its qualifier.
     pub sense: (u8, u8, u8),
-    /// Bytes more than wanted (positive) or fewer.
+    /// The residual in bytes: positive for overflow, negative for underflow.
     pub residual: i64,
     pub data: Vec<u8>,
 }
@@ -54,7 +54,7 @@ impl Done {
     }
 }
 
-/// Sense data of a response, in fixed format.
+/// Returns the sense key, ASC and ASCQ from a response's fixed format sense data.
 pub fn sense(data: &[u8]) -> (u8, u8, u8) {
     match data {
         [_, _, sense @ ..] if sense.len() >= 14 => (sense[2] & 0xF, sense[12], sense[13]),
@@ -65,26 +65,26 @@ pub fn sense(data: &[u8]) -> (u8, u8, u8) {
 /// One connection.
 pub struct Raw {
     env: SimEnv,
-    /// The socket, for what else a test wants to do to it.
+    /// The socket, for tests that manipulate it directly.
     pub stream: SimStream,
     unread: Vec<u8>,
-    /// Every byte in a segment of its own, as far as headers reach: the first 100 of what is sent at once.
+    /// If set, the first 100 bytes of each send, which cover the headers, go out one byte per TCP segment.
     pub bytewise: bool,
-    /// What requests are made from.
+    /// The context from which requests are built.
     pub ctx: Ctx,
-    /// The target's part of the session's name, as the last login response gave it.
+    /// The TSIH from the last Login Response.
     pub tsih: u16,
 }
 
 impl Raw {
-    /// A connection.
+    /// Opens a connection.
     pub async fn dial(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
         let (env, ctx) = (env.clone(), Ctx::default());
         Ok(Self { env, stream, unread: Vec::new(), bytewise: false, ctx, tsih: 0 })
     }
 
-    /// A session of a host, whose ISID ends with a byte of its own, with [`TARGET`]; its units have nothing to tell.
+    /// Logs `host` in to [`TARGET`], with `isid` as the last ISID byte, and clears all unit attentions.
     pub async fn log_in(
         env: &SimEnv,
         address: SocketAddr,
@@ -108,7 +108,7 @@ impl Raw {
         Ok(raw)
     }
 
-    /// Logs in by one request.
+    /// Logs in with a single request.
     pub async fn enter(&mut self, digests: Digests, keys: &str) -> Result<(), String> {
         let named = |on| if on { "CRC32C" } else { "None" };
         let keys =
@@ -121,10 +121,10 @@ impl Raw {
         Ok(())
     }
 
-    /// One request of login: the status and the text that came back.
+    /// Sends one Login Request and returns the status and text of the response.
     pub async fn login(&mut self, flags: u8, keys: &str) -> Result<(u16, String), String> {
         self.send(&requests::login(&self.ctx, flags, &bytes::text(keys))).await?;
-        // A wrong secret is answered late.
+        // An authentication failure is delayed.
         let received = self.expect(PATIENCE * 2).await?;
         if received.bhs.kind() != opcode::LOGIN_RESPONSE {
             return Err(said(&received));
@@ -134,20 +134,20 @@ impl Raw {
         Ok((response.status.get(), received.text()))
     }
 
-    /// Sends `bytes`, all of them, or fails where the target has closed the connection or reads nothing.
+    /// Sends all of `bytes`. Fails if the target has closed the connection or stops reading.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (slow, fast) = bytes.split_at(if self.bytewise { bytes.len().min(100) } else { 0 });
         for piece in slow.chunks(1).chain([fast]) {
             let sent = within(&self.env, Duration::from_secs(60), send_all(&self.stream, piece)).await;
-            sent.ok_or("the target reads nothing")?.map_err(|error| error.to_string())?;
+            sent.ok_or("the target stopped reading")?.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
-    /// Waits for a PDU. Pings of the target are passed over.
+    /// Waits for a PDU, skipping the target's pings.
     ///
     /// # Errors
-    /// When what came is no PDU, or one with a wrong digest or padding.
+    /// Fails if the PDU is malformed or has a wrong digest or padding.
     pub async fn hear(&mut self, wait: Duration) -> Result<Heard, String> {
         let mut timer = pin!(self.env.sleep_until(self.env.now().plus(wait)));
         loop {
@@ -170,7 +170,7 @@ impl Raw {
         }
     }
 
-    /// A PDU that must come.
+    /// Waits for a PDU and fails if none arrives.
     pub async fn expect(&mut self, wait: Duration) -> Result<Received, String> {
         match self.hear(wait).await? {
             Heard::Pdu(received) => Ok(received),
@@ -178,7 +178,7 @@ impl Raw {
         }
     }
 
-    /// Waits until the target closes the connection; what it says before is returned.
+    /// Waits until the target closes the connection, and returns the PDUs received before that.
     pub async fn expect_close(&mut self, wait: Duration) -> Result<Vec<Received>, String> {
         let mut said = Vec::new();
         let until = self.env.now().plus(wait);
@@ -186,12 +186,12 @@ impl Raw {
             match self.hear(until.since(self.env.now())).await? {
                 Heard::Pdu(received) => said.push(received),
                 Heard::Closed => return Ok(said),
-                Heard::Nothing => return Err(format!("open after {wait:?}; said {said:?}")),
+                Heard::Nothing => return Err(format!("still open after {wait:?}; received {responses:?}")),
             }
         }
     }
 
-    /// Sends a command with no data in its PDU, and waits for its end.
+    /// Sends a command without immediate data and waits for it to complete.
     pub async fn command(
         &mut self,
         unit: u16,
@@ -207,8 +207,8 @@ impl Raw {
         self.finish(self.ctx.tag, data).await
     }
 
-    /// Waits for the end of a command, giving its data where they are asked for. PDUs of other commands are
-    /// passed over.
+    /// Waits for a command to complete, responding to its R2Ts from `data`. PDUs of other commands are
+    /// skipped.
     pub async fn finish(&mut self, tag: u32, data: &[u8]) -> Result<Done, String> {
         let mut got = Vec::new();
         loop {
@@ -219,7 +219,7 @@ impl Raw {
                     let r2t: R2t = received.header();
                     let at = r2t.offset.get() as usize;
                     let part = data.get(at..at + r2t.wanted_bytes.get() as usize);
-                    let part = part.ok_or("data are wanted that there are not")?;
+                    let part = part.ok_or("an R2T exceeds the command's data")?;
                     let ctx = Ctx { write: tag, ttt: r2t.ttt.get(), ..self.ctx.clone() };
                     self.send(&requests::data_out(&ctx, 0, at as u32, part, true)).await?;
                 }
@@ -259,7 +259,7 @@ impl Raw {
     }
 }
 
-/// A PDU for people.
+/// Describes a PDU for error messages.
 pub fn said(received: &Received) -> String {
     let bhs = &received.bhs;
     match bhs.kind() {

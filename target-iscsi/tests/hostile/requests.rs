@@ -1,4 +1,4 @@
-//! Requests as bytes, right in all that a case does not change.
+//! Encoders for valid requests, which the cases then modify.
 
 use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, Logout, NopOut, ScsiCommand, TaskManagement, Text};
@@ -8,20 +8,20 @@ use zerocopy::FromZeros;
 
 use crate::bytes::{self, Digests};
 
-/// What requests depend on.
+/// The session state from which requests are built.
 #[derive(Clone, Debug)]
 pub struct Ctx {
     pub digests: Digests,
     pub isid: [u8; 6],
     /// The task tag that the case's request must carry.
     pub tag: u32,
-    /// That of the write whose data are sent.
+    /// The task tag of the write to which Data-Out belongs.
     pub write: u32,
     /// The target transfer tag of the R2T.
     pub ttt: u32,
     /// The next CmdSN.
     pub cmd_sn: u32,
-    /// The identifier and the challenge that CHAP wants a response to.
+    /// The target's CHAP identifier and challenge.
     pub challenge: (u8, Vec<u8>),
 }
 
@@ -33,7 +33,7 @@ impl Default for Ctx {
     }
 }
 
-/// The header of a Login Request.
+/// Builds the header of a Login Request.
 pub fn login_header(c: &Ctx, flags: u8) -> Login {
     let mut header = Login::new_zeroed();
     (header.opcode, header.flags, header.isid) = (opcode::LOGIN | opcode::IMMEDIATE, flags, c.isid);
@@ -41,12 +41,12 @@ pub fn login_header(c: &Ctx, flags: u8) -> Login {
     header
 }
 
-/// A Login Request, which has no digests.
+/// Encodes a Login Request, which never has digests.
 pub fn login(c: &Ctx, flags: u8, text: &[u8]) -> Vec<u8> {
     bytes::pdu(Digests::default(), &login_header(c, flags), text)
 }
 
-/// The header of a SCSI Command to unit 1.
+/// Builds the header of a SCSI Command for LUN 1.
 pub fn command(c: &Ctx, flags: u8, cdb: &[u8], expected: u32) -> ScsiCommand {
     const SIMPLE: u8 = 1;
     let mut header = ScsiCommand::new_zeroed();
@@ -57,7 +57,7 @@ pub fn command(c: &Ctx, flags: u8, cdb: &[u8], expected: u32) -> ScsiCommand {
     header
 }
 
-/// A CDB of 16 bytes with an LBA and a number of blocks.
+/// Builds a 16-byte CDB with an LBA and a block count.
 pub fn blocks(opcode: u8, lba: u64, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     cdb[0] = opcode;
@@ -66,23 +66,23 @@ pub fn blocks(opcode: u8, lba: u64, blocks: u32) -> [u8; 16] {
     cdb
 }
 
-/// A read of the first blocks.
+/// Encodes a read of `count` blocks at LBA 0.
 pub fn read(c: &Ctx, count: u32) -> Vec<u8> {
     let header = command(c, ScsiCommand::READ, &blocks(0x88, 0, count), count * 512);
     bytes::pdu(c.digests, &header, &[])
 }
 
-/// The header of a write of the first blocks.
+/// Builds the header of a write of `count` blocks at LBA 0.
 pub fn write_header(c: &Ctx, count: u32) -> ScsiCommand {
     command(c, ScsiCommand::WRITE, &blocks(0x8A, 0, count), count * 512)
 }
 
-/// A write of the first blocks, with `data` in its PDU.
+/// Encodes a write of `count` blocks at LBA 0, with `data` as immediate data.
 pub fn write(c: &Ctx, count: u32, data: &[u8]) -> Vec<u8> {
     bytes::pdu(c.digests, &write_header(c, count), data)
 }
 
-/// Data-Out for the context's write and transfer tag.
+/// Encodes Data-Out for the context's write and target transfer tag.
 pub fn data_out(c: &Ctx, number: u32, offset: u32, data: &[u8], last: bool) -> Vec<u8> {
     let mut header = DataOut::new_zeroed();
     (header.opcode, header.flags) = (opcode::DATA_OUT, if last { FINAL } else { 0 });
@@ -91,7 +91,7 @@ pub fn data_out(c: &Ctx, number: u32, offset: u32, data: &[u8], last: bool) -> V
     bytes::pdu(c.digests, &header, data)
 }
 
-/// A Text Request for immediate delivery.
+/// Encodes a Text Request for immediate delivery.
 pub fn text(c: &Ctx, ttt: u32, flags: u8, text: &[u8]) -> Vec<u8> {
     let mut header = Text::new_zeroed();
     (header.opcode, header.flags) = (opcode::TEXT | opcode::IMMEDIATE, flags);
@@ -99,7 +99,7 @@ pub fn text(c: &Ctx, ttt: u32, flags: u8, text: &[u8]) -> Vec<u8> {
     bytes::pdu(c.digests, &header, text)
 }
 
-/// The header of a ping for immediate delivery.
+/// Builds the header of a ping for immediate delivery.
 pub fn ping(c: &Ctx) -> NopOut {
     let mut header = NopOut::new_zeroed();
     (header.opcode, header.flags) = (opcode::NOP_OUT | opcode::IMMEDIATE, FINAL);
@@ -107,7 +107,7 @@ pub fn ping(c: &Ctx) -> NopOut {
     header
 }
 
-/// A task management function for immediate delivery.
+/// Encodes a task management function for immediate delivery.
 pub fn manage(c: &Ctx, function: u8, unit: u16, referenced: u32) -> Vec<u8> {
     let mut header = TaskManagement::new_zeroed();
     (header.opcode, header.function) = (opcode::TASK_MANAGEMENT | opcode::IMMEDIATE, FINAL | function);
@@ -116,7 +116,7 @@ pub fn manage(c: &Ctx, function: u8, unit: u16, referenced: u32) -> Vec<u8> {
     bytes::pdu(c.digests, &header, &[])
 }
 
-/// A Logout Request for immediate delivery.
+/// Encodes a Logout Request for immediate delivery.
 pub fn logout(c: &Ctx, reason: u8, cid: u16) -> Vec<u8> {
     let mut header = Logout::new_zeroed();
     (header.opcode, header.reason) = (opcode::LOGOUT | opcode::IMMEDIATE, FINAL | reason);
@@ -124,14 +124,14 @@ pub fn logout(c: &Ctx, reason: u8, cid: u16) -> Vec<u8> {
     bytes::pdu(c.digests, &header, &[])
 }
 
-/// A PDU of which only the opcode says something.
+/// Encodes a PDU whose header has only the opcode, the F bit and the task tag.
 pub fn bare(c: &Ctx, kind: u8, data: &[u8]) -> Vec<u8> {
     let mut header = Bhs::new_zeroed();
     (header.opcode, header.flags, header.itt) = (kind, FINAL, c.tag.into());
     bytes::pdu(c.digests, &header, data)
 }
 
-/// A header alone, with another data segment length than what follows.
+/// Returns only the header of `pdu`, with DataSegmentLength set to `len`.
 pub fn cut_off(digests: Digests, pdu: &[u8], len: u32) -> Vec<u8> {
     let mut header = pdu[..48].to_vec();
     header[5..8].copy_from_slice(&len.to_be_bytes()[1..]);
@@ -141,7 +141,7 @@ pub fn cut_off(digests: Digests, pdu: &[u8], len: u32) -> Vec<u8> {
     header
 }
 
-/// The residual of a response: bytes more than expected, or (negative) fewer.
+/// Decodes a residual in bytes: positive for overflow, negative for underflow.
 pub fn residual(flags: u8, count: u32) -> i64 {
     match flags & (OVERFLOW | UNDERFLOW) {
         OVERFLOW => count.into(),

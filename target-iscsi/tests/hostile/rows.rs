@@ -1,4 +1,4 @@
-//! Cases of one shot: what is there before, the bytes, and the reactions that pass; and how a row is run.
+//! Table-driven single-step cases. A row has a precondition, the bytes to send and the acceptable reactions.
 
 use std::time::Duration;
 
@@ -12,25 +12,25 @@ use crate::bytes::{self, Digests, Received};
 use crate::raw::{Heard, PATIENCE, Raw, said, sense};
 use crate::requests::{self, Ctx};
 
-/// What there is before the bytes.
+/// The state of the connection before a row's bytes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Given {
     /// A connection.
     Tcp,
-    /// A login after its first request, in the operational stage.
+    /// A login in the operational stage, after its first request.
     Login,
-    /// A login that owes the response to a challenge.
+    /// A login that has received a CHAP challenge.
     Challenged,
     /// A discovery session.
     Discovery,
-    /// A session.
+    /// A normal session.
     Full,
-    /// The same with a write of 16 KiB under way, and an R2T for its first half.
+    /// A normal session with a 16 KiB write in flight and an R2T for its first half.
     R2t,
 }
 
 impl Given {
-    /// Digests come after login.
+    /// Returns the digest combinations to test. Digests apply only after login.
     pub fn digests(self) -> &'static [Digests] {
         if matches!(self, Self::Tcp | Self::Login | Self::Challenged) {
             &Digests::ALL[..1]
@@ -40,28 +40,28 @@ impl Given {
     }
 }
 
-/// A reaction that passes.
+/// An acceptable reaction of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// A login response with this status, and the end of the connection.
+    /// A Login Response with this status, after which the connection closes.
     L(u16),
-    /// A Reject with this reason. The connection lives on.
+    /// A Reject with this reason. The connection stays open.
     R(u8),
-    /// The same, and the end of the connection.
+    /// A Reject with this reason, after which the connection closes.
     Rc(u8),
     /// CHECK CONDITION with this sense key, additional sense code and qualifier.
     K(u8, u8, u8),
-    /// The command succeeds; so does what is no SCSI command.
+    /// The command, or other request, succeeds.
     Good,
-    /// A task management function ends so.
+    /// A task management response with this code.
     M(u8),
-    /// A logout is refused so.
+    /// A Logout Response with this failure code.
     O(u8),
     /// A logout succeeds, and the connection ends.
     Out,
-    /// No answer. The connection lives on.
+    /// No response. The connection stays open.
     Ignored,
-    /// The end of the connection without a word.
+    /// The connection closes without a response.
     Closed,
 }
 
@@ -71,28 +71,28 @@ impl Expect {
     }
 }
 
-/// How a case makes its bytes.
+/// Builds the bytes that a case sends.
 type Bytes = dyn Fn(&Ctx) -> Vec<u8>;
 
 /// One case.
 pub struct Row {
     id: String,
     given: &'static [Given],
-    /// With which digests it makes sense.
+    /// Selects the digest combinations to which the row applies.
     with: fn(Digests) -> bool,
-    /// What the session asks for in login.
+    /// Additional keys to offer during login.
     keys: &'static str,
     bytes: Box<Bytes>,
     expect: Vec<Expect>,
 }
 
 impl Row {
-    /// It makes sense with these digests only.
+    /// Restricts the row to the digest combinations that `with` accepts.
     pub fn with(self, with: fn(Digests) -> bool) -> Self {
         Self { with, ..self }
     }
 
-    /// The session agrees on this in login.
+    /// Sets additional keys to offer during login.
     pub fn keys(self, keys: &'static str) -> Self {
         Self { keys, ..self }
     }
@@ -102,7 +102,7 @@ impl Row {
     }
 }
 
-/// A row that makes sense with any digests.
+/// Builds a row that applies to all digest combinations.
 pub fn row(
     id: impl Into<String>,
     given: &'static [Given],
@@ -113,29 +113,29 @@ pub fn row(
     Row { id: id.into(), given, with: |_| true, keys: "", bytes, expect }
 }
 
-/// What the host does after the bytes.
+/// The host's next action after sending a row's bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum After {
     Silence,
     Fin,
-    /// A sound request at once, which must not be served.
+    /// Sends a valid request immediately, which must not be served.
     SoundRequest,
-    /// A reset at once: nobody hears the reaction.
+    /// Resets the connection immediately, without reading the reaction.
     Reset,
 }
 
-/// The tag of the sound request.
+/// The task tag of the valid follow-up request.
 const SOUND: u32 = 0x7777;
 /// Bytes of the write of [`Given::R2t`].
 pub const R2T_BYTES: u32 = 16 << 10;
 
-/// How often every row is run in each of its ways: once, or as `ASHLAR_ROUNDS` says.
+/// Returns how often to run each variant of a row: `ASHLAR_ROUNDS`, or 1 by default.
 pub fn rounds() -> usize {
     std::env::var("ASHLAR_ROUNDS").map_or(1, |text| text.parse().expect("ASHLAR_ROUNDS is a number"))
 }
 
-/// Runs `rows`, each in every state it names, with all combinations of digests, in one segment and byte by
-/// byte; what the host does afterwards takes turns.
+/// Runs each row in each of its states, with all its digest combinations, both in one segment and byte by
+/// byte. The follow-up action rotates between runs.
 pub async fn run(arena: Arena, rows: Vec<Row>) -> Result<(), String> {
     let mut turn = 0;
     for (row, _) in rows.iter().flat_map(|row| (0..rounds()).map(move |round| (row, round))) {
@@ -155,7 +155,7 @@ pub async fn run(arena: Arena, rows: Vec<Row>) -> Result<(), String> {
     Ok(())
 }
 
-/// One way to run a row.
+/// One variant of running a row.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     given: Given,
@@ -164,7 +164,7 @@ struct Way {
     after: After,
 }
 
-/// Sends what the row says and checks the reaction.
+/// Sends a row's bytes and checks the reaction.
 async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
     let Way { given, digests, bytewise, after } = way;
     let mut raw = prepare(arena, given, digests, row.keys).await?;
@@ -189,7 +189,7 @@ async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
     }
 }
 
-/// The connection in the state wanted.
+/// Opens a connection and brings it into state `given`.
 pub async fn prepare(arena: &Arena, given: Given, digests: Digests, keys: &str) -> Result<Raw, String> {
     let Arena { env, address, .. } = arena;
     let mut raw = match given {
@@ -228,21 +228,21 @@ pub async fn prepare(arena: &Arena, given: Given, digests: Digests, keys: &str) 
     Ok(raw)
 }
 
-/// The keys that name the culprit and a target.
+/// Returns the login keys that name the attacker and `target`.
 pub fn names(target: &str) -> String {
     format!("InitiatorName={CULPRIT} TargetName={target}")
 }
 
-/// Asks for CHAP with SHA-256: the identifier and the challenge.
+/// Requests CHAP with SHA-256 and returns the identifier and the challenge.
 pub async fn challenge(raw: &mut Raw) -> Result<(u8, Vec<u8>), String> {
     raw.login(0, &format!("{} AuthMethod=CHAP", names(GUARDED))).await?;
     let (_, answer) = raw.login(0, "CHAP_A=7").await?;
     let value = |key| answer.split(' ').find_map(|pair| pair.strip_prefix(key)).ok_or("no challenge");
-    let challenge = text::binary(value("CHAP_C=")?, 32).ok_or("a strange challenge")?;
-    Ok((value("CHAP_I=")?.parse().map_err(|_| "a strange identifier")?, challenge))
+    let challenge = text::binary(value("CHAP_C=")?, 32).ok_or("a malformed challenge")?;
+    Ok((value("CHAP_I=")?.parse().map_err(|_| "a malformed identifier")?, challenge))
 }
 
-/// A request that would be served.
+/// Encodes a request that is valid in state `given`.
 fn sound(given: Given, ctx: &Ctx) -> Vec<u8> {
     let ctx = Ctx { tag: SOUND, ..ctx.clone() };
     match given {
@@ -258,14 +258,14 @@ fn sound(given: Given, ctx: &Ctx) -> Vec<u8> {
     }
 }
 
-/// What is left after a reaction.
+/// The state that survives a reaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Left {
     /// Nothing: the connection has ended.
     Nothing,
     /// The session, without the write of [`Given::R2t`].
     Session,
-    /// All that was there.
+    /// The session and any write in flight.
     All,
 }
 
@@ -286,7 +286,7 @@ async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, Stri
         if received.bhs.kind() == opcode::REJECT
             && !payload.windows(BHS_BYTES).any(|header| header == received.data)
         {
-            return Err("what is rejected was not sent".into());
+            return Err("the Reject carries a header that was not sent".into());
         }
         let Some(done) = meaning(&received, &raw.ctx, row) else { continue };
         if !row.expect.contains(&done) {
@@ -297,7 +297,7 @@ async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, Stri
             return Ok(if ended { Left::Session } else { Left::All });
         }
         let rest = raw.expect_close(Duration::from_secs(30)).await?;
-        return if rest.is_empty() { Ok(Left::Nothing) } else { Err(format!("it goes on: {rest:?}")) };
+        return if rest.is_empty() { Ok(Left::Nothing) } else { Err(format!("PDUs after a fatal error: {rest:?}")) };
     }
 }
 
@@ -305,7 +305,8 @@ fn is_refused_login(received: &Received) -> bool {
     received.bhs.kind() == opcode::LOGIN_RESPONSE && received.header::<LoginResponse>().status.get() != 0
 }
 
-/// What a PDU says of the case's request or the write; `None` for what comes on the way, and the answers to what was right before.
+/// Classifies a PDU as a reaction to the case's request or the write. Returns `None` for intermediate PDUs
+/// and for responses to earlier, valid requests.
 fn meaning(received: &Received, ctx: &Ctx, row: &Row) -> Option<Expect> {
     let bhs = &received.bhs;
     let of_request = [ctx.tag, ctx.write].contains(&bhs.itt.get());
@@ -332,7 +333,8 @@ fn meaning(received: &Received, ctx: &Ctx, row: &Row) -> Option<Expect> {
     }
 }
 
-/// After a reaction that ends nothing the session serves what is right, and its window is open as before.
+/// Checks after a non-fatal reaction that the session serves valid requests and its command window is fully
+/// open.
 async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), String> {
     if given == Given::Discovery {
         raw.send(&sound(given, &raw.ctx)).await?;
@@ -341,7 +343,7 @@ async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), Stri
         return if told { Ok(()) } else { Err(format!("no discovery afterwards: {}", said(&answer))) };
     }
     if given == Given::R2t && left == Left::All {
-        // The write that was under way ends well, and changes nothing: zeros on zeros.
+        // Complete the write in flight. It writes zeros over zeros, so the medium is unchanged.
         let half = vec![0; R2T_BYTES as usize / 2];
         raw.send(&requests::data_out(&raw.ctx, 0, 0, &half, true)).await?;
         raw.finish(raw.ctx.write, &[0; R2T_BYTES as usize]).await?.ok()?;
@@ -350,7 +352,7 @@ async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), Stri
     raw.send(&bytes::pdu(raw.ctx.digests, &ping, &[])).await?;
     let pong = raw.expect(PATIENCE).await?;
     if pong.bhs.itt.get() != SOUND || pong.bhs.kind() != opcode::NOP_IN {
-        return Err(format!("no answer to a ping afterwards: {}", said(&pong)));
+        return Err(format!("no response to a ping afterwards: {}", said(&pong)));
     }
     let numbers = pong.header::<NopIn>().numbers;
     let window = numbers.max_cmd_sn.get().wrapping_sub(numbers.exp_cmd_sn.get()).wrapping_add(1);
@@ -358,5 +360,5 @@ async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), Stri
         return Err(format!("a window of {window}: {:02X?}", numbers.as_bytes()));
     }
     raw.ctx.cmd_sn = numbers.exp_cmd_sn.get();
-    if raw.read(1, 0, 8).await? == [0; 4096] { Ok(()) } else { Err("other data afterwards".into()) }
+    if raw.read(1, 0, 8).await? == [0; 4096] { Ok(()) } else { Err("a later read returned wrong data".into()) }
 }

@@ -1,4 +1,4 @@
-//! Cases of more than one step: I04, I07, I13d, I15, I17d, I18, I21, I22, I25b and I26, and hosts that are slow.
+//! Multi-step cases: I04, I07, I13d, I15, I17d, I18, I21, I22, I25b and I26, and slow hosts.
 
 use std::time::Duration;
 
@@ -27,20 +27,20 @@ fn is(done: &Done, sense: (u8, u8, u8)) -> Outcome {
     if done.sense == sense { Ok(()) } else { Err(format!("{:X?}, not {sense:X?}", done.sense)) }
 }
 
-/// I04, I07, I26: who may have a session, and how many.
+/// I04, I07, I26: authentication and session limits.
 pub async fn sessions(arena: Arena) -> Outcome {
     arena.case("I07 a victim's session", stolen_session(&arena)).await?;
     for end in End::BOTH {
-        let name = format!("I04 guesses, {end:?} before they are answered");
+        let name = format!("I04 CHAP guesses, {end:?} before the response");
         arena.case(&name, guesses_and_gone(&arena, end)).await?;
     }
-    arena.case("I26 more connections than a session has", second_connection(&arena)).await?;
-    arena.case("I26 more sessions than there may be", too_many_sessions(&arena)).await?;
+    arena.case("I26 a second connection for a session", second_connection(&arena)).await?;
+    arena.case("I26 more sessions than the limit", too_many_sessions(&arena)).await?;
     arena.case("I26 half-open logins", half_open(&arena)).await?;
     arena.case("I26 a login that falls silent", silent_login(&arena)).await
 }
 
-/// Answers the challenge with what `secret` makes of it.
+/// Runs CHAP with `secret` and returns the login status.
 async fn prove(raw: &mut Raw, secret: &[u8]) -> Result<u16, String> {
     let (id, asked) = challenge(raw).await?;
     let response = text::to_hex(&Algorithm::Sha256.respond(id, secret, &asked));
@@ -64,7 +64,7 @@ async fn stolen_session(arena: &Arena) -> Outcome {
     victim.read(1, 0, 8).await.map(drop).map_err(|error| format!("the victim: {error}"))
 }
 
-/// Who does not wait for the answer to a guess has no more of them than who does.
+/// An attacker that disconnects before the delayed failure must not get more guesses than one that waits.
 async fn guesses_and_gone(arena: &Arena, end: End) -> Outcome {
     let until = arena.env.now().plus(limits().chap_failure_delay * 9 / 10);
     let mut guesses = 0;
@@ -84,11 +84,11 @@ async fn guesses_and_gone(arena: &Arena, end: End) -> Outcome {
     if guesses == limits().unauthenticated_per_address_max {
         Ok(())
     } else {
-        Err(format!("{guesses} guesses within the time of one"))
+        Err(format!("{guesses} guesses within one failure delay"))
     }
 }
 
-/// MaxConnections is 1: another CID is refused, and the session goes on.
+/// MaxConnections is 1: a login with another CID fails, and the session is unaffected.
 async fn second_connection(arena: &Arena) -> Outcome {
     let mut first = prepare(arena, Given::Full, Digests::default(), "").await?;
     let tsih = first.tsih;
@@ -105,7 +105,7 @@ async fn second_connection(arena: &Arena) -> Outcome {
 
 async fn too_many_sessions(arena: &Arena) -> Outcome {
     let mut sessions = Vec::new();
-    // Three are the witnesses'.
+    // The witnesses hold 3 sessions.
     for isid in 3..limits().sessions_max as u8 {
         let who = (CULPRIT, isid);
         sessions.push(Raw::log_in(&arena.env, arena.address, who, Digests::default(), "").await?);
@@ -122,7 +122,7 @@ async fn too_many_sessions(arena: &Arena) -> Outcome {
     Ok(())
 }
 
-/// Connections that never log in: there are only so many, and none for long.
+/// Connections that never log in are limited in number and time out.
 async fn half_open(arena: &Arena) -> Outcome {
     let before = arena.connections();
     let mut open = Vec::new();
@@ -149,15 +149,15 @@ async fn silent_login(arena: &Arena) -> Outcome {
     if said.is_empty() { Ok(()) } else { Err(format!("{said:?}")) }
 }
 
-/// I13d, I15, I17d, I18: many requests, and sessions that end amid them.
+/// I13d, I15, I17d, I18: request floods, and sessions that end during them.
 pub async fn floods(arena: Arena) -> Outcome {
     for digests in Digests::ALL {
-        arena.case("I13d data without data", empty_data(&arena, digests)).await?;
-        arena.case("I15b CmdSN through zero", through_zero(&arena, digests)).await?;
+        arena.case("I13d zero-length Data-Out", empty_data(&arena, digests)).await?;
+        arena.case("I15b CmdSN wraparound", through_zero(&arena, digests)).await?;
         arena.case("I15c immediate commands", immediate_commands(&arena, digests)).await?;
         arena.case("I17d resets during writes", resets(&arena, digests)).await?;
         arena.case("I17d many resets at once", resets_at_once(&arena, digests)).await?;
-        arena.case("I18b a logout amid reads", logout_amid_reads(&arena, digests)).await?;
+        arena.case("I18b a logout during reads", logout_amid_reads(&arena, digests)).await?;
     }
     for _ in 0..rounds() {
         arena.case("I18c hosts that vanish", vanishing_hosts(&arena)).await?;
@@ -182,10 +182,10 @@ async fn through_zero(arena: &Arena, digests: Digests) -> Outcome {
     for _ in 0..20 {
         raw.read(1, 0, 1).await?;
     }
-    if raw.ctx.cmd_sn < 100 { Ok(()) } else { Err("zero was not reached".into()) }
+    if raw.ctx.cmd_sn < 100 { Ok(()) } else { Err("CmdSN did not wrap".into()) }
 }
 
-/// Writes that wait for their data: so many may, all others are rejected, and the session goes on.
+/// Sends immediate writes without their data. Those beyond the limit are rejected, and the session survives.
 async fn immediate_commands(arena: &Arena, digests: Digests) -> Outcome {
     let mut raw = prepare(arena, Given::Full, digests, "").await?;
     let (mut taken, mut rejected) = (0, 0);
@@ -207,7 +207,7 @@ async fn immediate_commands(arena: &Arena, digests: Digests) -> Outcome {
     raw.read(1, 0, 8).await.map(drop)
 }
 
-/// Every function is answered, no command ends twice, and the unit tells of the reset.
+/// Every reset gets a response, no command completes twice, and the unit raises a unit attention.
 async fn resets(arena: &Arena, digests: Digests) -> Outcome {
     const ROUNDS: u32 = 50;
     let mut raw = prepare(arena, Given::Full, digests, "").await?;
@@ -240,7 +240,8 @@ async fn resets(arena: &Arena, digests: Digests) -> Outcome {
     raw.command(RESET_UNIT, 0, &[0; 6], &[], 0).await?.ok().map(drop)
 }
 
-/// More functions than a session may have under way: each is answered or rejected, and the session goes on.
+/// Sends more resets than a session may have in flight. Each completes or is rejected, and the session
+/// survives.
 async fn resets_at_once(arena: &Arena, digests: Digests) -> Outcome {
     const RESETS: u32 = 100;
     let mut raw = prepare(arena, Given::Full, digests, "").await?;
@@ -259,7 +260,8 @@ async fn resets_at_once(arena: &Arena, digests: Digests) -> Outcome {
     raw.read(1, 0, 8).await.map(drop)
 }
 
-/// What was asked for before a logout comes whole or not at all, then the answer, then the end.
+/// Reads sent before a logout complete fully or not at all. The Logout Response is last, then the connection
+/// closes.
 async fn logout_amid_reads(arena: &Arena, digests: Digests) -> Outcome {
     let mut raw = prepare(arena, Given::Full, digests, "").await?;
     for n in 0..32 {
@@ -270,11 +272,11 @@ async fn logout_amid_reads(arena: &Arena, digests: Digests) -> Outcome {
     let said = raw.expect_close(Duration::from_secs(30)).await?;
     match said.last().map(|last| (last.bhs.kind(), last.bhs.specific[0])) {
         Some((opcode::LOGOUT_RESPONSE, 0)) => Ok(()),
-        other => Err(format!("the last thing said: {other:X?}")),
+        other => Err(format!("the last PDU was {other:X?}")),
     }
 }
 
-/// Hosts that are gone amid the data of a write, by FIN and by reset, at once or a moment later.
+/// Hosts disconnect during a write's Data-Out, with FIN or reset, immediately or after a short delay.
 async fn vanishing_hosts(arena: &Arena) -> Outcome {
     for round in 0..VANISHING_HOSTS {
         let raw = &mut prepare(arena, Given::R2t, Digests::ALL[round % 4], "").await?;
@@ -288,14 +290,14 @@ async fn vanishing_hosts(arena: &Arena) -> Outcome {
     Ok(())
 }
 
-/// I21, I22, I25b: what takes more than a command.
+/// I21, I22, I25b: cases that need several commands.
 pub async fn commands(arena: Arena) -> Outcome {
-    arena.case("I21 more registrants than there may be", registrants(&arena)).await?;
-    arena.case("I22 copies from and to nowhere", foreign_copies(&arena)).await?;
+    arena.case("I21 more registrants than the limit", registrants(&arena)).await?;
+    arena.case("I22 copies with unreachable units", foreign_copies(&arena)).await?;
     arena.case("I25b allocation lengths", allocation_lengths(&arena)).await
 }
 
-/// PERSISTENT RESERVE OUT on the unit that witnesses do not use.
+/// Sends PERSISTENT RESERVE OUT to the unit that the witnesses do not use.
 async fn reserve(raw: &mut Raw, action: u8, key: u64, new: u64) -> Result<Done, String> {
     let list = [&key.to_be_bytes()[..], &new.to_be_bytes(), &[0; 8]].concat();
     raw.command(RESET_UNIT, ScsiCommand::WRITE, &[0x5F, action, 0, 0, 0, 0, 0, 0, 24, 0], &list, 24).await
@@ -320,7 +322,7 @@ async fn registrants(arena: &Arena) -> Outcome {
     if keys.ok()?.data[4..] == [0; 4] { Ok(()) } else { Err("registrants after a CLEAR".into()) }
 }
 
-/// EXTENDED COPY of 8 blocks between units that are named by designators.
+/// Sends EXTENDED COPY for 8 blocks between two units named by NAA designators.
 async fn copy(raw: &mut Raw, names: [[u8; 16]; 2], from: u64, to: u64) -> Result<Done, String> {
     let mut list = vec![1, 0, 0, 64, 0, 0, 0, 0, 0, 0, 0, 28, 0, 0, 0, 0];
     for name in names {
@@ -339,15 +341,15 @@ async fn foreign_copies(arena: &Arena) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::default(), "").await?;
     let page = raw.command(1, ScsiCommand::READ, &[0x12, 1, 0x83, 0, 255, 0], &[], 255).await?.ok()?.data;
     // The designator of the unit itself: binary, NAA, 16 bytes.
-    let at = page.windows(4).position(|head| head == [1, 3, 0, 16]).ok_or("no name of 16 bytes")? + 4;
-    let own: [u8; 16] = page[at..at + 16].try_into().map_err(|_| "half a name")?;
+    let at = page.windows(4).position(|head| head == [1, 3, 0, 16]).ok_or("no 16-byte NAA designator")? + 4;
+    let own: [u8; 16] = page[at..at + 16].try_into().map_err(|_| "a truncated designator")?;
     let mut foreign = own;
     foreign[15] ^= 0xFF;
     for names in [[own, foreign], [foreign, own]] {
         // COPY TARGET DEVICE NOT REACHABLE
         is(&copy(&mut raw, names, 0, 64).await?, (0xA, 0xD, 2))?;
     }
-    // Source and destination overlap: an error, or what is right.
+    // An overlapping copy must either fail or produce the correct data.
     let before: Vec<u8> = (0..16 * 512).map(|at| 1 + (at / 512) as u8).collect();
     for (from, to) in [(0, 4), (4, 0), (0, 0)] {
         raw.write(1, 0, &before).await?;
@@ -357,13 +359,13 @@ async fn foreign_copies(arena: &Arena) -> Outcome {
             wanted.copy_within(from..from + 4096, to);
         }
         if raw.read(1, 0, 16).await? != wanted {
-            return Err(format!("8 blocks at {from} copied to {to} are others"));
+            return Err(format!("wrong data after copying 8 blocks from {from} to {to}"));
         }
     }
     raw.write(1, 0, &[0; 16 * 512]).await
 }
 
-/// Data are cut to what there is room for, and the residual says by how much.
+/// Data-In is truncated to the allocation length, and the residual matches the data transferred.
 async fn allocation_lengths(arena: &Arena) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::ALL[3], "").await?;
     for len in [0_u16, 1, 4, 65535] {
@@ -387,13 +389,13 @@ async fn allocation_lengths(arena: &Arena) -> Outcome {
 /// Hosts that send or read too slowly, or not at all.
 pub async fn slow(arena: Arena) -> Outcome {
     for given in [Given::Tcp, Given::Login, Given::Discovery, Given::Full, Given::R2t] {
-        arena.case("a header at a byte a second", byte_a_second(&arena, given)).await?;
+        arena.case("a header sent at 1 byte/s", byte_a_second(&arena, given)).await?;
     }
-    arena.case("I11 additional headers that never come", missing_headers(&arena)).await?;
-    arena.case("data that never come", missing_data(&arena)).await?;
+    arena.case("I11 additional headers that never arrive", missing_headers(&arena)).await?;
+    arena.case("Data-Out that never arrives", missing_data(&arena)).await?;
     for blocks in [8, 128, 512, 2048] {
         for keys in ["InitialR2T=Yes", "InitialR2T=No FirstBurstLength=262144"] {
-            let name = format!("writes of {blocks} blocks whose data never come, {keys}");
+            let name = format!("writes of {blocks} blocks whose data never arrives, {keys}");
             arena.case(&name, writes_without_data(&arena, blocks, keys)).await?;
         }
     }
@@ -412,7 +414,7 @@ async fn byte_a_second(arena: &Arena, given: Given) -> Outcome {
             return Ok(());
         }
     }
-    Err("a header may take 47 seconds".into())
+    Err("a header that took 47 s did not time out".into())
 }
 
 async fn missing_headers(arena: &Arena) -> Outcome {
@@ -423,15 +425,15 @@ async fn missing_headers(arena: &Arena) -> Outcome {
     raw.expect_close(Duration::from_secs(31)).await.map(drop)
 }
 
-/// A write is owed its data, and others must not wait for what it has.
+/// A write whose Data-Out stalls must time out without blocking other hosts.
 async fn missing_data(arena: &Arena) -> Outcome {
     let mut raw = prepare(arena, Given::R2t, Digests::default(), "").await?;
     raw.send(&requests::data_out(&raw.ctx, 0, 0, &[0xEE; 512], false)).await?;
     raw.expect_close(Duration::from_secs(31)).await.map(drop)
 }
 
-/// Reads of 1 MiB each, of which the host takes nothing: they have no more than their share of the memory, and the host
-/// is given up.
+/// The host issues 1 MiB reads and never reads the data. It must stay within its memory share and be
+/// disconnected.
 async fn reads_nothing(arena: &Arena) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::default(), "").await?;
     for n in 0..60 {
@@ -441,10 +443,10 @@ async fn reads_nothing(arena: &Arena) -> Outcome {
     }
     let before = arena.connections();
     arena.sleep(Duration::from_secs(40)).await;
-    if arena.connections() < before { Ok(()) } else { Err("a host that reads nothing is kept".into()) }
+    if arena.connections() < before { Ok(()) } else { Err("a host that never reads was not disconnected".into()) }
 }
 
-/// As many writes as there may be, and no data: they have no more than their share of the memory, and not for long.
+/// Fills the queue with writes and sends no data. The session must stay within its memory share and time out.
 async fn writes_without_data(arena: &Arena, blocks: u32, keys: &str) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::default(), keys).await?;
     for n in 0..limits().queue_depth.into() {
@@ -458,7 +460,7 @@ async fn writes_without_data(arena: &Arena, blocks: u32, keys: &str) -> Outcome 
     raw.expect_close(Duration::from_secs(40)).await.map(drop)
 }
 
-/// The answers fill what there is for them; then no more is taken in, and the host is given up.
+/// Unread ping responses fill their budget; the target then stops receiving and disconnects the host.
 async fn pings_unread(arena: &Arena) -> Outcome {
     let mut raw = prepare(arena, Given::Full, Digests::default(), "MaxRecvDataSegmentLength=65536").await?;
     let ping = bytes::pdu(raw.ctx.digests, &requests::ping(&raw.ctx), &[0xEE; 64 << 10]);
@@ -466,7 +468,7 @@ async fn pings_unread(arena: &Arena) -> Outcome {
     while raw.send(&ping).await.is_ok() {
         sent += 1;
         if sent > 1000 {
-            return Err("64 MiB of pings are taken in".into());
+            return Err("the target accepted 64 MiB of pings".into());
         }
     }
     Ok(())

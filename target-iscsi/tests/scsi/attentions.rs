@@ -1,4 +1,4 @@
-//! Unit attentions: who is told what, when, and how often.
+//! Unit attentions: which nexus gets which, when, and how often.
 
 use ashlar_iscsi::scsi::sense::Asc;
 use ashlar_iscsi::scsi::space::Space;
@@ -48,7 +48,7 @@ fn a_resize_is_told_to_all() {
         target.units.get_mut(&1).unwrap().volume.blocks = 2048;
     });
     assert_eq!(world.sense(&READY, &[]), (6, 0x2A, 9));
-    // The same again is no news.
+    // Announcing the same configuration again raises nothing.
     let targets = world.targets.clone();
     world.shared.announce(&targets);
     assert_eq!(world.run(&READY, &[]).status, Status::Good);
@@ -66,7 +66,7 @@ fn low_space_is_told_once_to_all_that_share_it() {
         threshold_bytes: 20 * gib,
         is_low: free_gib < 20,
     };
-    // No thresholds until something is known.
+    // There are no thresholds before the first space report.
     let log = |page: u8| [0x4D, 0, 0x40 | page, 0, 0, 0, 0, 0, 255, 0];
     assert_eq!(world.sense(&log(0x0C), &[]), (5, 0x24, 0));
     world.shared.set_space(space(50));
@@ -83,7 +83,7 @@ fn low_space_is_told_once_to_all_that_share_it() {
     assert_eq!((page.len(), &page[..4]), (28, &[0x0C, 0, 0, 24][..]));
     assert_eq!((page[5], sets(8), page[17], sets(20)), (1, 10 * 64, 2, 90 * 64));
     assert_eq!(world.data(&log(0)), [0, 0, 0, 3, 0, 0x0C, 0x2F]);
-    // The threshold as the mode page has it: available resources, 20 GiB.
+    // The threshold in the mode page: available resources, 20 GiB.
     let mode = world.data(&[0x1A, 0x08, 0x1C, 0x02, 255, 0]);
     assert_eq!(mode[4..8], [0x5C, 0x02, 0, 20]);
     assert_eq!(mode[20..], [0x80, 1, 0, 0, 0, 0, 5, 0]);
@@ -116,7 +116,7 @@ fn what_changes_of_a_unit_is_told_by_its_kind() {
         });
         world.run(&READY, &[])
     };
-    assert_eq!(change(&mut world, |unit| unit.name = "other".into()).status, Status::Good, "no host sees it");
+    assert_eq!(change(&mut world, |unit| unit.name = "other".into()).status, Status::Good, "hosts do not see the name");
     assert_eq!(sense(&change(&mut world, |unit| unit.volume.thin = false)), (6, 0x3F, 3));
     assert_eq!(sense(&change(&mut world, |unit| unit.volume.read_only = true)), (6, 0x2A, 1));
 }

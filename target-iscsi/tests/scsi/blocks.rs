@@ -1,4 +1,4 @@
-//! Reading, writing, verifying, comparing.
+//! READ, WRITE, VERIFY and COMPARE AND WRITE.
 
 use std::task::{Context, Waker};
 
@@ -16,7 +16,7 @@ const CDB_FIELD: (u8, u8, u8) = (5, 0x24, 0);
 const INFORMATION_UNIT: (u8, u8, u8) = (5, 0x0E, 3);
 const MISCOMPARE: (u8, u8, u8) = (0xE, 0x1D, 0);
 
-/// The same command in every length there is of it. An operation code of 0 is none.
+/// Builds a command in every CDB length. An operation code of 0 means that the length does not exist.
 fn shapes(six: u8, ten: u8, twelve: u8, sixteen: u8, lba: u32, blocks: u16) -> Vec<Vec<u8>> {
     let [_, high, middle, low] = lba.to_be_bytes();
     let mut all = vec![
@@ -110,7 +110,7 @@ fn forced_writes_are_forced() {
         let seen = world.memory.seen();
         assert!(matches!(&seen[..], [Operation::Write { durability, .. }] if *durability == want));
     }
-    // WRITE (6) has an address where the others have flags.
+    // Byte 1 of WRITE (6) is part of the LBA, not flags.
     assert_eq!(world.run(&[0x0A, 0x00, 0, 8, 1, 0], &[1; 512]).status, Status::Good);
     assert!(matches!(&world.memory.seen()[..], [Operation::Write { durability: Durability::Cached, .. }]));
 }
@@ -149,7 +149,7 @@ fn of_fewer_data_than_a_command_takes_whole_blocks_are_taken() {
         assert!(world.memory.bytes().iter().all(|byte| *byte == 0));
         assert_eq!(world.run(&cdb, &[1; 512]).status, Status::Good);
         assert_eq!(world.memory.bytes()[..1024], [[1; 512], [0; 512]].concat());
-        assert_eq!(world.run(&cdb, &[1; 1024 + 200]).status, Status::Good, "what is too much is left");
+        assert_eq!(world.run(&cdb, &[1; 1024 + 200]).status, Status::Good, "excess data is ignored");
         assert_eq!(world.memory.bytes()[..1536], [[1; 512], [1; 512], [0; 512]].concat());
     }
     let world = World::small();
@@ -173,7 +173,7 @@ fn verifying_looks_or_compares() {
         (0x8F, cdb_16(0x8F, 0, 4).to_vec()),
     ] {
         let with = |bytchk: u8| [&[opcode, bytchk << 1][..], &cdb[2..]].concat();
-        // Without comparing, what the initiator sends is of no interest.
+        // With BYTCHK 0, any Data-Out is ignored.
         assert_eq!(world.run(&with(0), &[0; 2048]).status, Status::Good);
         assert!(matches!(world.memory.seen()[..], [Operation::Verify { .. }]));
         assert_eq!(world.run(&with(1), &[7; 2048]).status, Status::Good);
@@ -203,7 +203,7 @@ fn a_long_verify_reaches_the_volume_in_parts() {
         next = range.end().0;
     }
     assert_eq!(next, 7 + u64::from(blocks));
-    // What cannot be read ends it.
+    // A read error stops the command.
     world.memory.fail_next(VolumeError::ReadFault);
     assert_eq!(world.run(&cdb_16(0x8F, 0, blocks), &[]).status, Status::CheckCondition);
     assert_eq!(world.memory.seen().len(), 1);
@@ -215,13 +215,13 @@ fn a_long_verify_that_is_given_up_ends_after_the_part_at_hand() {
     world.memory.change(|info| info.blocks = 1 << 32);
     let request = Request { task: 5, ..world.request(&cdb_16(0x8F, 0, 1 << 21), 0) };
     let Step::Long(mut verify) = world.units.start(&world.nexus, &request, Data::None) else {
-        panic!("a command of several operations")
+        panic!("expected a long step")
     };
     let mut cx = Context::from_waker(Waker::noop());
     let (unit, issuer) = (world.memory.info().id, world.nexus.issuer());
     assert!(verify.as_mut().poll(&mut cx).is_pending());
     world.nexus.give_up(unit, Issuer { queue: 6, ..issuer });
-    assert!(verify.as_mut().poll(&mut cx).is_pending(), "that was another command");
+    assert!(verify.as_mut().poll(&mut cx).is_pending(), "another command was aborted");
     world.nexus.give_up(unit, Issuer { queue: 5, ..issuer });
     assert_eq!(wait(verify).status, Status::TaskAborted);
     assert_eq!(world.memory.seen().len(), 2);
@@ -262,7 +262,7 @@ fn compare_and_write_is_exact_about_its_data() {
     for len in [0, 512, 1024, 3072] {
         assert_eq!(world.sense(&caw(5, 2), &vec![1; len]), CDB_FIELD);
     }
-    // 256 blocks are 0 in a field of 8 bits.
+    // A count of 256 blocks wraps to 0 in the 8-bit field.
     assert_eq!(world.sense(&caw(0, 0), &vec![1; 512 * 512]), CDB_FIELD);
     assert_eq!(world.run(&caw(0, 0), &[]).status, Status::Good);
     assert_eq!(world.sense(&caw(1023, 2), &[0; 2048]), LBA_RANGE);

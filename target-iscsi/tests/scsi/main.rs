@@ -1,4 +1,4 @@
-//! The SCSI device server against volumes in memory.
+//! Tests of the SCSI device server against in-memory volumes.
 
 mod attentions;
 mod blocks;

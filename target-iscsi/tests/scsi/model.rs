@@ -1,4 +1,4 @@
-//! Random commands against a list of bytes that does the same.
+//! Model-based test: random commands against a byte array with the same semantics.
 
 use ashlar_env::units::BlockSize;
 use ashlar_iscsi::scsi::Status;
@@ -20,7 +20,7 @@ enum Act {
 }
 
 fn acts() -> impl Strategy<Value = Act> {
-    // Ranges that reach beyond the end now and then.
+    // Some ranges extend past the end of the unit.
     let range = || (0..BLOCKS + 2, 0..10_u32);
     let byte = || prop_oneof![2 => Just(0_u8), 3 => 0..4_u8];
     prop_oneof![
@@ -35,13 +35,13 @@ fn acts() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// What the command should come to: its status (or sense key), and the bytes afterwards.
+/// The reference model: the expected content of the unit.
 struct Model {
     bytes: Vec<u8>,
     size: usize,
 }
 
-/// GOOD is 0, a sense key is itself.
+/// The result of a command: 0 for GOOD, else the sense key.
 type Ending = u8;
 
 impl Model {

@@ -6,19 +6,19 @@ use crate::world::{World, cdb_16, sense};
 
 const CONTROL: u8 = 0x0A;
 
-/// MODE SENSE (6) without block descriptors: control and page code, subpage code.
+/// Builds MODE SENSE (6) without block descriptors from the page control, page code and subpage code.
 fn mode_sense(control: u8, page: u8, subpage: u8) -> [u8; 6] {
     [0x1A, 0x08, control << 6 | page, subpage, 255, 0]
 }
 
-/// MODE SELECT (6) of a page.
+/// Sends MODE SELECT (6) with one page.
 fn select(world: &World, page: &[u8]) -> (Status, Option<(u8, u8, u8)>) {
     let list = [&[0; 4], page].concat();
     let answer = world.run(&[0x15, 0x10, 0, 0, list.len() as u8, 0], &list);
     (answer.status, (answer.status == Status::CheckCondition).then(|| sense(&answer)))
 }
 
-/// The control page now.
+/// Returns the current Control mode page.
 fn control(world: &World) -> Vec<u8> {
     world.data(&mode_sense(0, CONTROL, 0))[4..].to_vec()
 }
@@ -58,7 +58,7 @@ fn the_header_tells_of_the_unit() {
 #[test]
 fn mode_sense_refuses_what_is_not_there() {
     let world = World::small();
-    assert_eq!(world.sense(&mode_sense(3, 0x3F, 0), &[]), (5, 0x39, 0), "nothing is saved");
+    assert_eq!(world.sense(&mode_sense(3, 0x3F, 0), &[]), (5, 0x39, 0), "saved values are not supported");
     for (page, subpage) in [(0x02, 0), (0x19, 0), (0x08, 1), (0x0A, 2), (0x3F, 1), (0x05, 0xFF)] {
         assert_eq!(world.sense(&mode_sense(0, page, subpage), &[]), (5, 0x24, 0), "{page:#x}/{subpage:#x}");
     }
@@ -122,10 +122,10 @@ fn mode_select_refuses_what_may_not_change() {
     assert_eq!(wrong(&caching, 2, 0x04), field, "WCE");
     assert_eq!(wrong(&page, 3, 0x10), field, "QUEUE ALGORITHM MODIFIER");
     assert_eq!(wrong(&page, 0, 0x0F), field, "no such page");
-    // A page that says it is longer, or shorter.
+    // Wrong page lengths.
     assert_eq!(wrong(&page, 1, 0x01), field);
     assert_eq!(wrong(&page, 1, 0x10), field);
-    assert_eq!(select(&world, &page[..8]).1, Some((5, 0x1A, 0)), "a page that is cut off");
+    assert_eq!(select(&world, &page[..8]).1, Some((5, 0x1A, 0)), "a truncated page");
     // A list with one wrong page changes nothing.
     let mut changed = page.clone();
     changed[4] |= 0x08;

@@ -1,4 +1,4 @@
-//! Any bytes as a command: nothing panics, nothing wraps, no operation leaves the volume.
+//! Arbitrary CDBs must not cause a panic, an overflow, or an operation outside the volume.
 
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::Operation;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::world::{World, info};
 
-/// Any bytes, more often than not with the operation code of a command that is there, and an address near an end.
+/// Generates arbitrary CDBs, mostly with a supported operation code and an LBA near either extreme.
 fn cdbs() -> impl Strategy<Value = Vec<u8>> {
     let any = proptest::collection::vec(any::<u8>(), 16..40);
     let known = (0..COMMANDS.len(), any.clone(), 0..4_u8).prop_map(|(at, mut cdb, end)| {
@@ -30,7 +30,7 @@ fn cdbs() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![1 => any, 4 => known]
 }
 
-/// The operation codes that read at most.
+/// Operation codes that never modify the medium.
 const READS: &[u8] = &[0x08, 0x28, 0xA8, 0x88, 0x2F, 0xAF, 0x8F, 0x34, 0x90, 0x9E, 0x12, 0x25];
 
 proptest! {

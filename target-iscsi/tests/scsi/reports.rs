@@ -1,4 +1,4 @@
-//! Commands that report what there is.
+//! Commands that report identity, capacity and capabilities.
 
 use std::collections::BTreeMap;
 
@@ -184,7 +184,7 @@ fn supported_operation_codes_are_those_of_the_table() {
         assert_eq!(world.data(&rsoc(options, opcode, action)), [0, 1, 0, 0]);
     }
     assert_eq!(world.sense(&rsoc(4, 0, 0), &[]), (5, 0x24, 0));
-    // A service action beyond the field in the CDB is none.
+    // A service action that exceeds the 5-bit CDB field is unsupported.
     assert_eq!(world.data(&[0xA3, 0x0C, 2, 0x9E, 1, 0x10, 0, 0, 0, 255, 0, 0]), [0, 1, 0, 0]);
     assert_eq!(world.data(&[0xA3, 0x0C, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0]).len(), 1);
 }
@@ -219,8 +219,8 @@ fn port_groups_are_told_and_asked_to_change() {
         let list = [0, 0, 0, 0, state, 0, 0, group];
         world.run(&[0xA4, 0x0A, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0], &list)
     };
-    assert_eq!(set(&world, 0, 1).status, Status::Good, "as it is");
-    assert_eq!(sense(&set(&world, 1, 1)), (4, 0x67, 0x0A), "nobody to ask");
+    assert_eq!(set(&world, 0, 1).status, Status::Good, "the current state");
+    assert_eq!(sense(&set(&world, 1, 1)), (4, 0x67, 0x0A), "no callback is set");
     assert_eq!(sense(&set(&world, 2, 1)), (5, 0x26, 0));
     assert_eq!(sense(&set(&world, 0, 2)), (5, 0x26, 0));
     world.units.on_change_group(std::rc::Rc::new(|target, group, state| {
@@ -239,10 +239,10 @@ fn port_groups_are_told_and_asked_to_change() {
     assert_eq!(world.sense(&[0xA4, 0x0A, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0], &list[..7]), (5, 0x1A, 0));
 }
 
-/// Linux and Windows compare the paths by two targets by the table that either gives.
+/// Linux and Windows compare paths through two targets using the port group list from either one.
 #[test]
 fn port_groups_of_all_targets_with_the_volume_are_told_and_changed() {
-    const BESIDE: &str = "iqn.2016-04.com.example:beside";
+    const BESIDE: &str = "iqn.2016-04.com.example:other";
     let mut world = World::small();
     world.configure(|targets| {
         let beside = |name: &str, group: u16, access| {
@@ -252,7 +252,7 @@ fn port_groups_of_all_targets_with_the_volume_are_told_and_changed() {
             let port_groups = [(group, AluaState::NonOptimized)].into();
             (name.to_owned(), Target { name: name.into(), access, ports, port_groups, ..beside })
         };
-        // One that is offered nowhere, and one that does not let this host in.
+        // One target that no portal serves, and one that denies this host access.
         let mut nowhere = beside("iqn.2016-04.com.example:nowhere", 7, Access::any_host());
         nowhere.1.listen = [([10, 0, 0, 1], 1).into()].into();
         let closed = beside("iqn.2016-04.com.example:closed", 5, Access::Hosts(BTreeMap::new()));
@@ -279,13 +279,13 @@ fn port_groups_of_all_targets_with_the_volume_are_told_and_changed() {
         [(TARGET.to_owned(), 1, AluaState::NonOptimized), (BESIDE.to_owned(), 9, AluaState::Optimized)];
     assert_eq!(asked.take(), both);
 
-    // A path by the other target is no longer what this host was told.
+    // The state of a path through the other target changes.
     world.configure(|targets| {
         targets.targets.get_mut(BESIDE).unwrap().port_groups.insert(9, AluaState::Unavailable);
     });
     assert_eq!(world.sense(&[0; 6], &[]), (6, 0x2A, 6));
     assert_eq!(world.data(&rtpg)[20], AluaState::Unavailable as u8);
-    assert_eq!(world.run(&[0; 6], &[]).status, Status::Good, "its own target serves it");
+    assert_eq!(world.run(&[0; 6], &[]).status, Status::Good, "the nexus's own target still serves the unit");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! WRITE SAME, UNMAP, and what is allocated afterwards.
+//! WRITE SAME, UNMAP and GET LBA STATUS.
 
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::Operation;
@@ -17,7 +17,7 @@ fn same(lba: u64, blocks: u32, flags: u8) -> [u8; 16] {
     cdb
 }
 
-/// The descriptors of GET LBA STATUS: address, blocks, deallocated.
+/// Returns the descriptors of GET LBA STATUS: LBA, block count, and whether they are deallocated.
 fn status(world: &World, lba: u64, allocation: u32) -> Vec<(u64, u32, bool)> {
     let mut cdb = cdb_16(0x9E, lba, allocation);
     cdb[1] = 0x12;
@@ -55,12 +55,12 @@ fn a_pattern_fills_and_zeros_are_zeroed() {
     let pattern: Vec<u8> = (0..512).map(|at| at as u8 | 1).collect();
     assert_eq!(world.run(&same(3, 4000, 0), &pattern).status, Status::Good);
     assert_eq!(world.memory.bytes()[3 * 512..4003 * 512], pattern.repeat(4000));
-    assert_eq!(world.memory.seen().len(), 2, "in pieces of a buffer");
+    assert_eq!(world.memory.seen().len(), 2, "one write per buffer");
     for (cdb, free) in [(same(3, 10, 0), false), (same(3, 10, UNMAP), true)] {
         assert_eq!(world.run(&cdb, &[0; 512]).status, Status::Good);
         assert!(matches!(world.memory.seen()[..], [Operation::WriteZeroes { free: now, .. }] if now == free));
     }
-    // UNMAP with a pattern cannot unmap: the blocks would not read as it.
+    // The UNMAP bit is ignored for a non-zero pattern, because unmapped blocks read as zeros.
     assert_eq!(world.run(&same(0, 2, UNMAP), &pattern).status, Status::Good);
     assert_eq!(world.memory.bytes()[..1024], pattern.repeat(2));
     assert_eq!(world.run(&cdb_10(0x41, 20, 2), &[5; 512]).status, Status::Good);
@@ -86,8 +86,8 @@ fn without_data_the_blocks_become_zeros() {
 fn write_same_refuses_what_it_must() {
     let world = World::new(info(BlockSize::B512, 1 << 20));
     for blocks in [0, 32769] {
-        assert_eq!(world.sense(&same(0, blocks, 0), &[0; 512]), CDB_FIELD, "WSNZ, and the most");
-        assert_eq!(world.sense(&same(0, blocks, NDOB), &[]), CDB_FIELD, "WSNZ, and the most");
+        assert_eq!(world.sense(&same(0, blocks, 0), &[0; 512]), CDB_FIELD, "WSNZ or the maximum length");
+        assert_eq!(world.sense(&same(0, blocks, NDOB), &[]), CDB_FIELD, "WSNZ or the maximum length");
     }
     assert_eq!(world.sense(&cdb_10(0x41, 0, 0), &[0; 512]), CDB_FIELD, "WSNZ");
     for flags in [0x10, 0x18, 0x04, 0x02] {
@@ -113,7 +113,7 @@ fn unmapped_blocks_are_zeros_and_have_no_space() {
     let want =
         [(0, 8, false), (8, 8, true), (16, 16, false), (32, 4, true), (36, 28, false), (64, 960, true)];
     assert_eq!(all, want);
-    assert_eq!(status(&world, 9, 24), [(9, 7, true)], "cut to what was asked for");
+    assert_eq!(status(&world, 9, 24), [(9, 7, true)], "truncated to the allocation length");
     assert_eq!(status(&world, 1023, 24), [(1023, 1, true)]);
 }
 
@@ -134,7 +134,7 @@ fn unmap_refuses_what_it_must() {
         assert_eq!(world.sense(&cdb_10(0x42, 0, len), &vec![0; len.into()]), (5, 0x1A, 0));
     }
     let list = list(&[(0, 1), (1, 1)]);
-    // The list says that it has more descriptors than came, or fewer, or a part of one.
+    // The declared lengths exceed the data sent, or end within a descriptor.
     assert_eq!(world.sense(&cdb_10(0x42, 0, 24), &list[..24]), (5, 0x26, 0));
     assert_eq!(world.sense(&cdb_10(0x42, 0, 40), &list[..24]), INFORMATION_UNIT);
     let mut part = list.clone();
@@ -145,5 +145,5 @@ fn unmap_refuses_what_it_must() {
     anchor[1] = 1;
     assert_eq!(world.sense(&anchor, &list), CDB_FIELD);
     world.memory.change(|info| info.thin = false);
-    assert_eq!(unmap(&world, &[(0, 1)]).1, Some((5, 0x20, 0)), "not there without thin provisioning");
+    assert_eq!(unmap(&world, &[(0, 1)]).1, Some((5, 0x20, 0)), "unsupported without thin provisioning");
 }

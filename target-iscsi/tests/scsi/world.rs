@@ -1,4 +1,4 @@
-//! A target of volumes in memory, and a way to give it commands.
+//! The test fixture: a target with an in-memory volume, and helpers that send commands to it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ struct Inner {
     info: Cell<VolumeInfo>,
     bytes: RefCell<Vec<u8>>,
     allocated: RefCell<Vec<bool>>,
-    /// What the next operation ends with instead.
+    /// The error to inject into the next operation.
     fails: RefCell<Option<VolumeError>>,
     pub seen: RefCell<Vec<Operation>>,
 }
@@ -59,7 +59,7 @@ impl Memory {
         self.0.bytes.borrow().clone()
     }
 
-    /// The operations since last asked.
+    /// Returns the operations executed since the previous call.
     pub fn seen(&self) -> Vec<Operation> {
         std::mem::take(&mut self.0.seen.borrow_mut())
     }
@@ -101,7 +101,7 @@ impl Memory {
     fn apply(&self, operation: Operation) -> Result<Outcome, VolumeError> {
         use Operation as O;
         if !matches!(operation, Operation::Permit(_)) {
-            // That is a question alone.
+            // Permission checks are not recorded.
             self.0.seen.borrow_mut().push(operation.clone());
         }
         if let Some(error) = self.0.fails.borrow_mut().take() {
@@ -128,7 +128,7 @@ impl Memory {
             O::Copy { .. } | O::CopyFrom { .. } | O::Reserve(_) | O::ReserveNexus(_) => {
                 return Err(VolumeError::Unsupported);
             }
-            O::CompareAndWriteWith { .. } | O::Settle => panic!("no SCSI command asks for this"),
+            O::CompareAndWriteWith { .. } | O::Settle => panic!("no SCSI command issues this operation"),
         }
         Ok(Outcome::Done)
     }
@@ -198,23 +198,23 @@ impl World {
             Units::new(Arc::clone(&shared), target, targets.portals.clone().into(), |_| Some(memory.clone()));
         let nexus = nexus(&shared, &targets, 1);
         let world = Self { shared, units, nexus, memory, targets };
-        // What every initiator does first: ask until the unit attentions are told.
+        // Clear the initial unit attentions, as every initiator does.
         while world.run(&[0; 6], &[]).status != Status::Good {}
         world.memory.seen();
         world
     }
 
-    /// 1024 blocks of 512 bytes.
+    /// Creates a target with 1024 blocks of 512 bytes.
     pub fn small() -> Self {
         Self::new(info(BlockSize::B512, 1024))
     }
 
-    /// Another session, with nothing told to it yet.
+    /// Creates another nexus, with its initial unit attention pending.
     pub fn other(&self, session: u64) -> Nexus {
         nexus(&self.shared, &self.targets, session)
     }
 
-    /// A new configuration.
+    /// Modifies the configuration and applies it.
     pub fn configure(&mut self, change: impl FnOnce(&mut Targets)) {
         change(&mut self.targets);
         self.shared.announce(&self.targets);
@@ -234,7 +234,7 @@ impl World {
         }
     }
 
-    /// A command to LUN 1 that sends `out`.
+    /// Runs a command on LUN 1 with `out` as Data-Out.
     pub fn run(&self, cdb: &[u8], out: &[u8]) -> Answer {
         self.give(&self.nexus, &self.request(cdb, out.len()), out)
     }
@@ -243,7 +243,7 @@ impl World {
         self.give(nexus, &self.request(cdb, out.len()), out)
     }
 
-    /// A command as it is: as much of `out` comes as the device server wants.
+    /// Runs `request` with as much of `out` as the device server requests.
     pub fn give(&self, nexus: &Nexus, request: &Request, out: &[u8]) -> Answer {
         let wanted = (self.units.wanted_bytes(request) as usize).min(out.len());
         let pieces = out[..wanted].chunks(MAX_BYTES).map(|piece| Buf::from_heap(piece.into())).collect();
@@ -256,14 +256,14 @@ impl World {
         }
     }
 
-    /// The data of a command that must succeed.
+    /// Runs a command that must succeed, and returns its Data-In.
     pub fn data(&self, cdb: &[u8]) -> Vec<u8> {
         let answer = self.run(cdb, &[]);
         assert_eq!(answer.status, Status::Good, "{cdb:02x?}: {answer:?}");
         answer.data.gather().to_vec()
     }
 
-    /// The sense of a command that must fail with CHECK CONDITION.
+    /// Runs a command that must fail with CHECK CONDITION, and returns its sense key, ASC and ASCQ.
     pub fn sense(&self, cdb: &[u8], out: &[u8]) -> (u8, u8, u8) {
         sense(&self.run(cdb, out))
     }
@@ -279,7 +279,7 @@ fn nexus(shared: &Arc<Shared>, targets: &Targets, session: u64) -> Nexus {
     shared.begin(name, session, &targets.targets[TARGET]).unwrap()
 }
 
-/// Sense key, additional sense code and qualifier, of fixed format.
+/// Returns the sense key, ASC and ASCQ from fixed format sense data.
 pub fn sense(answer: &Answer) -> (u8, u8, u8) {
     assert_eq!(answer.status, Status::CheckCondition, "{answer:?}");
     let sense = answer.sense.as_ref().unwrap();
@@ -295,10 +295,10 @@ pub fn wait<F: Future>(future: F) -> F::Output {
             return output;
         }
     }
-    panic!("it never ends");
+    panic!("the future never became ready");
 }
 
-/// READ (16) or WRITE (16), or another of that shape.
+/// Builds a CDB with the layout of READ (16).
 pub fn cdb_16(opcode: u8, lba: u64, blocks: u32) -> [u8; 16] {
     let mut cdb = [0; 16];
     cdb[0] = opcode;
@@ -307,7 +307,7 @@ pub fn cdb_16(opcode: u8, lba: u64, blocks: u32) -> [u8; 16] {
     cdb
 }
 
-/// READ (10) or another of that shape.
+/// Builds a CDB with the layout of READ (10).
 pub fn cdb_10(opcode: u8, lba: u32, blocks: u16) -> [u8; 10] {
     let mut cdb = [0; 10];
     cdb[0] = opcode;
@@ -316,7 +316,7 @@ pub fn cdb_10(opcode: u8, lba: u32, blocks: u16) -> [u8; 10] {
     cdb
 }
 
-/// READ (12) or another of that shape.
+/// Builds a CDB with the layout of READ (12).
 pub fn cdb_12(opcode: u8, lba: u32, blocks: u32) -> [u8; 12] {
     let mut cdb = [0; 12];
     cdb[0] = opcode;

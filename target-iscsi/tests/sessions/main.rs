@@ -1,5 +1,5 @@
-//! Sessions and what goes on between them: the whole server on two reactors in the simulator. Rows of the list of hostile
-//! inputs have their number in their name.
+//! Interactions between sessions, with the whole server on two simulated reactors. Tests of hostile inputs
+//! carry their row number in their name.
 
 #[allow(dead_code, reason = "other tests need more of it")]
 #[path = "../common/bytes.rs"]
@@ -33,7 +33,7 @@ use ashlar_volume::qos::{self, Account, Rates, Scale};
 use node::{Life, PORT, Service, TARGET, VOLUME};
 use raw::Raw;
 
-/// What a test works with.
+/// The environment of a test.
 struct Arena {
     env: SimEnv,
     control: Control,
@@ -68,13 +68,13 @@ impl Arena {
         (0..2).map(|n| all - self.control.env(self.service.node, n).buffers().free_count()).sum()
     }
 
-    /// From now on an operation of the disk takes so long on average.
+    /// Sets the mean latency of disk operations.
     fn slow_down(&self, latency_mean: Duration) {
         let faults = DiskFaults { latency_mean, ..Profile::calm().disk };
         self.control.set_disk_faults(self.service.disk, Some(faults));
     }
 
-    /// Limits the volume, whichever reactor operations come to.
+    /// Applies I/O rate limits to the volume on all reactors.
     fn limit(&self, rates: Rates) {
         let account = Account::follow(rates, None, self.env.now());
         let limits = qos::Limits { volumes: [(VOLUME, account)].into(), ..qos::Limits::default() };
@@ -82,7 +82,7 @@ impl Arena {
         self.life.throttles.iter().for_each(|throttle| throttle.set(Arc::clone(&limits)));
     }
 
-    /// The target loses its unit.
+    /// Removes the target's logical unit.
     async fn detach(&self) {
         let mut targets = self.service.targets(&self.life);
         targets.targets.get_mut(TARGET).expect("the target").units.clear();
@@ -125,16 +125,16 @@ fn with_chap() -> Access {
     Access::Hosts(BTreeMap::from([("iqn.a".into(), Host { chap, mutual: None })]))
 }
 
-/// Logs `iqn.a` in by CHAP; with another secret, the status.
+/// Logs `iqn.a` in with CHAP using `secret`, and returns the login status.
 async fn authenticate(raw: &mut Raw, tsih: u16, secret: &[u8]) -> u16 {
     let keys = format!("InitiatorName=iqn.a TargetName={TARGET} AuthMethod=CHAP");
-    assert_eq!(raw.login(0, tsih, &keys).await.expect("an answer").0, 0);
+    assert_eq!(raw.login(0, tsih, &keys).await.expect("a response").0, 0);
     let (_, answer) = raw.login(0, tsih, "CHAP_A=7").await.expect("a challenge");
     let value = |key: &str| answer.split(' ').find_map(|pair| pair.strip_prefix(key)).expect("its key");
     let challenge = text::binary(value("CHAP_C="), 32).expect("a challenge");
     let id = value("CHAP_I=").parse().expect("a number");
     let response = text::to_hex(&Algorithm::Sha256.respond(id, secret, &challenge));
-    raw.login(0x83, tsih, &format!("CHAP_N=a CHAP_R={response}")).await.expect("an answer").0
+    raw.login(0x83, tsih, &format!("CHAP_N=a CHAP_R={response}")).await.expect("a response").0
 }
 
 #[test]
@@ -146,13 +146,13 @@ fn i07_a_victims_session_without_its_secret() {
         let mut thief = arena.connect().await;
         let before = arena.env.now();
         assert_eq!(authenticate(&mut thief, 0, b"secret-of-host-b").await, 0x0201);
-        assert!(arena.env.now().since(before) >= Duration::from_secs(1), "guesses are slow");
+        assert!(arena.env.now().since(before) >= Duration::from_secs(1), "authentication failures are delayed");
         let mut thief = arena.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
-        assert_eq!(thief.login(0x87, 0, &keys).await.expect("an answer").0, 0x0201);
+        assert_eq!(thief.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);
         assert_eq!(victim.test_unit_ready().await, (0, 0));
         assert_eq!(arena.sessions(), 1);
-        // Three requests for each attempt by CHAP, one without, and three TEST UNIT READY; each answered.
+        // 3 requests per CHAP attempt, 1 without CHAP, and 3 TEST UNIT READY; each has one response.
         let counts = arena.life.servers.iter().map(|server| server.stats().snapshot());
         let counts = counts
             .map(|counts| [counts.logins, counts.refused_logins, counts.received_pdus, counts.sent_pdus]);
@@ -172,7 +172,7 @@ fn a_login_of_the_same_name_takes_the_sessions_place() {
         let message: Async = old.take(opcode::ASYNC).await.header();
         assert_eq!(message.event, 3);
         assert!(old.receive().await.is_none());
-        assert_eq!(new.read().await, [0; 512], "the old session's write was cut off");
+        assert_eq!(new.read().await, [0; 512], "the old session's write was aborted");
         assert_eq!(other.test_unit_ready().await, (0, 0), "another ISID is another session");
         assert_eq!(arena.sessions(), 2);
         arena.pause(10).await;
@@ -187,7 +187,7 @@ fn a_connection_takes_the_place_of_one_that_hangs() {
         assert_eq!(authenticate(&mut old, 0, b"secret-of-host-a").await, 0);
         while old.test_unit_ready().await != (0, 0) {}
         let r2t = old.begin_write(5).await;
-        // Not without the secret.
+        // Reinstatement requires the secret.
         let mut thief = arena.connect().await;
         assert_eq!(authenticate(&mut thief, 1, b"secret-of-host-b").await, 0x0201);
         old.data(&r2t, &[7; 256], false).await;
@@ -197,7 +197,7 @@ fn a_connection_takes_the_place_of_one_that_hangs() {
         old.take(opcode::ASYNC).await;
         assert!(old.receive().await.is_none());
         while new.test_unit_ready().await != (0, 0) {}
-        assert_eq!(new.read().await, [0; 512], "the old connection's write was cut off");
+        assert_eq!(new.read().await, [0; 512], "the old connection's write was aborted");
         assert_eq!(arena.life.servers[0].sessions().iter().map(|of| of.tsih).collect::<Vec<_>>(), [1]);
     });
 }
@@ -220,14 +220,14 @@ fn i26_half_open_logins_and_more_connections_than_there_may_be() {
         arena.pause(1).await;
         assert!(arena.connections() <= 41, "no more than the limit: {}", arena.connections());
         arena.pause(21).await;
-        assert_eq!(arena.connections(), 1, "the timer of login");
+        assert_eq!(arena.connections(), 1, "the login timeout closed the others");
         assert_eq!(witness.test_unit_ready().await, (0, 0));
-        // A second connection of a session, and one of a session that is not there.
+        // A second connection for an existing session, and one for an unknown session.
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         for (tsih, expected) in [(1, 0x0206), (77, 0x020A)] {
             let mut more = arena.connect().await;
             (more.isid[5], more.cid) = (1, 2);
-            assert_eq!(more.login(0x87, tsih, &keys).await.expect("an answer").0, expected);
+            assert_eq!(more.login(0x87, tsih, &keys).await.expect("a response").0, expected);
         }
         assert_eq!(witness.test_unit_ready().await, (0, 0));
         let mut all = Vec::new();
@@ -236,7 +236,7 @@ fn i26_half_open_logins_and_more_connections_than_there_may_be() {
         }
         let mut more = arena.connect().await;
         let keys = format!("InitiatorName=iqn.c TargetName={TARGET}");
-        assert_eq!(more.login(0x87, 0, &keys).await.expect("an answer").0, 0x0302);
+        assert_eq!(more.login(0x87, 0, &keys).await.expect("a response").0, 0x0302);
     });
 }
 
@@ -276,7 +276,7 @@ fn a_reset_ends_what_came_by_another_target() {
             let mut other = arena.connect().await;
             other.lun = 5 << 48;
             let keys = "InitiatorName=iqn.b TargetName=iqn.second InitialR2T=Yes";
-            assert_eq!(other.login(0x87, 0, keys).await.expect("an answer").0, 0);
+            assert_eq!(other.login(0x87, 0, keys).await.expect("a response").0, 0);
             while other.test_unit_ready().await != (0, 0) {}
             let r2t = other.begin_write(5).await;
             assert_eq!(one.manage(which).await, 0);
@@ -302,7 +302,7 @@ fn a_reset_does_not_wait_for_one_that_takes_nothing() {
         let before = arena.env.now();
         assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 0);
         assert!(arena.env.now().since(before) < Duration::from_secs(1));
-        // Some had begun, and come whole; the others are aborted.
+        // Reads that had started complete in full; the others are aborted.
         let (mut read, mut aborted) = (0, 0);
         while read + aborted < 50 {
             let received = slow.receive().await.expect("a response");
@@ -354,7 +354,7 @@ fn an_aborted_command_does_not_wait_for_a_limit() {
         let before = arena.env.now();
         assert_eq!(one.manage_task(function::ABORT_TASK, 11).await, 0);
         assert!(arena.env.now().since(before) < Duration::from_millis(100));
-        // All others are served, and this one is not.
+        // All reads except the aborted one complete.
         for tag in [10, 12, 13] {
             assert_eq!(one.take(opcode::DATA_IN).await.bhs.itt.get(), tag);
         }
@@ -365,15 +365,15 @@ fn an_aborted_command_does_not_wait_for_a_limit() {
     });
 }
 
-/// A write waits for a limit, and its turn comes after 7 s. If its initiator has been silent since the first it may have sent it again by
-/// another path, and have written something else there since.
+/// A write is throttled for 7 s. If its initiator has been silent meanwhile, it may have retried the write on
+/// another path and then overwritten the same block, so the stale write must not start.
 #[test]
 fn a_write_that_waits_for_a_limit_does_not_begin_while_its_initiator_is_silent() {
     run(Access::any_host(), |arena| async move {
         let cut = |cut| arena.control.set_partition(arena.env.node(), arena.service.node, cut);
         for (silent, value) in [(false, 7), (true, 8)] {
             let mut one = arena.log_in("iqn.a", value).await;
-            // With FUA, to be seen on the medium.
+            // Use FUA, so that the write is visible on the medium.
             one.command(10, ScsiCommand::WRITE, &[0x2A, 8, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
             let r2t = one.take(opcode::R2T).await.header();
             arena.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
@@ -391,7 +391,7 @@ fn a_write_that_waits_for_a_limit_does_not_begin_while_its_initiator_is_silent()
                 }
             }
             assert_eq!(written(), !silent);
-            // It was there after all, and says so.
+            // The initiator becomes responsive again.
             cut(false);
             one.command(20, 0, &[0; 6], 0).await;
             arena.pause(5).await;
@@ -437,7 +437,7 @@ fn sessions_end_with_their_right_to_be_there() {
         assert_eq!(other.test_unit_ready().await, (0, 0));
         let mut again = arena.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
-        assert_eq!(again.login(0x87, 0, &keys).await.expect("an answer").0, 0x0202);
+        assert_eq!(again.login(0x87, 0, &keys).await.expect("a response").0, 0x0202);
         arena.set_access(None);
         other.take(opcode::ASYNC).await;
         assert!(other.receive().await.is_none());
@@ -453,7 +453,7 @@ fn a_node_that_stops_says_so() {
         arena.life.servers.iter().for_each(|server| server.drain());
         let message: Async = one.take(opcode::ASYNC).await.header();
         assert_eq!((message.event, message.parameter3.get()), (1, 2));
-        assert_eq!(one.test_unit_ready().await, (0, 0), "it goes on until it has logged out");
+        assert_eq!(one.test_unit_ready().await, (0, 0), "the session is served until logout");
         one.take(opcode::ASYNC).await;
         assert!(one.receive().await.is_none());
         arena.pause(6).await;
@@ -506,7 +506,7 @@ fn what_reserve_reserved_is_free_when_the_unit_has_left_the_target() {
                 arena.pause(6).await;
             }
             arena.set_access(Some(Access::any_host()));
-            // It is new, and so are the LUNs.
+            // Clear the unit attentions for the remapped unit.
             while other.test_unit_ready().await.0 == 2 {}
             assert_eq!(other.read().await.len(), 512);
         });
@@ -528,6 +528,6 @@ fn an_initiator_that_takes_nothing_holds_no_more_than_its_share() {
             assert_eq!(witness.test_unit_ready().await, (0, 0));
         }
         arena.pause(60).await;
-        assert_eq!((arena.connections(), arena.buffers_held()), (1, 0), "it is given up");
+        assert_eq!((arena.connections(), arena.buffers_held()), (1, 0), "the slow initiator is disconnected");
     });
 }

@@ -1,4 +1,4 @@
-//! The node under test: the target's server and one pass-through volume, put together as a real node is.
+//! The node under test: the iSCSI server and one pass-through volume, assembled as in a real node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub const PORT: u16 = 3260;
 pub const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(0x51));
 const REGISTRY: ReactorId = ReactorId(0);
 
-/// What the reactors of the node send each other.
+/// Messages between the node's reactors.
 pub enum NodeMessage {
     Volume(VolumeMessage),
     Target(Message<SimAccepted>),
@@ -57,28 +57,28 @@ type AnyVol = AnyVolume<SimEnv, SimDisk, Mailbox, NodeMessage>;
 type Served = Watched<Limited<SimEnv, AnyVol>>;
 pub type TargetServer = Server<SimEnv, Served, NodeMessage, Mailbox>;
 
-/// What is served, and by how many reactors.
+/// The configuration of the node under test.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub node: NodeId,
     pub disk: DiskId,
     pub block: BlockSize,
-    /// The reactor the volume lives on.
+    /// The reactor that owns the volume.
     pub home: u16,
     pub limits: Limits,
     pub access: Access,
 }
 
-/// The node in one life.
+/// One run of the node, from startup on.
 pub struct Life {
     pub servers: Vec<TargetServer>,
-    /// What limits volumes, on each reactor.
+    /// The I/O throttle of each reactor.
     pub throttles: Vec<Throttle<SimEnv>>,
     volumes: Vec<Served>,
 }
 
 impl Life {
-    /// Puts a configuration in force on every reactor.
+    /// Applies a configuration on every reactor.
     pub fn set_targets(&self, targets: &Arc<Targets>) {
         for (server, volume) in self.servers.iter().zip(&self.volumes) {
             server.set_targets(targets, |_| Some(volume.clone()));
@@ -87,7 +87,7 @@ impl Life {
 }
 
 impl Service {
-    /// Starts the node's tasks in its present life, the `life`th.
+    /// Starts the node's tasks. `incarnation` counts the node's startups.
     pub fn start(&self, control: &Control, life: u64) -> Life {
         let ends = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
@@ -143,7 +143,7 @@ impl Service {
         exchanges.iter().enumerate().map(reach).collect()
     }
 
-    /// The configuration: one target with one unit.
+    /// Returns the configuration: one target with one unit.
     pub fn targets(&self, life: &Life) -> Targets {
         let unit = Unit {
             volume: life.volumes[0].info(),

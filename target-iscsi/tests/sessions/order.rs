@@ -1,4 +1,4 @@
-//! Task attributes where data are on their way: what counts is the order of arrival.
+//! Task attributes with Data-Out in flight: commands are ordered by arrival.
 
 use ashlar_iscsi::view::Access;
 use ashlar_iscsi::wire::opcode;
@@ -23,7 +23,7 @@ async fn begin_write(raw: &mut Raw, tag: u32, attribute: u8, blocks: u16) -> R2t
 fn ordered_commands_wait_for_those_before_and_hold_those_behind() {
     run(Access::any_host(), |arena| async move {
         let mut raw = arena.log_in("iqn.a", 1).await;
-        // Attributes: 1 simple, 2 ordered, 3 head of queue. Tags in the order of their ends.
+        // Attributes: 1 SIMPLE, 2 ORDERED, 3 HEAD OF QUEUE. The tags are in the expected completion order.
         for round in 0..20 {
             for (tag, attribute) in [(10, 1), (11, 2), (12, 1), (13, 2), (14, 3)] {
                 raw.command_with(tag + round * 10, ScsiCommand::READ | attribute, &READ_FIRST, 512).await;
@@ -74,7 +74,7 @@ fn data_come_while_their_commands_wait() {
             let write = [0x2A, 0, 0, 0, 0, 0, 0, 8, 0, 0];
             raw.command(tag, ScsiCommand::WRITE, &write, 1 << 20).await;
         }
-        // All the buffers there are of this size.
+        // This uses all buffers of this size.
         for _ in 0..4 * 4 {
             let r2t: R2t = raw.take(opcode::R2T).await.header();
             raw.data(&r2t, &[r2t.itt.get() as u8; 256 << 10], true).await;

@@ -1,4 +1,4 @@
-//! An initiator that does one thing after the other, right or wrong.
+//! A sequential initiator that can send valid and invalid requests.
 
 use std::future::poll_fn;
 use std::io::IoSliceMut;
@@ -25,7 +25,7 @@ pub struct Raw {
     pub cmd_sn: u32,
     pub isid: [u8; 6],
     pub cid: u16,
-    /// Where commands and functions go.
+    /// The LUN for commands and task management functions.
     pub lun: u64,
 }
 
@@ -43,30 +43,30 @@ impl Raw {
         }
     }
 
-    /// A session of `name` whose ISID ends with `isid`, ready for commands.
+    /// Logs in as `name`, with `isid` as the last ISID byte, and clears the unit attentions.
     pub async fn log_in(env: &SimEnv, address: SocketAddr, name: &str, isid: u8) -> Self {
         let mut raw = Self::connect(env, address).await;
         raw.isid[5] = isid;
         let keys = format!("InitiatorName={name} TargetName={TARGET} InitialR2T=Yes");
-        let (status, _) = raw.login(0x87, 0, &keys).await.expect("an answer");
+        let (status, _) = raw.login(0x87, 0, &keys).await.expect("a response");
         assert_eq!(status, 0);
         while raw.test_unit_ready().await != (0, 0) {}
         raw
     }
 
     pub async fn send(&mut self, header: &(impl IntoBytes + Immutable), data: &[u8]) {
-        // The other end may be gone.
+        // The target may have closed the connection.
         let _ = send_all(&self.stream, &bytes::pdu(Digests::default(), header, data)).await;
     }
 
-    /// The next PDU; `None` when the connection has ended, or nothing comes for a minute.
+    /// Returns the next PDU, or `None` if the connection closes or 60 s pass.
     pub async fn receive(&mut self) -> Option<Received> {
         let env = self.env.clone();
         within(&env, Duration::from_secs(60), async {
             loop {
-                while let Some(received) = bytes::take(Digests::default(), &mut self.rx).expect("a sound PDU")
+                while let Some(received) = bytes::take(Digests::default(), &mut self.rx).expect("a valid PDU")
                 {
-                    // Pings are for those who listen.
+                    // Skip the target's pings.
                     if received.bhs.kind() != opcode::NOP_IN {
                         return Some(received);
                     }
@@ -95,7 +95,7 @@ impl Raw {
         Self::check(self.receive().await, kind)
     }
 
-    /// One request of login: the status and the text that came back.
+    /// Sends one Login Request and returns the status and text of the response.
     pub async fn login(&mut self, flags: u8, tsih: u16, keys: &str) -> Option<(u16, String)> {
         let mut header = Login::new_zeroed();
         (header.opcode, header.flags, header.isid) = (0x43, flags, self.isid);
@@ -111,7 +111,7 @@ impl Raw {
         self.command_with(tag, flags | 1, cdb, expected).await;
     }
 
-    /// The same with a task attribute in the flags.
+    /// Sends a command whose task attribute is part of `flags`.
     pub async fn command_with(&mut self, tag: u32, flags: u8, cdb: &[u8], expected: u32) {
         let mut header = ScsiCommand::new_zeroed();
         (header.opcode, header.flags) = (opcode::SCSI_COMMAND, FINAL | flags);
@@ -122,7 +122,7 @@ impl Raw {
         self.send(&header, &[]).await;
     }
 
-    /// The status of the next response, and its additional sense code.
+    /// Returns the status of the next response, and its ASC and ASCQ.
     pub async fn status(&mut self) -> (u8, u16) {
         let received = self.take(opcode::SCSI_RESPONSE).await;
         let response: ScsiResponse = received.header();
@@ -135,7 +135,7 @@ impl Raw {
         self.status().await
     }
 
-    /// Begins a write of one block of 512 bytes at block 0; the R2T.
+    /// Starts a write of one 512-byte block at LBA 0 and returns its R2T.
     pub async fn begin_write(&mut self, tag: u32) -> R2t {
         self.command(tag, ScsiCommand::WRITE, &[0x2A, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
         self.take(opcode::R2T).await.header()
@@ -148,7 +148,7 @@ impl Raw {
         self.send(&header, data).await;
     }
 
-    /// What block 0 holds.
+    /// Reads block 0.
     pub async fn read(&mut self) -> Vec<u8> {
         self.command(2, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
         self.take(opcode::DATA_IN).await.data

@@ -1,4 +1,4 @@
-//! Tokens of ODX through the whole server.
+//! ODX tokens through the whole server.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use ashlar_volume::qos::{Rates, Scale};
 use crate::raw::Raw;
 use crate::run;
 
-/// A command with a parameter list, for list identifier 1; its status and additional sense code.
+/// Sends a token command with list identifier 1. Returns its status, and its ASC and ASCQ.
 async fn send(raw: &mut Raw, action: u8, list: &[u8]) -> (u8, u16) {
     let mut cdb = [0; 16];
     (cdb[0], cdb[1], cdb[9], cdb[12], cdb[13]) = (0x83, action, 1, (list.len() >> 8) as u8, list.len() as u8);
@@ -24,14 +24,14 @@ async fn send(raw: &mut Raw, action: u8, list: &[u8]) -> (u8, u16) {
     raw.status().await
 }
 
-/// One range: `blocks` from `first` on.
+/// Builds a range descriptor for `blocks` blocks from LBA `first`.
 fn range(first: u8, blocks: u8) -> [u8; 16] {
     let mut range = [0; 16];
     (range[7], range[11]) = (first, blocks);
     range
 }
 
-/// Makes a token for a range.
+/// Creates a token for a range.
 async fn populate(raw: &mut Raw, range: [u8; 16]) -> Vec<u8> {
     let list = [&[0, 30, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 16][..], &range].concat();
     assert_eq!(send(raw, 0x10, &list).await, (0, 0));
@@ -42,7 +42,8 @@ async fn populate(raw: &mut Raw, range: [u8; 16]) -> Vec<u8> {
     told[told.len() - TOKEN_BYTES..].to_vec()
 }
 
-/// Writes by a token, and waits for the end of that unless `flags` say IMMED; the status and additional sense code.
+/// Sends WRITE USING TOKEN, which waits for the copy unless `flags` has IMMED. Returns the status, and the
+/// ASC and ASCQ.
 async fn write(raw: &mut Raw, flags: u8, token: &[u8], range: [u8; 16]) -> (u8, u16) {
     let mut list = vec![0; 16];
     list[2] = flags;
@@ -58,7 +59,7 @@ async fn write(raw: &mut Raw, flags: u8, token: &[u8], range: [u8; 16]) -> (u8, 
 fn a_write_of_another_host_revokes_a_token() {
     run(Access::any_host(), |arena| async move {
         let mut one = arena.log_in("iqn.a", 1).await;
-        // On another reactor.
+        // This session runs on another reactor.
         let mut other = arena.log_in("iqn.b", 1).await;
         for changed in [false, true] {
             let token = populate(&mut one, range(0, 8)).await;
@@ -79,7 +80,7 @@ fn a_copy_in_the_background_keeps_no_reset_waiting_for_a_limit() {
         let mut one = arena.log_in("iqn.a", 1).await;
         let token = populate(&mut one, range(0, 100)).await;
         arena.limit(Rates { ios: None, bytes: Some(Scale { rate: 1000, burst: 1000 }) });
-        // The first takes what there is for a minute, and the second waits that long.
+        // The first copy uses up about a minute of the rate limit, so the second is throttled for that long.
         for first in [100, 200] {
             assert_eq!(write(&mut one, 1, &token, range(first, 50)).await, (0, 0));
             arena.pause(1).await;
@@ -90,8 +91,8 @@ fn a_copy_in_the_background_keeps_no_reset_waiting_for_a_limit() {
     });
 }
 
-/// A copy that was answered before its end, and a host that does not want it any more: nothing of it may come over what the host
-/// writes then.
+/// After a reset or a new login has cancelled a background copy, the copy must not overwrite later host
+/// writes.
 #[test]
 fn a_copy_in_the_background_ends_before_a_reset_or_a_login_is_answered() {
     for logs_in_again in [false, true] {
@@ -99,7 +100,7 @@ fn a_copy_in_the_background_ends_before_a_reset_or_a_login_is_answered() {
             let mut one = arena.log_in("iqn.a", 1).await;
             arena.slow_down(Duration::from_millis(50));
             for round in 1..20 {
-                // They overlap, so that blocks are read and then written.
+                // The ranges overlap, so the copy reads and then writes.
                 let token = populate(&mut one, range(1, 200)).await;
                 assert_eq!(write(&mut one, 1, &token, range(0, 200)).await, (0, 0));
                 sleep(&arena.env, Duration::from_millis(5 * u64::from(round))).await;
@@ -113,7 +114,7 @@ fn a_copy_in_the_background_ends_before_a_reset_or_a_login_is_answered() {
                 one.data(&r2t, &[round; 512], true).await;
                 assert_eq!(one.status().await.0, 0);
                 arena.pause(5).await;
-                assert!(one.read().await == [round; 512], "an old block in round {round}");
+                assert!(one.read().await == [round; 512], "stale data in round {round}");
             }
         });
     }
