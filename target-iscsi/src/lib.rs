@@ -1,11 +1,11 @@
-//! The iSCSI target: RFC 7143 in front, a SCSI device server (SPC-4, SBC-3) behind, volumes below.
+//! The iSCSI target: the RFC 7143 transport and a SCSI device server (SPC-4, SBC-3) on top of volumes.
 //!
-//! The layers know each other from the outside in: `server` moves bytes between sockets, the session and the
-//! device server; [`scsi`] turns a command into an operation of a volume and its outcome into status and sense;
-//! [`view`] is the configuration all of them see.
+//! Dependencies point inward. `server` moves bytes between the sockets, the session and the device server.
+//! [`scsi`] translates a command into a volume operation, and its outcome into status and sense data.
+//! [`view`] is the configuration that all layers read.
 //!
-//! **Architecture invariant:** nothing here makes a system call; sockets, time and randomness come from
-//! `ashlar-env`. Session and device server do no I/O at all.
+//! **Architecture invariant:** this crate makes no system calls; sockets, time and randomness come from
+//! `ashlar-env`. The session and the device server do no I/O at all.
 
 pub mod limits;
 pub mod login;
@@ -15,6 +15,6 @@ pub mod session;
 pub mod view;
 pub mod wire;
 
-// What the tests beside this crate share with those in it names it from outside.
+// Helpers shared between the integration tests and the unit tests refer to this crate by its external name.
 #[cfg(test)]
 extern crate self as ashlar_iscsi;

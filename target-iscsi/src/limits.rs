@@ -1,23 +1,23 @@
-//! What this target bounds, and to what. Everything an initiator learns of these comes from here.
+//! The limits of the target, including the values that it negotiates with initiators.
 
 use std::time::Duration;
 
 /// Settings of the target that an operator may change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections of the node, at most.
+    /// Maximum connections per node.
     pub connections_max: u32,
-    /// Connections that have not finished login, per source address, at most.
+    /// Maximum connections per source address that have not completed login.
     pub unauthenticated_per_address_max: u32,
-    /// Sessions of the node, at most (below 65535, for each has a TSIH).
+    /// Maximum sessions per node; below 65535, because each needs a TSIH.
     pub sessions_max: u32,
-    /// Sessions of one initiator name, over all targets, at most.
+    /// Maximum sessions per initiator name, across all targets.
     pub sessions_per_initiator_max: u32,
-    /// Commands that a session may have outstanding: 1 to [`QUEUE_DEPTH_MAX`].
+    /// Maximum outstanding commands per session: 1 to [`QUEUE_DEPTH_MAX`].
     pub queue_depth: u16,
-    /// How long a login may take in all.
+    /// Timeout for the entire login.
     pub login_timeout: Duration,
-    /// How long the answer to a wrong CHAP response is held back.
+    /// Delay before the target responds to a wrong CHAP response.
     pub chap_failure_delay: Duration,
 }
 
@@ -35,31 +35,31 @@ impl Default for Limits {
     }
 }
 
-/// Commands that a session may have outstanding, at most.
+/// Upper bound for [`Limits::queue_depth`].
 pub const QUEUE_DEPTH_MAX: u16 = 1024;
-/// Immediate commands that a session may have outstanding beside those of its window.
+/// Maximum outstanding immediate commands per session, in addition to the command window.
 pub const IMMEDIATE_COMMANDS_MAX: u16 = 32;
-/// Task management functions that a session may have outstanding.
+/// Maximum outstanding task management functions per session.
 pub const TASK_MANAGEMENT_MAX: usize = 16;
-/// Bytes of text in one PDU, either way, in login and after (RFC 7143, section 6.2).
+/// Maximum bytes of text per PDU, in either direction and in any phase (RFC 7143, section 6.2).
 pub const TEXT_BYTES_MAX: usize = 8192;
-/// Bytes of a text that spans requests.
+/// Maximum bytes of a text that spans several requests.
 pub const LONG_TEXT_BYTES_MAX: usize = 16 << 10;
-/// Bytes of all requests of a login.
+/// Maximum bytes of text across all requests of a login.
 pub const LOGIN_BYTES_MAX: usize = 64 << 10;
-/// Requests of a login.
+/// Maximum requests per login.
 pub const LOGIN_REQUESTS_MAX: u32 = 25;
-/// MaxRecvDataSegmentLength as this target declares it, bytes.
+/// The MaxRecvDataSegmentLength that the target declares, in bytes.
 pub const RECV_SEGMENT_BYTES: u32 = 256 << 10;
-/// MaxBurstLength that this target agrees to, at most, bytes.
+/// The highest MaxBurstLength that the target accepts, in bytes.
 pub const BURST_BYTES_MAX: u32 = 1 << 20;
-/// FirstBurstLength that this target agrees to, at most, bytes: what an initiator asks for that sends writes of up to
-/// 256 KiB in one PDU. What comes unasked at the same time is bounded beside.
+/// The highest FirstBurstLength that the target accepts, in bytes. Initiators that send writes of up to 256
+/// KiB in one PDU request this value. A separate limit bounds a session's total unsolicited data.
 pub const FIRST_BURST_BYTES_MAX: u32 = 256 << 10;
-/// MaxOutstandingR2T that this target agrees to, at most. One command's data lie in one store that it has from the first
-/// R2T on, so that more of them cost no memory.
+/// The highest MaxOutstandingR2T that the target accepts. A command has buffers for its entire transfer from
+/// its first R2T on, so additional R2Ts cost no memory.
 pub const R2TS_MAX: u32 = 8;
-/// Bytes of data of a ping that is answered, at most; longer ones are cut to it.
+/// Maximum bytes of ping data that the target echoes; longer data is truncated.
 pub const PING_BYTES_MAX: usize = 64 << 10;
 
 const _: () = assert!(FIRST_BURST_BYTES_MAX <= RECV_SEGMENT_BYTES);

@@ -1,4 +1,4 @@
-//! The configuration as the target sees it: an immutable snapshot, replaced whole when something changes.
+//! The target's view of the configuration: an immutable snapshot that is replaced on every change.
 
 use core::fmt;
 use core::net::SocketAddr;
@@ -12,38 +12,38 @@ use ashlar_env::volume::VolumeInfo;
 pub struct Targets {
     /// The targets, by iSCSI name in lower case (names compare without regard to case: RFC 7143, section 4.2.7).
     pub targets: BTreeMap<String, Target>,
-    /// Where this node listens, as initiators reach it.
+    /// The portals on which this node listens.
     pub portals: Vec<Portal>,
 }
 
 impl Targets {
-    /// The portal that an initiator reached which connected to `local`.
+    /// Returns the portal that serves local address `local`.
     #[must_use]
     pub fn portal_at(&self, local: SocketAddr) -> Option<&Portal> {
         let local = canonical(local);
         self.portals.iter().find(|portal| covers(portal.listen, local))
     }
 
-    /// Where an initiator that came to `local` for a target that is not served there finds it: at another portal, one of
-    /// the same family if there is one.
+    /// Returns the address to which to redirect an initiator that connected to `local`, where `target` is not
+    /// served. Prefers a portal of the same address family.
     #[must_use]
     pub fn elsewhere(&self, target: &Target, local: SocketAddr) -> Option<SocketAddr> {
         let local = canonical(local);
         let here = self.portal_at(local).and_then(|portal| portal.advertise);
         let found = self.portals.iter().flat_map(|portal| {
-            // Where a portal of all addresses is advertised as one, nobody knows which of them that leads to.
+            // If a wildcard portal advertises one address, the local address behind that one is unknown.
             let all = portal.listen.ip().is_unspecified() && portal.advertise.is_none();
             let is_own =
                 move |own: &SocketAddr| all && !own.ip().is_unspecified() && covers(portal.listen, *own);
             let own = target.listen.iter().copied().filter(is_own);
             portal.address_of(target, local).into_iter().chain(own)
         });
-        // Who is sent to where it comes from comes back.
+        // A redirect to the address that the initiator already used would loop.
         let found = found.filter(|found| *found != local && Some(*found) != here);
         found.min_by_key(|found| found.is_ipv4() != local.is_ipv4())
     }
 
-    /// The target of this name, however it is written, with the name in lower case.
+    /// Looks up a target by name, ignoring case. Returns the lower-case name and the target.
     #[must_use]
     pub fn find(&self, name: &str) -> Option<(&str, &Target)> {
         let found = self.targets.get_key_value(&name.to_lowercase());
@@ -54,17 +54,19 @@ impl Targets {
 /// One network portal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Portal {
-    /// Its portal group tag (TPGT), 1 to 65535; one for each portal, because sessions do not span portals. The port's number in SCSI
-    /// follows from it ([`Target::port_at`]), so it must be unique among all nodes that serve the target.
+    /// The target portal group tag (TPGT), 1 to 65535. Each portal has its own, because sessions do not span
+    /// portals. It determines the SCSI port identifier ([`Target::port_at`]), so it must be unique among all
+    /// nodes that serve the target.
     pub tag: u16,
-    /// The address bound; unspecified (0.0.0.0) where it is all of them.
+    /// The bound address; unspecified (0.0.0.0) for all interfaces.
     pub listen: SocketAddr,
-    /// The address to tell initiators instead of the one they connected to.
+    /// The address to report to initiators instead of the one to which they connected.
     pub advertise: Option<SocketAddr>,
 }
 
 impl Portal {
-    /// Where an initiator that reached `local` reaches `target` at this portal, if it does.
+    /// Returns the address of `target` at this portal for an initiator that connected to `local`, or `None`
+    /// if the portal does not serve the target.
     pub(crate) fn address_of(&self, target: &Target, local: SocketAddr) -> Option<SocketAddr> {
         let reached = match self.listen {
             listen if listen.ip().is_unspecified() => SocketAddr::new(local.ip(), listen.port()),
@@ -77,14 +79,14 @@ impl Portal {
 /// One target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Its iSCSI name as it was given.
+    /// The iSCSI name as configured.
     pub name: String,
-    /// What people call it (TargetAlias): printable ASCII.
+    /// The human-readable name (TargetAlias), in printable ASCII.
     pub alias: String,
-    /// Who may log in.
+    /// The initiators that may log in.
     pub access: Access,
-    /// Where initiators may log in, among the portals; an unspecified address is any with that port. Empty means at
-    /// all portals.
+    /// The portal addresses at which initiators may log in. An unspecified address matches any with that
+    /// port. If empty, all portals are allowed.
     pub listen: BTreeSet<SocketAddr>,
     /// The logical units, by LUN, from 1; at most 16383.
     pub units: BTreeMap<u16, Unit>,
@@ -95,22 +97,23 @@ pub struct Target {
 }
 
 impl Target {
-    /// The relative target port identifier of the port at the portal of this tag. A volume in several targets is one unit to hosts, and
-    /// reservations know a host's way to it by this number alone: no two targets of a node have ports of one number. Where it has
-    /// been given none, it is the tag.
+    /// Returns the relative target port identifier for the portal with tag `portal_tag`; by default the tag
+    /// itself. A volume exported by several targets is one logical unit to hosts, and reservations identify a
+    /// path by this number alone, so it is unique across the targets of a node.
     #[must_use]
     pub fn port_at(&self, portal_tag: u16) -> u16 {
         self.ports.get(&portal_tag).copied().unwrap_or(portal_tag)
     }
 
-    /// Whether an initiator that connected to `local` may log in to this target there.
+    /// Returns true if this target accepts logins at local address `local`.
     #[must_use]
     pub fn is_reached_at(&self, local: SocketAddr) -> bool {
         let local = canonical(local);
         self.listen.is_empty() || self.listen.iter().any(|address| covers(*address, local))
     }
 
-    /// How the initiator of this name, in lower case, can show who it is, whether it must or not.
+    /// Returns the CHAP credentials of the initiator with this lower-case name, whether or not CHAP is
+    /// required.
     #[must_use]
     pub fn credentials_of(&self, initiator: &str) -> Option<Host> {
         let host = match &self.access {
@@ -125,12 +128,13 @@ impl Target {
     }
 }
 
-/// An IPv4 address in IPv6's clothes as what it is.
+/// Converts an IPv4-mapped IPv6 address to IPv4.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Whether `address` is `listen` or, where that is unspecified, one of its family on its port; `::` takes both.
+/// Returns true if `address` matches `listen`. An unspecified `listen` matches any address of its family on
+/// its port, and `::` matches both families.
 fn covers(listen: SocketAddr, address: SocketAddr) -> bool {
     let family = listen.is_ipv6() || address.is_ipv4();
     listen.port() == address.port()
@@ -140,34 +144,36 @@ fn covers(listen: SocketAddr, address: SocketAddr) -> bool {
 /// One logical unit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unit {
-    /// The volume behind it and its present geometry. What hosts know the unit by derives from the id.
+    /// The backing volume and its current geometry. The unit's identifiers derive from the volume ID.
     pub volume: VolumeInfo,
-    /// What people call the volume: for the serial number's neighbours only, never for identity.
+    /// The volume's human-readable name. Informational only, never part of the unit's identity.
     pub name: String,
     /// Its target port group.
     pub port_group: u16,
-    /// Whether its space is what others use, too, as far as it is thin: hosts are told when that becomes low.
+    /// True if the unit, when thin, shares its space with others. Hosts are notified when that space becomes
+    /// low.
     pub shares_space: bool,
 }
 
-/// Who may log in to a target.
+/// The access policy of a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// any initiator, without authentication. These, by initiator name in lower case, may show who they are if they want
-    /// to; the name of the target's own credentials is the target's.
+    /// Any initiator, without authentication. The listed initiators (by lower-case name) may optionally use
+    /// CHAP; for mutual CHAP, the target's user name is its iSCSI name.
     AnyHost(Arc<BTreeMap<String, Host>>),
-    /// these, by initiator name in lower case
+    /// Only the listed initiators, by lower-case name.
     Hosts(BTreeMap<String, Host>),
 }
 
 impl Access {
-    /// Any initiator, of whom nothing is known.
+    /// Allows any initiator, with no optional credentials.
     #[must_use]
     pub fn any_host() -> Self {
         Self::AnyHost(Arc::default())
     }
 
-    /// What is asked of the initiator of this name, in lower case; `None` where it may not log in.
+    /// Returns the authentication required of the initiator with this lower-case name, or `None` if it may
+    /// not log in.
     #[must_use]
     pub fn of(&self, initiator: &str) -> Option<Host> {
         match self {
@@ -177,12 +183,12 @@ impl Access {
     }
 }
 
-/// What is asked of an initiator that may log in.
+/// The authentication settings of an authorised initiator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
-    /// CHAP, where it is required: the initiator's name and secret.
+    /// The initiator's CHAP name and secret, if CHAP is required.
     pub chap: Option<Credentials>,
-    /// Mutual CHAP: the target's own name and secret towards this initiator.
+    /// Mutual CHAP: the target's name and secret for this initiator.
     pub mutual: Option<Credentials>,
 }
 
@@ -195,18 +201,18 @@ pub struct Credentials {
     pub secret: Secret,
 }
 
-/// A CHAP secret. It is never shown.
+/// A CHAP secret. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Box<[u8]>);
 
 impl Secret {
-    /// The secret of these bytes.
+    /// Creates a secret from `bytes`.
     #[must_use]
     pub fn new(bytes: &[u8]) -> Self {
         Self(bytes.into())
     }
 
-    /// Its bytes, for the digest alone.
+    /// Returns the secret's bytes, for computing CHAP digests only.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0
@@ -223,13 +229,13 @@ impl fmt::Debug for Secret {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum AluaState {
-    /// served here, the best path
+    /// Active/optimized: the preferred path.
     #[default]
     Optimized = 0x0,
-    /// served here, at a cost
+    /// Active/non-optimized: a usable but more costly path.
     NonOptimized = 0x1,
-    /// not served here now
+    /// Unavailable: this path does not serve I/O.
     Unavailable = 0x3,
-    /// about to change
+    /// Transitioning between states.
     Transitioning = 0xF,
 }

@@ -7,9 +7,9 @@ use sha2::Sha256;
 use sha3::Sha3_256;
 use subtle::ConstantTimeEq;
 
-/// Bytes of a challenge from the initiator, at most.
+/// Maximum length of an initiator's challenge in bytes.
 pub const CHALLENGE_BYTES_MAX: usize = 1024;
-/// Bytes of the longest digest.
+/// Length of the longest digest in bytes.
 pub const DIGEST_BYTES_MAX: usize = 32;
 
 /// Digest algorithms, with their CHAP_A codes.
@@ -27,7 +27,7 @@ pub enum Algorithm {
 }
 
 impl Algorithm {
-    /// The first of a list of codes that is known here.
+    /// Returns the first supported algorithm in a comma-separated list of CHAP_A codes.
     #[must_use]
     pub fn first_of(list: &str) -> Option<Self> {
         list.split(',').find_map(|code| match code {
@@ -39,7 +39,7 @@ impl Algorithm {
         })
     }
 
-    /// Bytes of its digest.
+    /// Returns the digest length in bytes.
     #[must_use]
     pub const fn digest_bytes(self) -> usize {
         match self {
@@ -49,7 +49,7 @@ impl Algorithm {
         }
     }
 
-    /// The response to `challenge` (RFC 1994, section 4.1).
+    /// Computes the response to `challenge` (RFC 1994, section 4.1).
     #[must_use]
     pub fn respond(self, id: u8, secret: &[u8], challenge: &[u8]) -> Vec<u8> {
         fn digest<D: Digest>(parts: [&[u8]; 3]) -> Vec<u8> {
@@ -65,7 +65,7 @@ impl Algorithm {
     }
 }
 
-/// What the target asks of an initiator: drawn anew for each login.
+/// The target's challenge to an initiator, generated for each login.
 #[derive(Clone, Debug)]
 pub struct Challenge {
     /// CHAP_I.
@@ -74,7 +74,7 @@ pub struct Challenge {
 }
 
 impl Challenge {
-    /// An unpredictable challenge.
+    /// Generates an unpredictable challenge.
     #[must_use]
     pub fn draw(rng: &impl Rng) -> Self {
         let mut bytes = [0; DIGEST_BYTES_MAX];
@@ -84,14 +84,14 @@ impl Challenge {
         Self { id: rng.random_u64() as u8, bytes }
     }
 
-    /// CHAP_C: as long as the algorithm's digest.
+    /// Returns CHAP_C, which is as long as the algorithm's digest.
     #[must_use]
     pub fn bytes(&self, algorithm: Algorithm) -> &[u8] {
         &self.bytes[..algorithm.digest_bytes()]
     }
 }
 
-/// Whether two byte strings are the same, in a time that depends on their lengths alone.
+/// Compares two byte strings in a time that depends only on their lengths.
 #[must_use]
 pub fn same(a: &[u8], b: &[u8]) -> bool {
     a.ct_eq(b).into()

@@ -1,13 +1,13 @@
-//! Login (RFC 7143, section 6), sans-IO: requests in, verdicts out.
+//! The sans-IO login state machine (RFC 7143, section 6): takes requests and returns verdicts.
 //!
 //! ```text
 //! security (CSG 0) --------------> full feature phase (NSG 3)
 //!        |                                ^
-//!        +-> operational (CSG 1) ---------+        a login may begin here where nobody must authenticate
+//!        +-> operational (CSG 1) ---------+        a login without authentication may start here
 //! ```
 //!
-//! Nothing of a session that exists is touched here: whether the new one replaces it is decided by whoever registers
-//! it, after [`Verdict::Done`], which comes only when the initiator has shown who it is.
+//! This module never touches an existing session. The registry decides whether the new session replaces one,
+//! after [`Verdict::Done`], which is returned only once any required authentication has succeeded.
 
 pub mod chap;
 mod names;
@@ -50,22 +50,22 @@ impl Stage {
     }
 }
 
-/// What to do about a request.
+/// The action to take for a Login Request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Answer it; the login goes on.
+    /// Send this response; the login continues.
     Answer(Response),
-    /// All is agreed. The response is the last one: it waits until the session is registered.
+    /// Negotiation is complete. This is the final response, to be sent once the session is registered.
     Done(Response, Box<Established>),
-    /// Answer with this status, and close.
+    /// Respond with this status and close the connection.
     Refuse(LoginStatus),
-    /// The same, but not at once: the initiator guessed a secret.
+    /// Respond with this status after a delay, then close. The delay slows down the guessing of secrets.
     RefuseLater(LoginStatus),
-    /// Send the initiator to this address, and close.
+    /// Redirect the initiator to this address and close the connection.
     Redirect(SocketAddr),
 }
 
-/// A login response, without what follows from the request.
+/// The fields of a Login Response that are not copied from the request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response {
     /// T, CSG and NSG.
@@ -74,31 +74,32 @@ pub struct Response {
     pub text: Vec<u8>,
 }
 
-/// What a login has agreed on.
+/// The result of a successful login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Established {
     /// The initiator's name, in lower case.
     pub initiator: String,
-    /// Its part of the session identifier.
+    /// The initiator's part of the session identifier.
     pub isid: Isid,
-    /// The TSIH it asked for: 0 for a new session.
+    /// The TSIH in the request; 0 for a new session.
     pub tsih: u16,
-    /// The number of its connection.
+    /// The connection ID.
     pub cid: u16,
     /// The target's name in lower case; `None` for a discovery session.
     pub target: Option<String>,
     /// The tag of the portal group.
     pub portal_tag: u16,
-    /// The address it came to.
+    /// The local address to which the initiator connected.
     pub local: SocketAddr,
-    /// How the two will talk.
+    /// The negotiated parameters.
     pub parameters: Parameters,
-    /// The configuration by which the initiator was admitted.
+    /// The configuration under which the initiator was admitted.
     pub admitted_by: Arc<Targets>,
 }
 
 impl Established {
-    /// Whether `targets` would admit the initiator by the same rules: the configuration may have changed during login.
+    /// Returns true if `targets` has the same access rule for this initiator. The configuration may have
+    /// changed during the login.
     #[must_use]
     pub fn is_admitted_by(&self, targets: &Targets) -> bool {
         let Some(name) = &self.target else { return true };
@@ -109,19 +110,19 @@ impl Established {
     }
 }
 
-/// See the module.
+/// The state of one login.
 pub struct Login {
     targets: Arc<Targets>,
     local: SocketAddr,
-    /// What must not change from request to request; `None` before the first.
+    /// The header fields that must be identical in all requests; `None` before the first request.
     fixed: Option<Fixed>,
     stage: Stage,
-    /// Requests so far, and their bytes of text.
+    /// The number of requests so far; `bytes` is the total length of their text.
     requests: u32,
     bytes: usize,
-    /// A text that goes on.
+    /// Text accumulated from requests with the C bit.
     text: Vec<u8>,
-    /// The keys so far; with their values where they say who logs in to what.
+    /// The keys received so far. Values are stored only for the identity keys.
     seen: BTreeMap<String, String>,
     identity: Option<Identity>,
     security: Security,
@@ -140,7 +141,7 @@ struct Fixed {
 }
 
 impl Login {
-    /// The login of an initiator that connected to `local`.
+    /// Starts the login of an initiator that connected to `local`.
     #[must_use]
     pub fn new(targets: Arc<Targets>, local: SocketAddr, challenge: Challenge) -> Self {
         Self {
@@ -159,7 +160,7 @@ impl Login {
         }
     }
 
-    /// Takes a request and its data.
+    /// Processes a Login Request with its data segment.
     pub fn request(&mut self, header: &request::Login, data: &[u8]) -> Verdict {
         match self.take(header, data) {
             Ok(verdict) => verdict,
@@ -201,7 +202,7 @@ impl Login {
         Ok(Verdict::Done(response, Box::new(self.established(header)?)))
     }
 
-    /// Checks what does not depend on the text; the stage asked for, if any.
+    /// Validates the header. Returns the next stage if the initiator requests a transit.
     fn check_header(&mut self, header: &request::Login) -> Result<Option<Stage>, LoginStatus> {
         let fixed = Fixed {
             isid: header.isid,
@@ -235,7 +236,7 @@ impl Login {
         }
     }
 
-    /// Deals with a whole text: answers in `out`. Whether the stage may be left.
+    /// Processes a complete text and appends the responses to `out`. Returns true if a transit is allowed.
     fn take_text(&mut self, request: &[u8], next: Option<Stage>, out: &mut Vec<u8>) -> Result<bool, Refusal> {
         let pairs: Result<Vec<_>, _> = text::pairs(request).collect();
         let pairs = pairs.map_err(|_| LoginStatus::InitiatorError)?;
@@ -268,8 +269,8 @@ impl Login {
         Ok(true)
     }
 
-    /// A key is given at most once in a login (section 6.2). Some initiators introduce themselves again in the next stage: they
-    /// may, as the same to the same.
+    /// Records a key, which may occur only once per login (section 6.2). Identity keys may be repeated with
+    /// the same value, because some initiators resend them in the next stage.
     fn note_key(&mut self, key: &str, value: &str) -> Result<(), LoginStatus> {
         let identity = names::is_identity(key);
         match self.seen.get(key) {
@@ -283,7 +284,7 @@ impl Login {
         }
     }
 
-    /// What to tell of a login that ends with `status`, whoever decided that.
+    /// Builds the operator's report for a login that failed with `status`, here or in the registry.
     #[must_use]
     pub fn refused(&self, status: LoginStatus) -> Refused {
         let name = |key| self.seen.get(key).cloned().unwrap_or_default();

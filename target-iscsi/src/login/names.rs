@@ -1,4 +1,4 @@
-//! Who logs in, and to what: the keys of the first request.
+//! The identity keys of the first Login Request: initiator name, target name and session type.
 
 use std::net::SocketAddr;
 
@@ -6,10 +6,10 @@ use crate::view::{Host, Targets};
 use crate::wire::LoginStatus;
 use crate::wire::text;
 
-/// Bytes of an iSCSI name, at most (RFC 7143, section 4.2.7.1).
+/// Maximum length of an iSCSI name in bytes (RFC 7143, section 4.2.7.1).
 const NAME_BYTES_MAX: usize = 223;
 
-/// What the first request said, and what the configuration says to it.
+/// The names from the first request, and the configuration that applies to them.
 pub(super) struct Identity {
     /// The initiator's name, in lower case.
     pub initiator: String,
@@ -17,16 +17,17 @@ pub(super) struct Identity {
     pub target: Option<String>,
     pub alias: String,
     pub portal_tag: u16,
-    /// How the initiator can show who it is: one way at most for a target, any number for discovery.
+    /// The credentials with which the initiator may authenticate: at most one for a normal session, any
+    /// number for discovery.
     pub credentials: Vec<Host>,
-    /// Whether it must.
+    /// True if authentication is required.
     pub authenticates: bool,
 }
 
-/// Why a login goes no further than its first request.
+/// The reason why a login does not proceed.
 pub(super) enum Refusal {
     Status(LoginStatus),
-    /// The target is served at this address, not at the one that the initiator came to.
+    /// The target is served at this address instead of the one to which the initiator connected.
     Elsewhere(SocketAddr),
 }
 
@@ -36,12 +37,12 @@ impl From<LoginStatus> for Refusal {
     }
 }
 
-/// Keys that only [`identify`] looks at.
+/// Returns true for the keys that only [`identify`] handles.
 pub(super) fn is_identity(key: &str) -> bool {
     matches!(key, "InitiatorName" | "InitiatorAlias" | "TargetName" | "SessionType")
 }
 
-/// Reads the keys of the first request (section 6.3).
+/// Parses the keys of the first request and checks them against the configuration (section 6.3).
 pub(super) fn identify(
     pairs: &[(&str, &str)],
     targets: &Targets,
@@ -68,7 +69,7 @@ pub(super) fn identify(
             let (name, target) = targets.find(name).ok_or(LoginStatus::TargetNotFound)?;
             let rule = target.access.of(&initiator);
             if !target.is_reached_at(local) {
-                // Who may not use it is not told where it is.
+                // Do not reveal the target's address to an unauthorised initiator.
                 let elsewhere = rule.and_then(|_| targets.elsewhere(target, local));
                 return Err(elsewhere.map_or(LoginStatus::TargetNotFound.into(), Refusal::Elsewhere));
             }
@@ -83,7 +84,7 @@ pub(super) fn identify(
 }
 
 impl Identity {
-    /// What the first response tells of the target.
+    /// Appends the keys with which the first response describes the target.
     pub fn introduce(&self, out: &mut Vec<u8>) {
         if self.target.is_none() {
             return;

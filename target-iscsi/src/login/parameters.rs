@@ -4,16 +4,16 @@ use crate::limits::{BURST_BYTES_MAX, FIRST_BURST_BYTES_MAX, R2TS_MAX, RECV_SEGME
 use crate::wire::LoginStatus;
 use crate::wire::text;
 
-/// How initiator and target talk in the full feature phase. The values before any agreement are the protocol's.
+/// The operational parameters for full feature phase. The defaults are those of RFC 7143.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parameters {
-    /// Headers have a digest.
+    /// True if HeaderDigest is CRC32C.
     pub header_digest: bool,
-    /// Data have a digest.
+    /// True if DataDigest is CRC32C.
     pub data_digest: bool,
-    /// No unsolicited Data-Out.
+    /// InitialR2T: true if unsolicited Data-Out PDUs are not allowed.
     pub initial_r2t: bool,
-    /// Commands may bring data.
+    /// ImmediateData: true if a command PDU may carry data.
     pub immediate_data: bool,
     /// The initiator's MaxRecvDataSegmentLength, bytes.
     pub send_segment_bytes: u32,
@@ -27,7 +27,7 @@ pub struct Parameters {
     pub time_to_wait: u16,
     /// DefaultTime2Retain, seconds.
     pub time_to_retain: u16,
-    /// The initiator asked for values that hold for a session, not a connection.
+    /// True if the initiator negotiated any session-wide key.
     pub for_session: bool,
 }
 
@@ -49,25 +49,25 @@ impl Default for Parameters {
     }
 }
 
-/// Seconds that this target wants an initiator to wait before it comes back.
+/// The target's DefaultTime2Wait: seconds that an initiator should wait before it reconnects.
 const TIME_TO_WAIT: u32 = 2;
-/// The range of lengths of data (section 13.12 and others), bytes.
+/// The valid range of data lengths in bytes (section 13.12 and others).
 const LENGTHS: std::ops::RangeInclusive<u32> = 512..=(1 << 24) - 1;
 const REJECT: &str = "Reject";
 
 impl Parameters {
-    /// Looks through a whole text, before its keys are dealt with one by one, for what bounds the answers to others:
-    /// FirstBurstLength must not exceed MaxBurstLength (section 13.14), whichever comes first.
+    /// Applies MaxBurstLength before the other keys of a text are negotiated, because FirstBurstLength must
+    /// not exceed it (section 13.14), whichever key comes first.
     pub fn foresee(&mut self, pairs: &[(&str, &str)]) {
         let burst = pairs.iter().find(|(key, _)| *key == "MaxBurstLength");
         let bytes = burst.and_then(|(_, value)| least(value, LENGTHS, BURST_BYTES_MAX));
         self.burst_bytes = bytes.unwrap_or(self.burst_bytes);
     }
 
-    /// Deals with one key: its answer goes to `out`.
+    /// Negotiates one key and appends the response to `out`.
     ///
     /// # Errors
-    /// Where the key may not come from an initiator in login, or its value is none that can be answered.
+    /// Fails if an initiator must not send the key during login, or if a declared value is invalid.
     pub fn negotiate(
         &mut self,
         key: &str,
@@ -80,7 +80,7 @@ impl Parameters {
             self.send_segment_bytes = bytes.ok_or(LoginStatus::InitiatorError)?;
             return Ok(());
         }
-        // Answers to what this target declared.
+        // Responses to the target's own declarations.
         if matches!(value, "NotUnderstood" | "Irrelevant" | "Reject") {
             return Ok(());
         }
@@ -104,7 +104,7 @@ impl Parameters {
         Ok(())
     }
 
-    /// The answer to a key, which is in force from then on; `None` where the value is out of range.
+    /// Applies a key and returns the negotiated value, or `None` if the offered value is out of range.
     fn agree(&mut self, key: &str, value: &str) -> Option<String> {
         match key {
             "HeaderDigest" => digest(&mut self.header_digest, value),
@@ -147,13 +147,14 @@ impl Parameters {
         }
     }
 
-    /// What the target declares of itself.
+    /// Appends the target's declarative keys to `out`.
     pub fn declare(&self, out: &mut Vec<u8>) {
         text::push(out, "MaxRecvDataSegmentLength", &RECV_SEGMENT_BYTES.to_string());
     }
 
-    /// The values of a connection that takes another's place in a session with those of `session`: what holds for all of a
-    /// session is agreed on when it begins (section 13, "leading only"), unless the initiator asks for it again.
+    /// Returns the parameters for a connection that is reinstated in a session with parameters `session`.
+    /// Session-wide values are inherited (section 13, "leading only") unless the initiator negotiated them
+    /// again.
     #[must_use]
     pub fn within(self, session: &Self) -> Self {
         if self.for_session {
@@ -163,15 +164,15 @@ impl Parameters {
         Self { header_digest, data_digest, send_segment_bytes, ..*session }
     }
 
-    /// The values in force. FirstBurstLength may be above its bound still, where it was not asked for, or before
-    /// MaxBurstLength was.
+    /// Returns the effective parameters. Clamps FirstBurstLength, which can exceed MaxBurstLength if it has
+    /// its default value or was negotiated in an earlier request.
     #[must_use]
     pub fn settled(&self) -> Self {
         Self { first_burst_bytes: self.first_burst_bytes.min(self.burst_bytes), ..*self }
     }
 }
 
-/// Section 13: keys that a discovery session has no use for.
+/// Returns true for keys that are irrelevant in a discovery session (section 13).
 fn is_of_normal_sessions(key: &str) -> bool {
     matches!(
         key,
@@ -202,7 +203,7 @@ fn yes_or_no(value: bool) -> String {
     if value { "Yes" } else { "No" }.to_owned()
 }
 
-/// Takes the first of a list of digests that is known here.
+/// Selects the first supported digest in `list`.
 fn digest(on: &mut bool, list: &str) -> Option<String> {
     let chosen = list.split(',').find(|name| matches!(*name, "CRC32C" | "None"))?;
     *on = chosen == "CRC32C";

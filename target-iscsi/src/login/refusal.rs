@@ -1,19 +1,19 @@
-//! What the node tells its operator of a login that was refused. Initiators hear a status only.
+//! Reports of failed logins for the operator's log. The initiator gets only a status code.
 
 use crate::wire::LoginStatus;
 
-/// A login that was refused.
+/// A failed login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The initiator's name as it gave it, which need not be one; empty where it gave none.
+    /// The initiator name as sent, which may be invalid; empty if none was sent.
     pub initiator: String,
-    /// The target's, likewise; empty for discovery.
+    /// The target name as sent; empty for discovery.
     pub target: String,
-    /// Why, without anything secret.
+    /// The reason. It never contains a secret.
     pub why: &'static str,
 }
 
-/// A status in words.
+/// Describes a login status for the log.
 pub(super) fn why(status: LoginStatus) -> &'static str {
     match status {
         LoginStatus::Success | LoginStatus::MovedTemporarily => "it was not",

@@ -1,11 +1,11 @@
-//! The security stage: AuthMethod, and CHAP one way or both.
+//! The security negotiation stage: AuthMethod, and one-way or mutual CHAP.
 
 use super::chap::{Algorithm, CHALLENGE_BYTES_MAX, Challenge, DIGEST_BYTES_MAX, same};
 use crate::view::{Credentials, Host};
 use crate::wire::LoginStatus;
 use crate::wire::text;
 
-/// How far the initiator has shown who it is.
+/// The progress of authentication.
 ///
 /// ```text
 /// Open -> Passed                            None
@@ -19,7 +19,7 @@ enum Progress {
     Passed,
 }
 
-/// Why CHAP failed, for the operator.
+/// Reasons for an authentication failure, for the operator's log.
 pub(super) const LEFT_OUT: &str = "it did not authenticate, and the target asks for CHAP";
 const NO_WAY: &str =
     "it offers neither to go without authentication nor CHAP with a secret that is known here";
@@ -33,13 +33,13 @@ const NOT_MUTUAL: &str = "CHAP: it wants the target to authenticate, too, and th
 pub(super) struct Security {
     challenge: Challenge,
     credentials: Vec<Host>,
-    /// Without it, the initiator authenticates only if it offers nothing else.
+    /// If false, CHAP is used only if the initiator does not offer None.
     required: bool,
     progress: Progress,
     failure: Option<&'static str>,
 }
 
-/// Keys that only [`Security::step`] looks at.
+/// Returns true for the keys that only [`Security::step`] handles.
 pub(super) fn is_security(key: &str) -> bool {
     matches!(key, "AuthMethod" | "CHAP_A" | "CHAP_I" | "CHAP_C" | "CHAP_N" | "CHAP_R")
 }
@@ -49,34 +49,34 @@ impl Security {
         Self { challenge, credentials: Vec::new(), required: false, progress: Progress::Open, failure: None }
     }
 
-    /// The first request said who it is.
+    /// Sets the credentials for the initiator that the first request named, and whether CHAP is required.
     pub fn set_rules(&mut self, credentials: Vec<Host>, required: bool) {
         self.credentials = credentials;
         self.required = required;
     }
 
-    /// Whether nothing more is asked of the initiator.
+    /// Returns true if no further authentication is required.
     pub fn is_passed(&self) -> bool {
         self.progress == Progress::Passed || self.progress == Progress::Open && !self.required
     }
 
-    /// Notes why the initiator has not shown who it is.
+    /// Records the reason for an authentication failure and returns its status.
     pub fn fail(&mut self, why: &'static str) -> LoginStatus {
         self.failure = Some(why);
         LoginStatus::AuthenticationFailed
     }
 
-    /// Why it has not.
+    /// Returns the reason for the authentication failure, if any.
     pub fn failure(&self) -> Option<&'static str> {
         self.failure
     }
 
-    /// Whether the initiator has got a challenge.
+    /// Returns true if a challenge has been sent and not yet answered correctly.
     pub fn was_challenged(&self) -> bool {
         matches!(self.progress, Progress::Challenged(_))
     }
 
-    /// One request of the stage. Whether the stage may be left.
+    /// Processes one request of the security stage. Returns true if a transit is allowed.
     pub fn step(
         &mut self,
         pairs: &[(&str, &str)],
@@ -126,7 +126,7 @@ impl Security {
         self.progress = Progress::Challenged(algorithm);
     }
 
-    /// Checks the initiator's response and, where it asks for one, makes the target's.
+    /// Verifies the initiator's response and, for mutual CHAP, appends the target's response.
     fn check<'a>(
         &mut self,
         algorithm: Algorithm,

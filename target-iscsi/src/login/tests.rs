@@ -1,4 +1,4 @@
-//! Logins against an initiator made of text. Rows of the list of hostile inputs have their number in their name.
+//! Login tests with text-level requests. Tests of hostile inputs carry their row number in their name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +65,7 @@ fn login(targets: &Arc<Targets>) -> Login {
     Login::new(Arc::clone(targets), local, Challenge::draw(&Fixed))
 }
 
-/// One request; `keys` are separated by blanks.
+/// Sends one request; `keys` are separated by spaces.
 fn ask(login: &mut Login, flags: u8, keys: &str) -> Verdict {
     let text: Vec<u8> = keys.split_whitespace().flat_map(|pair| [pair.as_bytes(), b"\0"].concat()).collect();
     login.request(&header(flags), &text)
@@ -85,7 +85,7 @@ fn refused(verdict: &Verdict) -> LoginStatus {
     *status
 }
 
-/// The first two requests of CHAP; the challenge as it came.
+/// Sends the first two CHAP requests and returns the target's identifier and challenge.
 fn challenged(login: &mut Login, algorithm: Algorithm) -> (u8, Vec<u8>) {
     let first = ask(login, SECURITY, &format!("{} AuthMethod=CHAP,None", names()));
     assert_eq!(text_of(&first), "TargetPortalGroupTag=7 TargetAlias=alias AuthMethod=CHAP ");
@@ -229,7 +229,7 @@ fn who_is_known_may_authenticate_where_nobody_must() {
     let targets = targets(Access::AnyHost(Arc::new(BTreeMap::from([(INITIATOR.into(), host)]))));
     for names in [names(), format!("InitiatorName={INITIATOR} SessionType=Discovery")] {
         let offer = |method| ask(&mut login(&targets), SECURITY_ON, &format!("{names} AuthMethod={method}"));
-        assert!(text_of(&offer("CHAP,None")).contains("AuthMethod=None"), "it gets in without, if it can");
+        assert!(text_of(&offer("CHAP,None")).contains("AuthMethod=None"), "None is preferred if it is offered");
         for (secret, good) in [(SECRET, true), (b"another secret", false)] {
             let mut login = login(&targets);
             assert!(
@@ -294,7 +294,7 @@ fn i03_a_text_without_its_final_nul() {
     assert_eq!(refused(&login(&open()).request(&header(SECURITY_ON), &text)), LoginStatus::InitiatorError);
 }
 
-/// A CHAP_R for an identifier and a challenge.
+/// Computes a CHAP_R value from an identifier and a challenge.
 type Respond<'a> = dyn Fn(u8, &[u8]) -> String + 'a;
 
 #[test]
@@ -323,7 +323,7 @@ fn i04_wrong_responses() {
     }
 }
 
-/// Initiators hear one status for all of this; whoever has to find out why needs more.
+/// The initiator gets the same status for all these failures, so the log must distinguish them.
 #[test]
 fn the_operator_hears_why_chap_failed() {
     let told = |keys: &[&str]| {
@@ -342,7 +342,7 @@ fn the_operator_hears_why_chap_failed() {
     assert!(told(&[&chap, "CHAP_A=99"]).contains("no hash"));
 }
 
-/// Ends CHAP with the right response and `more`.
+/// Completes CHAP with the correct response and the additional keys `more`.
 fn finish_with(more: &str, user: &str) -> Verdict {
     let mut login = login(&with_chap());
     let (id, challenge) = challenged(&mut login, Algorithm::Md5);
@@ -419,7 +419,7 @@ fn i08a_long_requests() {
     for round in 0.. {
         let verdict = login.request(&header(0x40), &[b'x'; 8192]);
         if matches!(verdict, Verdict::Refuse(LoginStatus::InitiatorError)) {
-            assert_eq!(round, 2, "no more than 16 KiB of a text are kept");
+            assert_eq!(round, 2, "at most 16 KiB of text is buffered");
             return;
         }
     }
@@ -440,7 +440,7 @@ fn i08c_too_many_requests_and_broken_pairs() {
     assert_eq!(refused(&login(&open()).request(&header(SECURITY_ON), inside)), LoginStatus::InitiatorError);
 }
 
-/// As libiscsi does where it is given a secret and none is asked for.
+/// libiscsi repeats the names if it has a secret that the target does not request.
 #[test]
 fn the_same_names_again_are_no_harm() {
     let again = |keys: &str| {
@@ -456,7 +456,7 @@ fn the_same_names_again_are_no_harm() {
 }
 
 proptest::proptest! {
-    /// Whatever keys come in whatever stages: an open target never asks for a secret, a closed one is never passed.
+    /// No sequence of keys and stages logs in to a target that requires CHAP without the secret.
     #[test]
     fn nobody_gets_in_without_the_secret(
         requests in proptest::collection::vec((
@@ -493,11 +493,11 @@ fn who_comes_to_the_wrong_portal_is_sent_to_the_right_one() {
     let two = || vec![portal(1, "10.0.0.1:3260"), portal(2, "10.1.0.1:3260")];
     assert_eq!(at(any(), "10.1.0.1:3260", two()), Verdict::Redirect(address("10.1.0.1:3260")));
     assert!(matches!(at(any(), "10.0.0.1:3260", two()), Verdict::Answer(_)));
-    // One portal at all addresses.
+    // One portal on the wildcard address.
     let all = || vec![portal(1, "0.0.0.0:3260")];
     assert_eq!(at(any(), "10.1.0.1:3260", all()), Verdict::Redirect(address("10.1.0.1:3260")));
     assert_eq!(refused(&at(any(), "10.1.0.1:4420", all())), LoginStatus::TargetNotFound);
-    // Behind a translation of addresses: where both lead to one, a host would go round in circles.
+    // Behind NAT: if both portals advertise the same address, a redirect would loop.
     let behind = |own: &str, other: &str| {
         let mut portals = two();
         (portals[0].advertise, portals[1].advertise) = (Some(address(own)), Some(address(other)));
@@ -505,7 +505,7 @@ fn who_comes_to_the_wrong_portal_is_sent_to_the_right_one() {
     };
     assert_eq!(behind("192.0.2.1:3260", "192.0.2.2:3260"), Verdict::Redirect(address("192.0.2.2:3260")));
     assert_eq!(refused(&behind("192.0.2.1:3260", "192.0.2.1:3260")), LoginStatus::TargetNotFound);
-    // Who may not use it hears nothing of it.
+    // An unauthorised initiator is not redirected.
     let nobody = Access::Hosts(BTreeMap::new());
     assert_eq!(refused(&at(nobody, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
 }

@@ -1,4 +1,4 @@
-//! The commands of a session between the session and the volumes.
+//! Executes a session's commands on the volumes.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -19,30 +19,30 @@ use crate::scsi::units::MappedUnit;
 use crate::scsi::{Answer, Attribute, Data, Finish, Nexus, Status, Step};
 use crate::session::{Admission, Management, SENDING_BYTES_MAX, Session, TaskId};
 
-/// How an operation on a volume ends.
+/// The result of a volume operation.
 pub(super) type Ended = Result<Outcome, VolumeError>;
 /// A command of several operations.
 pub(super) type Long = Pin<Box<dyn Future<Output = Answer>>>;
 
-/// The session's commands, and what they wait for.
+/// The execution state of a session's commands.
 pub(super) struct Commands<V> {
     pub nexus: Nexus,
     pub export: Rc<Export<V>>,
-    /// Whose buffers reads take.
+    /// The buffer pool account that reads are charged to.
     holder: Holder,
-    /// Which volume the command with each number is for. Another may have its LUN when it begins.
+    /// The volume that each task addressed on arrival. The LUN may be remapped before the task starts.
     addressed: Vec<Option<VolumeId>>,
-    /// Commands to be started when there is room for what they bring, or when it is their turn; with their data, as they
+    /// Commands, with their Data-Out, that are dormant or wait for read budget; in the order in which they
     /// became ready.
     deferred: VecDeque<(TaskId, Data)>,
-    /// Bytes that the commands in execution may bring.
+    /// The total expected Data-In length of the executing commands, in bytes.
     reading_bytes: usize,
-    /// What executes in each place of the slots of operations, and of the long commands.
+    /// The command in each operation slot and, in the next field, in each slot for multi-operation commands.
     owners: Vec<Option<Owner>>,
     long_owners: Vec<Option<Owner>>,
     /// Task management functions that wait for other sessions.
     pub managing: Vec<Management>,
-    /// Changes that have not begun are held back.
+    /// Set while writes that have not started are held back.
     pub held: Option<Hold>,
     counts: IoCounts,
 }
@@ -63,7 +63,7 @@ enum Kind {
     Other,
 }
 
-/// What the commands travel by.
+/// The connection state that command execution borrows.
 pub(super) struct Link<'a, 'b, 'c, F> {
     pub session: &'a mut Session,
     pub slots: &'a mut Slots<F>,
@@ -89,21 +89,22 @@ impl<V: Volume> Commands<V> {
         }
     }
 
-    /// Ends what waits for limits and has not begun, and cuts short what takes several operations, of all units or of one.
+    /// Aborts throttled operations that have not started, multi-operation commands and foreground copies, on
+    /// the LUNs that match `concerns`.
     pub fn give_up(&self, concerns: impl Fn(u16) -> bool) {
         let issuer = Issuer { queue: Issuer::ANY_QUEUE, ..self.nexus.issuer() };
         let units = self.export.units.borrow();
         units.iter().filter(|unit| concerns(unit.lun)).for_each(|unit| self.give_up_on(unit, issuer));
     }
 
-    /// The same for one command that was aborted.
+    /// Cancels the throttled operations and remaining steps of one aborted command.
     pub fn aborted(&self, id: TaskId, session: &Session) {
-        // It may have ended meanwhile, and its number be another's.
+        // The command may have completed since, and its task number may have been reused.
         if session.halted(id).is_none() {
             return;
         }
         let issuer = Issuer { queue: id.0, ..self.nexus.issuer() };
-        // A copy may wait for the limits of another unit than the one that was asked.
+        // A copy may be throttled by the I/O limits of a unit other than the addressed one.
         self.export.units.borrow().iter().for_each(|unit| self.give_up_on(unit, issuer));
     }
 
@@ -113,7 +114,8 @@ impl<V: Volume> Commands<V> {
         self.nexus.shared().copies.abort(unit.unit.volume.id, issuer);
     }
 
-    /// Holds back what the session would change, copies in the background included, or lets it begin. Whether that is news.
+    /// Holds back or releases the session's writes, including background copies. Returns true if the state
+    /// changed.
     pub fn hold(&mut self, held: bool) -> bool {
         if held == self.held.is_some() {
             return false;
@@ -124,7 +126,7 @@ impl<V: Volume> Commands<V> {
         true
     }
 
-    /// A command arrived.
+    /// Admits a newly arrived command, and schedules it if it needs no Data-Out.
     pub fn arrive<F: Future<Output = Ended>>(
         &mut self,
         id: TaskId,
@@ -144,7 +146,7 @@ impl<V: Volume> Commands<V> {
         }
     }
 
-    /// A command has what it needs.
+    /// Starts or defers a command whose Data-Out is complete.
     pub fn ready<F: Future<Output = Ended>>(
         &mut self,
         id: TaskId,
@@ -163,23 +165,23 @@ impl<V: Volume> Commands<V> {
         }
     }
 
-    /// Whether there is room for what a command brings. It lies in buffers of the reactor that other initiators need, too,
-    /// until this one has taken it: one that is slow to take its share has no more than that.
+    /// Returns true if the command's Data-In fits the session's budget. The data occupies the reactor's
+    /// shared buffers until the initiator has read it, so a slow initiator must be limited to its share.
     fn has_room(&self, id: TaskId, session: &Session) -> bool {
         let request = session.request(id);
         let held = self.reading_bytes + session.pending_bytes();
         request.in_bytes == 0 || held == 0 || held + request.in_bytes as usize <= SENDING_BYTES_MAX
     }
 
-    /// Where the next command to be started is among the deferred. One that is ready earlier than one before it waits,
-    /// and must not keep that one from beginning.
+    /// Returns the index of the next deferred command to start. Dormant commands are skipped: one that became
+    /// ready early must not block the older command that it waits for.
     fn next_deferred(&self, session: &Session) -> Option<usize> {
         let turn = session.turn();
         let at = self.deferred.iter().position(|(id, _)| session.is_in_turn(*id, turn))?;
         self.has_room(self.deferred[at].0, session).then_some(at)
     }
 
-    /// Starts the commands whose turn it is now, as many as fit that of the connection. True if there were any.
+    /// Starts enabled deferred commands until the connection's time slice ends. Returns true on progress.
     pub fn start_deferred<F: Future<Output = Ended>>(
         &mut self,
         link: &mut Link<'_, '_, '_, F>,
@@ -198,7 +200,7 @@ impl<V: Volume> Commands<V> {
         any
     }
 
-    /// Ends the commands that wait and must not begin any more. True if there were any.
+    /// Completes deferred commands that have been aborted. Returns true if there were any.
     fn drop_halted<F>(&mut self, link: &mut Link<'_, '_, '_, F>) -> bool {
         let before = self.deferred.len();
         self.deferred.retain(|(id, _)| match link.session.halted(*id) {
@@ -247,7 +249,7 @@ impl<V: Volume> Commands<V> {
                 let owner = Owner { id, finish: Some(finish), kind, counter, began };
                 let future = execute(&volume, issuer, operation);
                 let Ok(slot) = link.slots.insert(future) else {
-                    unreachable!("there are as many slots as tasks")
+                    unreachable!("there is a slot for every task")
                 };
                 put(&mut self.owners, slot, owner);
                 if let Poll::Ready(ended) = link.slots.poll_one(slot, link.cx) {
@@ -256,7 +258,7 @@ impl<V: Volume> Commands<V> {
             }
             Step::Long(future) => {
                 let Ok(slot) = link.longs.insert(future) else {
-                    unreachable!("there are as many slots as tasks")
+                    unreachable!("there is a slot for every task")
                 };
                 let owner = Owner { id, finish: None, kind: Kind::Other, counter, began };
                 put(&mut self.long_owners, slot, owner);
@@ -267,7 +269,7 @@ impl<V: Volume> Commands<V> {
         }
     }
 
-    /// Takes what the volumes have finished, as much as fits the turn.
+    /// Processes completed volume operations until the time slice ends.
     pub fn poll_ended<F: Future<Output = Ended>>(&mut self, link: &mut Link<'_, '_, '_, F>, turn: &mut Turn) {
         while !turn.is_over()
             && let Poll::Ready(Some((slot, ended))) = link.slots.poll_next(link.cx)
@@ -287,7 +289,7 @@ impl<V: Volume> Commands<V> {
 
     fn operation_ended<F>(&mut self, slot: SlotId, ended: Ended, link: &mut Link<'_, '_, '_, F>) {
         let mut owner = take(&mut self.owners, slot);
-        let finish = owner.finish.take().expect("an operation has what makes its answer");
+        let finish = owner.finish.take().expect("every operation has a Finish");
         self.end(owner, finish.answer(ended), link);
     }
 
@@ -326,7 +328,7 @@ impl<V: Volume> Commands<V> {
         }
     }
 
-    /// Writes the counts of this turn where they are summed.
+    /// Adds the counts of this time slice to the reactor's statistics.
     pub fn flush_counts(&mut self, stats: &IoStats) {
         let counts = std::mem::take(&mut self.counts);
         if counts != IoCounts::default() {
@@ -351,5 +353,5 @@ fn put(owners: &mut Vec<Option<Owner>>, slot: SlotId, owner: Owner) {
 }
 
 fn take(owners: &mut [Option<Owner>], slot: SlotId) -> Owner {
-    owners[slot.index()].take().expect("what ends has begun")
+    owners[slot.index()].take().expect("a completed slot has an owner")
 }

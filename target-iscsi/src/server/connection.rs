@@ -1,5 +1,5 @@
-//! One connection: a task that turns received bytes into commands, commands into operations, and results into bytes to
-//! send; as much as there is by each system call.
+//! The task that serves one connection. It turns received bytes into commands, commands into volume
+//! operations, and results into bytes to send, batching as much as possible per system call.
 
 use std::future::{Future, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
@@ -32,23 +32,23 @@ use crate::wire::LoginStatus;
 use crate::wire::request::function;
 use crate::wire::response::TmfStatus;
 
-/// How long an initiator may take to close after it was told why.
+/// Timeout for the initiator to close the connection after the target's final PDU.
 const LINGER: Duration = Duration::from_secs(5);
-/// Receives of one turn while lingering.
+/// Maximum receives per poll while lingering.
 const LINGER_RECEIVES: usize = 16;
-/// How long initiators may take to log out when the node is about to stop, seconds.
+/// Time for initiators to log out when the node shuts down, in seconds.
 const DRAIN_SECONDS: u16 = 2;
 
-/// How far the connection has come.
+/// The stage of a connection.
 enum Stage<V> {
     Fresh,
-    /// The registry decides.
+    /// Waiting for the registry's decision.
     Registering(Box<Established>),
     Discovery,
     Normal(Box<Commands<V>>),
 }
 
-/// A future kept over many turns.
+/// A future that is stored across polls.
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 struct Connection<E: Env, V: Volume, M, X> {
@@ -59,16 +59,16 @@ struct Connection<E: Env, V: Volume, M, X> {
     inbox: Rc<Inbox>,
     stage: Stage<V>,
     ticket: Ticket,
-    /// By when the initiator must have logged out.
+    /// The deadline for the initiator to log out during shutdown.
     drain_by: Option<Instant>,
     why: Option<Closed>,
     timer: Option<(Instant, Boxed<()>)>,
-    /// A buffer that is waited for: how large, and for whom.
+    /// The pending buffer allocation, with its size and pool account.
     buffer: Option<((usize, Holder), Boxed<BufMut>)>,
     seat: Seat,
 }
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes.
 pub(super) async fn serve<E, V, M, X>(
     server: Server<E, V, M, X>,
     stream: E::Stream,
@@ -115,16 +115,17 @@ pub(super) async fn serve<E, V, M, X>(
     let ended = match stage {
         Stage::Normal(commands) => {
             commands.give_up(|_| true);
-            // Volumes that it has no more are among those that this is for.
+            // The hold also covers volumes that have since been removed from the target.
             commands.held.iter().for_each(Hold::end);
             Some((commands.nexus, commands.export, commands.held))
         }
         _ => None,
     };
     let refuses_at = session.refuses_at();
-    // Replies that nobody will read, and data that came for nothing, have the buffers that operations wait for.
+    // Release unsent replies and unused Data-Out first: operations in flight may be waiting for these
+    // buffers.
     drop((session, buffer));
-    // A session that takes this one's place must find nothing of it under way.
+    // Drain all operations, so that a session that reinstates this one finds none in flight.
     poll_fn(|cx| {
         while let Poll::Ready(Some(_)) = slots.poll_next(cx) {}
         while let Poll::Ready(Some(_)) = longs.poll_next(cx) {}
@@ -147,15 +148,16 @@ pub(super) async fn serve<E, V, M, X>(
     }
     drop(stream);
     if let Some(then) = refuses_at {
-        // Who does not wait for the answer to a guess may not make the next one any sooner.
+        // Keep the ticket for the whole failure delay, so that disconnecting early does not speed up
+        // guessing.
         server.inner.env.sleep_until(then).await;
     }
     drop(ticket);
     server.forget(id);
 }
 
-/// Reads and forgets what an initiator still sends, until it closes. To close at once would make the kernel answer those
-/// bytes with a reset, and the initiator would lose the last thing it was told.
+/// Discards incoming data until the initiator closes. After an immediate close, the kernel would respond to
+/// that data with a reset, and the initiator could lose the target's final PDU.
 async fn linger<E: Env>(env: &E, stream: &E::Stream) {
     let mut timer = std::pin::pin!(env.sleep_until(env.now().plus(LINGER)));
     let mut scratch = [0; 2048];
@@ -180,7 +182,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Does what there is to do; ready when the connection is over.
+    /// Runs one time slice of the connection. Returns `Ready` once the connection has closed.
     fn turn<F: Future<Output = Ended>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -210,13 +212,13 @@ where
             let left = self.session.pending_bytes();
             if alive && stopped && left <= SENDING_BYTES_MAX {
                 if left > turn.batch_bytes {
-                    // The socket takes no more for now: that keeps nothing else waiting.
+                    // The socket is full. That must not block other work.
                     turn.batch_bytes = SENDING_BYTES_MAX;
                 }
                 continue;
             }
             if alive && turn.is_over() {
-                // The next turn goes on here, and sends what is left with what comes to it.
+                // The next time slice resumes here and batches the unsent output with new replies.
                 self.server.inner.env.step_back(cx);
                 break;
             }
@@ -229,7 +231,8 @@ where
             }
             match self.receive(cx, now, &mut turn) {
                 Poll::Ready(more) => alive = more,
-                // A command that ended in this round may have been the last that another session's function waits for.
+                // A command that completed in this iteration may be the last one that another session's
+                // function waits for.
                 Poll::Pending
                     if self.session.has_events() && turn.takes_more(self.session.pending_bytes()) => {}
                 Poll::Pending => break,
@@ -240,8 +243,9 @@ where
         self.poll_timer(cx, now)
     }
 
-    /// Sees to it that changes that wait for limits do not begin while the initiator is silent: it may have sent them by another path
-    /// meanwhile, and have written more there. One that is there answers a ping, and they go on.
+    /// Holds back throttled writes while the initiator is unresponsive: it may have retried them on another
+    /// path and then overwritten the same blocks. A live initiator responds to the ping, which releases the
+    /// writes.
     fn follow_initiator(&mut self, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
         let works = || self.session.outstanding() > 0 || commands.nexus.shared().copies.counts().0 > 0;
@@ -262,7 +266,7 @@ where
         }
     }
 
-    /// Starts the commands that waited for room or for their turn. True if there were any.
+    /// Starts deferred commands that can now run. Returns true on progress.
     fn start_deferred<F: Future<Output = Ended>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -277,7 +281,7 @@ where
         commands.start_deferred(&mut Link { session, slots, longs, cx, now }, execute, turn)
     }
 
-    /// Receives once. False when the connection broke.
+    /// Receives once. Returns false if the connection has failed.
     fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> Poll<bool> {
         if self.session.is_congested() {
             return Poll::Pending;
@@ -299,7 +303,7 @@ where
         }
     }
 
-    /// Sends all that the socket takes. False when the connection broke.
+    /// Sends until the socket is full. Returns false if the connection has failed.
     fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> bool {
         while self.session.has_output() {
             let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
@@ -366,13 +370,13 @@ where
                     self.why = Some(why);
                 }
                 (Event::Command(_) | Event::Data(..) | Event::Aborted(_) | Event::Manage(_), _) => {
-                    unreachable!("a session takes commands when it is established")
+                    unreachable!("commands arrive only in an established normal session")
                 }
             }
         }
     }
 
-    /// A task management function that concerns more than this session.
+    /// Starts a task management function that may affect other sessions.
     fn manage(&mut self, what: Management, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
         let of_target = matches!(what.function, function::TARGET_WARM_RESET | function::TARGET_COLD_RESET);
@@ -388,7 +392,8 @@ where
         self.server.request(self.id, Request::Quiet { tag: what.tag, lun });
     }
 
-    /// No command of another session is in execution that came before the function.
+    /// Continues a function once all earlier commands of other sessions have finished: stops copies and
+    /// releases RESERVE reservations if it is a reset.
     fn all_quiet(&mut self, tag: u32, now: Instant) {
         let Stage::Normal(commands) = &self.stage else { return };
         let Some(what) = commands.managing.iter().find(|what| what.tag == tag) else { return };
@@ -412,7 +417,8 @@ where
         });
     }
 
-    /// Copies have ended and reservations are reset, where they were to be: all are told, and the function is answered.
+    /// Completes a function after any copies have stopped and reservations have been released: raises the
+    /// unit attentions and sends the response.
     fn managed(&mut self, tag: u32, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
         let Some(at) = commands.managing.iter().position(|what| what.tag == tag) else { return };
@@ -501,7 +507,7 @@ where
         Ok(Commands::new(nexus, export, Holder::at(self.stream.peer_addr().ip())))
     }
 
-    /// Waits for the buffer that the session wants. True when it got one.
+    /// Polls the buffer allocation that the session is waiting for. Returns true if a buffer was supplied.
     fn poll_buffer(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         let mut given = false;
         while let Some(len) = self.session.wants_buffer() {
@@ -544,7 +550,7 @@ where
             }
             self.session.handle_timeout(now);
             self.follow_initiator(now);
-            // What came of it is dealt with by another turn.
+            // The next time slice handles the effects of the timeout.
             if self.session.is_over() || self.session.has_output() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;

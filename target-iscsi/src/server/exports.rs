@@ -1,4 +1,4 @@
-//! What a reactor serves: the logical units of each target, and what was done to their volumes.
+//! The logical units that a reactor serves for each target, and the I/O counters of their volumes.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,10 +24,10 @@ pub struct Exports<V> {
     counts: RefCell<BTreeMap<VolumeId, Counter>>,
 }
 
-/// The counts of one volume.
+/// The I/O counters of one volume.
 pub type Counter = Rc<VolumeCounter>;
 
-/// One target. Sessions keep a reference; the contents follow the configuration.
+/// One target. Sessions hold a reference; configuration changes update it in place.
 pub struct Export<V> {
     /// Its logical units.
     pub units: RefCell<Units<V>>,
@@ -35,14 +35,14 @@ pub struct Export<V> {
 }
 
 impl<V> Export<V> {
-    /// The counts of the volume behind a LUN of eight bytes.
+    /// Returns the I/O counters of the volume at an 8-byte LUN.
     pub fn counter(&self, lun: u64) -> Option<Counter> {
         self.counts.borrow().get(&lun::decode(lun)?).cloned()
     }
 }
 
 impl<V: Volume> Exports<V> {
-    /// Nothing yet.
+    /// Creates an empty set of targets.
     #[must_use]
     pub fn new(shared: Arc<Shared>, world: World) -> Self {
         Self {
@@ -55,29 +55,30 @@ impl<V: Volume> Exports<V> {
         }
     }
 
-    /// Whom SET TARGET PORT GROUPS asks, of targets that come from now on.
+    /// Sets the SET TARGET PORT GROUPS callback for targets created from now on.
     pub fn on_change_group(&self, ask: ChangeGroup) {
         self.change_group.replace(Some(ask));
     }
 
-    /// What all reactors share.
+    /// Returns the SCSI state that all reactors share.
     #[must_use]
     pub fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 
-    /// The configuration in force.
+    /// Returns the current configuration.
     #[must_use]
     pub fn targets(&self) -> Arc<Targets> {
         Arc::clone(&self.targets.borrow())
     }
 
-    /// Follows the configuration. `open` gives this reactor's handle of a volume; a unit whose volume it does not have
-    /// is left out.
+    /// Applies a configuration. `open` returns this reactor's handle for a volume; units for which it returns
+    /// `None` are omitted.
     pub fn update(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         let portals: Arc<[Portal]> = targets.portals.clone().into();
         let mut by_name = self.by_name.borrow_mut();
-        // A target that is gone keeps its units until its sessions have ended: what they reserved must be released.
+        // A removed target keeps its units until its sessions have ended, so that their reservations can be
+        // released.
         by_name.retain(|name, _| targets.targets.contains_key(name));
         for (name, target) in &targets.targets {
             let shared_target = Arc::new(target.clone());
@@ -104,19 +105,19 @@ impl<V: Volume> Exports<V> {
         self.shared.announce(targets);
     }
 
-    /// The target of this name, in lower case.
+    /// Returns the target with the lower-case name `name`.
     #[must_use]
     pub fn target(&self, name: &str) -> Option<Rc<Export<V>>> {
         self.by_name.borrow().get(name).cloned()
     }
 
-    /// What was done to each volume through this reactor's sessions.
+    /// Returns the per-volume I/O counts of this reactor's sessions.
     #[must_use]
     pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
         self.counts.borrow().iter().map(|(&id, counts)| (id, counts.get())).collect()
     }
 
-    /// Drops the counts of a volume that is gone.
+    /// Drops the counters of a deleted volume.
     pub fn forget(&self, volume: VolumeId) {
         self.counts.borrow_mut().remove(&volume);
     }

@@ -1,4 +1,4 @@
-//! What reactors tell each other.
+//! Messages between reactors.
 
 use std::collections::BTreeSet;
 
@@ -9,88 +9,88 @@ use crate::login::Established;
 use crate::login::parameters::Parameters;
 use crate::wire::LoginStatus;
 
-/// A connection of the node: its reactor, and its number there.
+/// Identifies a connection within the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
-    /// Where it is.
+    /// The reactor that serves the connection.
     pub reactor: ReactorId,
-    /// Its number there, never reused.
+    /// The connection's number on that reactor; never reused.
     pub number: u64,
 }
 
 /// A message between two reactors; `A` is an accepted connection.
 pub enum Message<A> {
-    /// to any reactor: a connection to serve
+    /// Hands a connection to the reactor that will serve it.
     Adopt {
-        /// the connection
+        /// The accepted connection.
         accepted: A,
-        /// its share of the limits
+        /// Its share of the connection limits.
         ticket: Ticket,
     },
-    /// to the reactor of the registry
+    /// A request to the registry's reactor.
     Request(ConnectionId, Request),
-    /// to a connection's reactor, by the connection's number there
+    /// A reply to a connection's reactor, addressed by connection number.
     Reply(u64, Reply),
 }
 
-/// What a connection asks of the registry of sessions.
+/// A request from a connection to the session registry.
 #[derive(Debug)]
 pub enum Request {
-    /// register a session; once
+    /// Registers a session. Sent at most once per connection.
     Register(Box<Established>),
-    /// the connection has ended, and nothing of it takes effect any more
+    /// The connection has closed and none of its operations can still take effect.
     Gone,
-    /// the other sessions that reach the same volumes, by whichever target, are to have no command in execution that
-    /// came before
+    /// Quiesces all other sessions that reach the same volumes, through any target: their earlier commands
+    /// must finish or be aborted.
     Quiet {
-        /// the task management function's tag
+        /// The tag of the task management function.
         tag: u32,
-        /// on which logical unit of this session's target; all of them without
+        /// The LUN in this session's target; `None` for all LUNs.
         lun: Option<u16>,
     },
-    /// all sessions of the target are to end, this one included
+    /// Ends all sessions of the target, including this one.
     EndAll,
-    /// what [`Reply::Quiet`] asked for is done
+    /// The [`Reply::Quiesce`] with this job number has completed.
     IsQuiet(u64),
 }
 
-/// What the registry, or the server, tells a connection.
+/// A message from the registry or the server to a connection.
 #[derive(Debug)]
 pub enum Reply {
-    /// the session is registered, or not
+    /// The result of registering the session.
     Registered(Result<Granted, LoginStatus>),
-    /// commands on some logical units, or on all, are to end; say so as this job
+    /// Quiesce the commands on some or all logical units, then send [`Request::Quiesced`].
     Quiet {
-        /// the job
+        /// The job number to report.
         job: u64,
-        /// the logical units of this session's target; all of them without
+        /// The LUNs in this session's target; `None` for all LUNs.
         luns: Option<BTreeSet<u16>>,
     },
-    /// the other sessions are quiet
+    /// All other sessions have been quiesced.
     AllQuiet {
-        /// the task management function's tag
+        /// The tag of the task management function.
         tag: u32,
     },
-    /// the logical units are reset
+    /// The logical units have been reset.
     WasReset {
-        /// the task management function's tag
+        /// The tag of the task management function.
         tag: u32,
     },
-    /// the session must end
+    /// The session must end.
     End,
-    /// there is a new configuration
+    /// The configuration has changed.
     Configured,
-    /// the node is about to stop
+    /// The node is shutting down.
     Drain,
 }
 
 /// A registered session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
-    /// Its number for the initiator, never 0.
+    /// The TSIH; never 0.
     pub tsih: u16,
-    /// Its number in the node's life, never 0.
+    /// The session number, unique for the lifetime of the node; never 0.
     pub session: u64,
-    /// How the two will talk: a connection that takes another's place keeps what holds for the session.
+    /// The effective parameters. A reinstated connection inherits the session-wide values.
     pub parameters: Parameters,
 }

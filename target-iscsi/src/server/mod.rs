@@ -1,9 +1,9 @@
-//! The glue between the sans-IO parts and the environment: it moves bytes and messages, and decides nothing.
+//! Connects the sans-IO parts to the environment. It moves bytes and messages and contains no protocol logic.
 //!
-//! One [`Server`] per reactor. Connections are accepted on one reactor and spread over all in turn. The [`Registry`] of
-//! sessions lives on one reactor; connections reach it by messages, at login and logout, for task management, and when
-//! the configuration changes. A connection is one task that owns its socket, its [`Session`](crate::session::Session)
-//! and the operations it has in flight.
+//! There is one [`Server`] per reactor. One reactor accepts connections and distributes them round-robin. The
+//! session [`Registry`] is owned by one reactor; connections exchange messages with it at login and logout,
+//! for task management, and on configuration changes. Each connection is one task that owns its socket, its
+//! [`Session`](crate::session::Session) and its operations in flight.
 
 pub mod admission;
 mod commands;
@@ -47,9 +47,9 @@ use stats::IoStats;
 /// How long the acceptor waits when the process is out of descriptors.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// The target on one reactor. Cloning shares it.
+/// The iSCSI target on one reactor. Clones share the same state.
 ///
-/// `M` is the node's message type, of which the target's messages are a part; `X` the mesh that carries it.
+/// `M` is the node's message type, which includes the target's messages; `X` is the mesh that carries it.
 pub struct Server<E: Env, V: Volume, M, X> {
     inner: Rc<Inner<E, V, M, X>>,
 }
@@ -79,7 +79,7 @@ struct Inner<E: Env, V: Volume, M, X> {
 
 type Accepted<E> = <E as Net>::Accepted;
 
-/// What a connection is told, until it listens.
+/// The queue of replies for a connection.
 #[derive(Default)]
 struct Inbox {
     replies: RefCell<VecDeque<Reply>>,
@@ -113,9 +113,9 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// The target on the reactor of `env`. The registry of sessions lives on the reactor `registry_at`. `shared` is one
-    /// for all reactors of the node; sessions are numbered from `first_session`, which must be above all numbers of
-    /// earlier lives of the node.
+    /// Creates the target on the reactor of `env`. Reactor `registry_at` owns the session registry. All
+    /// reactors of the node must use the same `shared`. Session numbers start at `first_session`, which must
+    /// exceed all numbers used before the node's last restart.
     pub fn new(
         env: E,
         mesh: X,
@@ -149,29 +149,29 @@ where
         }
     }
 
-    /// Counters of the I/O of this reactor.
+    /// Returns this reactor's I/O counters.
     #[must_use]
     pub fn stats(&self) -> Arc<IoStats> {
         Arc::clone(&self.inner.stats)
     }
 
-    /// Says whom SET TARGET PORT GROUPS asks for other states; to be called before there are targets. Without it, only the
-    /// states in force can be set.
+    /// Sets the callback with which SET TARGET PORT GROUPS requests state changes. Call this before any
+    /// target exists. Without it, only the current states can be requested.
     pub fn on_change_group(&self, ask: ChangeGroup) {
         self.inner.exports.on_change_group(ask);
     }
 
-    /// Has the connections from now on take turns with those of others that were told of the same.
+    /// Makes new connections share time slices with all other connections that use `turns`.
     pub fn share_turns(&self, turns: &Turns) {
         self.inner.turns.replace(turns.clone());
     }
 
-    /// Says who is told of logins that are refused on this reactor.
+    /// Sets the callback for failed logins on this reactor.
     pub fn on_refused(&self, told: OnRefused) {
         self.inner.on_refused.set(told);
     }
 
-    /// Follows the configuration; `open` gives this reactor's handle of a volume.
+    /// Applies a configuration. `open` returns this reactor's handle for a volume.
     pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         self.inner.exports.update(targets, open);
         if let Some(registry) = &self.inner.registry {
@@ -181,33 +181,33 @@ where
         self.tell_all(|| Reply::Configured);
     }
 
-    /// The sessions of the node, where the registry is here.
+    /// Returns the node's sessions if this reactor owns the registry, else an empty list.
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionReport> {
         self.inner.registry.as_ref().map(|registry| registry.borrow().report()).unwrap_or_default()
     }
 
-    /// What was done to each volume through this reactor's sessions.
+    /// Returns the per-volume I/O counts of this reactor's sessions.
     #[must_use]
     pub fn volume_counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
         self.inner.exports.counts()
     }
 
-    /// A volume was deleted, and no target exports it any more: what was counted of it goes, too.
+    /// Drops the counters of a deleted volume that no target exports any more.
     pub fn forget_volume(&self, volume: VolumeId) {
         self.inner.exports.forget(volume);
     }
 
-    /// How many connections this reactor serves.
+    /// Returns the number of connections that this reactor serves.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.inner.connections.borrow().len()
     }
 
-    /// Listens at `address` and starts to accept.
+    /// Listens at `address` and starts accepting connections. Returns the bound address.
     ///
     /// # Errors
-    /// When the address is not to be had.
+    /// Fails if the address cannot be bound.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, NetError> {
         let listener = self.inner.env.listen(address)?;
         let address = listener.local_addr();
@@ -215,8 +215,8 @@ where
         Ok(address)
     }
 
-    /// Stops accepting, asks initiators to log out, and closes every connection here soon: once what it has in flight is
-    /// done.
+    /// Stops accepting and asks initiators to log out. Each connection on this reactor closes once its
+    /// operations in flight have completed.
     pub fn drain(&self) {
         self.inner.draining.set(true);
         self.tell_all(|| Reply::Drain);
@@ -228,7 +228,7 @@ where
         }
     }
 
-    /// Takes a message that the mesh brought for the target.
+    /// Handles a message that the mesh delivered for the target.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
         match message {
             Message::Adopt { accepted, ticket } => self.adopt(accepted, ticket),
@@ -255,7 +255,8 @@ where
         }
     }
 
-    /// Gives an accepted connection to the next reactor in turn, or drops it where the limits forbid it.
+    /// Assigns an accepted connection to the next reactor round-robin, or drops it if a limit has been
+    /// reached.
     fn place(&self, accepted: Accepted<E>, peer: SocketAddr, at: SocketAddr) {
         let address: IpAddr = peer.ip().to_canonical();
         let Some(ticket) = self.inner.admission.borrow_mut().admit(address) else {
@@ -292,7 +293,7 @@ where
         self.inner.connections.borrow_mut().remove(&id.number);
     }
 
-    /// Asks the registry.
+    /// Sends a request to the registry.
     fn request(&self, from: ConnectionId, request: Request) {
         match &self.inner.registry {
             Some(registry) => {
@@ -303,7 +304,7 @@ where
         }
     }
 
-    /// Tells connections what the registry has for them.
+    /// Delivers the registry's pending replies to their connections.
     fn carry_out(&self) {
         let Some(registry) = &self.inner.registry else { return };
         while let Some((to, reply)) = registry.borrow_mut().poll_effect() {

@@ -1,5 +1,5 @@
-//! Messages to other reactors that must neither be lost nor overtake each other: what a full link does not take
-//! waits here. It is bounded by what may be outstanding: a few messages per connection and command.
+//! Reliable, ordered delivery of messages to other reactors. Messages queue here while a link is full. The
+//! queue is bounded by the work outstanding: a few messages per connection and command.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::spawn::Spawn;
 
-/// See the module. Cloning shares it.
+/// The queue of outgoing messages. Clones share the same state.
 pub struct Outbox<M, X> {
     inner: Rc<Inner<M, X>>,
 }
@@ -28,7 +28,7 @@ impl<M, X> Clone for Outbox<M, X> {
 }
 
 impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
-    /// An outbox over `mesh`, and a task that empties it.
+    /// Creates an outbox for `mesh` and spawns the task that drains it.
     pub fn new(mesh: X, spawn: &impl Spawn) -> Self {
         let waiting = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
         let inner = Rc::new(Inner { mesh, waiting: RefCell::new(waiting), pump: RefCell::new(None) });
@@ -37,12 +37,12 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
         outbox
     }
 
-    /// The reactor this is on.
+    /// Returns the current reactor.
     pub fn here(&self) -> ReactorId {
         self.inner.mesh.here()
     }
 
-    /// How many reactors there are.
+    /// Returns the number of reactors.
     pub fn reactors(&self) -> u16 {
         self.inner.mesh.reactors()
     }

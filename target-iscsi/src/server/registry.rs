@@ -1,6 +1,6 @@
-//! All sessions of the node: who may begin one, which one another replaces, and whom a reset concerns. It lives on one
-//! reactor, is told of logins, logouts, task management and configuration, and never of I/O. Sans-IO: what is to be
-//! told to connections is polled.
+//! The registry of the node's sessions. It decides admission, session reinstatement, and which sessions a
+//! reset affects. One reactor owns it. It sees logins, logouts, task management and configuration changes,
+//! but never I/O. It is sans-IO: the caller polls for replies to connections.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -24,35 +24,36 @@ pub struct SessionReport {
     pub target: Option<String>,
     /// The initiator's name in lower case.
     pub initiator: String,
-    /// Its part of the session's identifier.
+    /// The initiator's part of the session identifier.
     pub isid: Isid,
-    /// The target's part.
+    /// The target's part of the session identifier.
     pub tsih: u16,
-    /// The tag of the portal group it came to.
+    /// The tag of the portal group through which the session logged in.
     pub portal: u16,
-    /// Since when it is there.
+    /// The time of the login.
     pub since: Instant,
 }
 
 struct Entry {
     report: SessionReport,
-    /// The number of its connection, and what was agreed on.
+    /// The connection ID.
     cid: u16,
     parameters: Parameters,
-    /// The address it came to.
+    /// The local address to which the initiator connected.
     local: SocketAddr,
-    /// It has been told to end.
+    /// True once [`Reply::End`] has been sent.
     ending: bool,
 }
 
 impl Entry {
-    /// Whether a login of these names takes this session's place (RFC 7143, section 6.3.5).
+    /// Returns true if login `other` reinstates this session (RFC 7143, section 6.3.5).
     fn is_replaced_by(&self, other: &Established) -> bool {
         self.is_of(other) && self.report.portal == other.portal_tag
     }
 
-    /// Whether it must be over before that login succeeds: as one whose place is taken, or one that was sent to another
-    /// portal. What is under way on it would else take effect after what the new one does.
+    /// Returns true if this session must end before login `other` succeeds, because it is being reinstated or
+    /// is already ending, as after a move to another portal. Otherwise its commands in flight could take
+    /// effect after those of the new session.
     fn holds_up(&self, other: &Established) -> bool {
         self.is_of(other) && (self.ending || self.report.portal == other.portal_tag)
     }
@@ -72,13 +73,13 @@ struct Job {
     waits_for: BTreeSet<ConnectionId>,
 }
 
-/// See the module.
+/// The sessions of a node; see the module documentation.
 pub struct Registry {
     targets: Arc<Targets>,
     sessions_max: u32,
     per_initiator_max: u32,
     sessions: BTreeMap<ConnectionId, Entry>,
-    /// Logins that wait for the session whose place they take to end.
+    /// Logins that wait for the session that they reinstate to end.
     pending: Vec<(ConnectionId, Box<Established>)>,
     jobs: BTreeMap<u64, Job>,
     next_job: u64,
@@ -88,7 +89,8 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// No sessions yet; they are numbered from `first_session`, which must be above all numbers of earlier lives.
+    /// Creates an empty registry. Session numbers start at `first_session`, which must exceed all numbers
+    /// used before the node's last restart.
     #[must_use]
     pub fn new(limits: &Limits, first_session: u64) -> Self {
         Self {
@@ -105,8 +107,8 @@ impl Registry {
         }
     }
 
-    /// Follows the configuration: sessions end whose target is gone, or that may not use it any more, or not where they
-    /// are. These find the way by their next login.
+    /// Applies a configuration. Ends sessions whose target was removed, whose initiator lost access, or whose
+    /// portal no longer serves the target. In the last case, the next login is redirected.
     pub fn set_targets(&mut self, targets: Arc<Targets>) {
         for (&connection, entry) in &mut self.sessions {
             let report = &entry.report;
@@ -122,18 +124,18 @@ impl Registry {
         self.targets = targets;
     }
 
-    /// The next thing to tell a connection.
+    /// Returns the next reply to deliver to a connection.
     pub fn poll_effect(&mut self) -> Option<(ConnectionId, Reply)> {
         self.effects.pop_front()
     }
 
-    /// The sessions now.
+    /// Returns the current sessions.
     #[must_use]
     pub fn report(&self) -> Vec<SessionReport> {
         self.sessions.values().map(|entry| entry.report.clone()).collect()
     }
 
-    /// A connection asks something.
+    /// Handles a request from a connection.
     pub fn request(&mut self, from: ConnectionId, request: Request, now: Instant) {
         match request {
             Request::Register(established) => self.register(from, established, now),
@@ -148,7 +150,7 @@ impl Registry {
 
     fn register(&mut self, from: ConnectionId, mut established: Box<Established>, now: Instant) {
         let answer = self.rejoin(&mut established).and_then(|()| self.admit(&established)).map(|()| {
-            // A login that waits for the same place has been given up by its initiator, or will be.
+            // The initiator has abandoned, or will abandon, an earlier pending login for the same session.
             let same = |(_, other): &(ConnectionId, Box<Established>)| {
                 (&other.target, &other.initiator, other.isid, other.portal_tag)
                     == (&established.target, &established.initiator, established.isid, established.portal_tag)
@@ -180,8 +182,8 @@ impl Registry {
         self.effects.push_back((connection, Reply::Registered(Err(status))));
     }
 
-    /// A login that names a session is of a connection that takes the place of the session's own (section 6.3.4). There is
-    /// only one, so it must have that one's number. Commands of the old connection end as if the session did.
+    /// Validates connection reinstatement: a login with a non-zero TSIH (section 6.3.4). A session has only
+    /// one connection, so the CID must match. The old connection's commands end as if the session had ended.
     fn rejoin(&self, established: &mut Established) -> Result<(), LoginStatus> {
         if established.tsih == 0 {
             return Ok(());
@@ -202,7 +204,7 @@ impl Registry {
         }
         let target = established.target.as_ref().and_then(|name| self.targets.targets.get(name));
         if target.is_some_and(|target| !target.is_reached_at(established.local)) {
-            // The next try is sent to where it is served now.
+            // The retry will be redirected to the target's new portal.
             return Err(LoginStatus::ServiceUnavailable);
         }
         let others = self.sessions.values().filter(|entry| !entry.is_replaced_by(established));
@@ -214,7 +216,7 @@ impl Registry {
         }
         let full = all >= self.sessions_max
             || own >= self.per_initiator_max
-            // Anybody may discover, under any name: that must not keep initiators from their volumes.
+            // Any peer can open discovery sessions under any name. They must not crowd out normal sessions.
             || established.target.is_none() && discovery >= self.sessions_max.div_ceil(2);
         if full { Err(LoginStatus::OutOfResources) } else { Ok(()) }
     }
@@ -283,9 +285,9 @@ impl Registry {
         self.finish_jobs();
     }
 
-    /// By which targets, and under which numbers, the volume is reached that `target` has as `lun`, or any that it has. A
-    /// logical unit is a volume: what was written to it by another target would take effect after its reset. All of
-    /// `target` itself is concerned without `lun`.
+    /// Returns the targets and LUNs that export the volume at `lun` of `target`, or any of its volumes if
+    /// `lun` is `None`. A logical unit is a volume, so a write through another target could otherwise take
+    /// effect after the reset. `None` in the result means all LUNs.
     fn sharing(&self, target: &str, lun: Option<u16>) -> BTreeMap<String, Option<BTreeSet<u16>>> {
         let targets = &self.targets.targets;
         let units = targets.get(target).into_iter().flat_map(|target| &target.units);
@@ -301,12 +303,12 @@ impl Registry {
             })
             .filter(|(_, luns)| luns.as_ref().is_some_and(|luns| !luns.is_empty()))
             .collect();
-        // Whether or not the configuration still has it.
+        // Include `target` even if it has been removed from the configuration.
         sharing.insert(target.to_owned(), lun.map(|lun| BTreeSet::from([lun])));
         sharing
     }
 
-    /// A session has done its part in some jobs.
+    /// Records that a session has quiesced for the jobs that match `which`.
     fn is_quiet(&mut self, connection: ConnectionId, which: impl Fn(u64) -> bool) {
         for (_, job) in self.jobs.iter_mut().filter(|(number, _)| which(**number)) {
             job.waits_for.remove(&connection);

@@ -1,8 +1,8 @@
-//! Counters of a reactor's I/O: written by the reactor once per batch, read by whoever makes metrics.
+//! I/O counters of a reactor. The reactor updates them once per batch; the metrics exporter reads them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Sums since the start.
+/// Totals since startup.
 #[derive(Debug, Default)]
 pub struct IoStats {
     reads: AtomicU64,
@@ -19,7 +19,7 @@ pub struct IoStats {
     sent_pdus: AtomicU64,
 }
 
-/// The counters at one moment, or the counts of one batch.
+/// A snapshot of the counters, or the counts of one batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IoCounts {
     /// Read commands completed.
@@ -30,7 +30,7 @@ pub struct IoCounts {
     pub others: u64,
     /// Bytes sent to initiators by reads.
     pub read_bytes: u64,
-    /// Bytes taken from initiators by writes.
+    /// Bytes received from initiators by writes.
     pub written_bytes: u64,
     /// Commands that did not end with GOOD.
     pub failed: u64,
@@ -38,7 +38,7 @@ pub struct IoCounts {
     pub connections: u64,
     /// Connections refused by a limit.
     pub refused: u64,
-    /// Logins that led to a session, of discovery or to a target.
+    /// Successful logins, for discovery or normal sessions.
     pub logins: u64,
     /// Logins refused.
     pub refused_logins: u64,
@@ -81,7 +81,7 @@ impl IoStats {
         add(&self.refused, n);
     }
 
-    /// The counters now.
+    /// Returns the current values of the counters.
     #[must_use]
     pub fn snapshot(&self) -> IoCounts {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

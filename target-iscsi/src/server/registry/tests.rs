@@ -1,4 +1,4 @@
-//! The registry against connections that do what connections do, in any order.
+//! Registry tests with simulated connections whose requests arrive in any order.
 
 use std::collections::BTreeSet;
 
@@ -97,9 +97,9 @@ fn a_connection_takes_the_place_of_its_like() {
     assert_eq!(register(1, 0, 7, agreed).map(|granted| granted.tsih), Ok(1));
     assert_eq!(register(2, 1, 8, agreed), Err(LoginStatus::TooManyConnections));
     assert_eq!(register(2, 9, 7, agreed), Err(LoginStatus::NoSuchSession));
-    // What holds for the session is kept, what is the connection's own is new.
+    // Session-wide parameters are inherited; connection parameters are new.
     let own = Parameters { data_digest: true, send_segment_bytes: 512, ..Parameters::default() };
-    let granted = register(2, 1, 7, own).expect("the old one's place");
+    let granted = register(2, 1, 7, own).expect("the connection is reinstated");
     assert_eq!((granted.tsih, granted.session), (1, 101));
     assert_eq!(granted.parameters, Parameters { data_digest: true, send_segment_bytes: 512, ..agreed });
     let again = Parameters { for_session: true, ..own };
@@ -139,7 +139,7 @@ fn limits_hold() {
             }
         }
     }
-    assert_eq!(granted, 5, "three of one initiator, five in all");
+    assert_eq!(granted, 5, "3 per initiator, 5 in total");
 }
 
 #[test]
@@ -157,12 +157,12 @@ fn discovery_leaves_room_for_others() {
 }
 
 proptest::proptest! {
-    /// Every login is answered once, no two sessions have the same name or number, and every function ends.
+    /// Every login gets one reply, session names and TSIHs are unique, and every function completes.
     #[test]
     fn in_any_order(steps in proptest::collection::vec((0..4_u8, 0..6_u64, 0..3_u8), 1..200)) {
         let targets = targets(Access::any_host());
         let mut registry = registry(100, &targets);
-        // By slot: the connection there, whether its login was answered, whether it is to end.
+        // By connection number: whether its login has been answered, and whether it must end.
         let mut live: BTreeMap<u64, (bool, bool)> = BTreeMap::new();
         let (mut next, mut asked, mut answered) = (0, 0, 0);
         let mut pending: Vec<(u64, Reply)> = Vec::new();
@@ -244,13 +244,13 @@ fn a_session_ends_where_its_target_is_no_longer_and_its_successor_waits_for_that
     registry.set_targets(Arc::new(after));
     let told = effects(&mut registry);
     assert!(matches!(told[..], [(1, Reply::End)]), "{told:?}");
-    // One that came to the old place while the target moved has to try again.
+    // A login that reached the old portal while the target moved must retry.
     let late = register(&mut registry, 2, 1, [10, 0, 0, 1]);
     let again = Err(LoginStatus::ServiceUnavailable);
     assert!(matches!(&late[..], [(2, Reply::Registered(status))] if *status == again), "{late:?}");
     assert!(
         register(&mut registry, 3, 2, [10, 1, 0, 1]).is_empty(),
-        "commands of the old session are under way"
+        "commands of the old session are in flight"
     );
     registry.request(connection(1), Request::Gone, Instant(2));
     let granted = effects(&mut registry);
