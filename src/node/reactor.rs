@@ -166,9 +166,9 @@ pub(crate) fn set_up(
     nvme.on_refused(refusals.of(Protocol::Nvme));
     iscsi.on_refused(refusals.of(Protocol::Iscsi));
     // Whoever changes a reservation, hosts of both protocols hear of it.
-    shared.carry_notices(|notices| here().nvme.tell(notices));
+    shared.set_notice_forwarder(|notices| here().nvme.tell(notices));
     let iscsi_shared = Arc::clone(&shared);
-    nvme.carry_notices(move |notices| shared.tell(notices));
+    nvme.carry_notices(move |notices| shared.notify(notices));
     let stats = ReactorStats { nvme: nvme.stats(), iscsi: iscsi.stats() };
     let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
     let (to_nvme, to_iscsi) = (nvme.clone(), iscsi.clone());

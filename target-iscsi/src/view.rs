@@ -27,7 +27,7 @@ impl Targets {
     /// Returns the address to which to redirect an initiator that connected to `local`, where `target` is not
     /// served. Prefers a portal of the same address family.
     #[must_use]
-    pub fn elsewhere(&self, target: &Target, local: SocketAddr) -> Option<SocketAddr> {
+    pub fn redirect_address(&self, target: &Target, local: SocketAddr) -> Option<SocketAddr> {
         let local = canonical(local);
         let here = self.portal_at(local).and_then(|portal| portal.advertise);
         let found = self.portals.iter().flat_map(|portal| {

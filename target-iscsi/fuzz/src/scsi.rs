@@ -17,7 +17,7 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::{Buf, Env, Spawn, Volume};
 use ashlar_iscsi::scsi::units::TRANSFER_BYTES_MAX;
 use ashlar_iscsi::scsi::{
-    Answer, Attribute, Cdb, Data, Nexus, NexusName, Request, Shared, Status, Step, Units,
+    Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units,
 };
 use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Unit};
 use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
@@ -113,21 +113,21 @@ impl Bench {
         let wanted = self.units.wanted_bytes(&request);
         assert!(u64::from(wanted) <= TRANSFER_BYTES_MAX.max(64 << 10) * 2, "{wanted} bytes wanted");
         let data = repeat(record.bytes(usize::MAX), wanted.min(out_bytes) as usize);
-        let answer = self.execute(usize::from(operation & 1), &request, data);
-        check(&answer);
+        let completion = self.execute(usize::from(operation & 1), &request, data);
+        check(&completion);
     }
 
-    fn execute(&self, nexus: usize, request: &Request, data: Data) -> Answer {
+    fn execute(&self, nexus: usize, request: &Request, data: Data) -> Completion {
         let nexus = &self.nexuses[nexus];
-        let answer = Rc::new(RefCell::new(None));
-        let told = Rc::clone(&answer);
+        let completion = Rc::new(RefCell::new(None));
+        let told = Rc::clone(&completion);
         match self.units.start(nexus, request, data) {
-            Step::Done(answer) => return answer,
+            Step::Done(completion) => return completion,
             Step::Operate { volume, operation, finish } => {
                 let execution = volume.execute(nexus.issuer(), operation);
                 self.world.spawn(async move {
                     let outcome = execution.await;
-                    *told.borrow_mut() = Some(finish.answer(outcome));
+                    *told.borrow_mut() = Some(finish.completion(outcome));
                 });
             }
             Step::Long(long) => self.world.spawn(async move {
@@ -136,7 +136,7 @@ impl Bench {
             }),
         }
         self.world.settle();
-        answer.take().expect("the command completes once the disk is idle")
+        completion.take().expect("the command completes once the disk is idle")
     }
 
     fn end(mut self) {
@@ -191,11 +191,11 @@ fn repeat(pattern: &[u8], bytes: usize) -> Data {
     if pieces.len() == 1 { Data::One(pieces.remove(0)) } else { Data::Many(pieces) }
 }
 
-fn check(answer: &Answer) {
-    assert_eq!(answer.sense.is_some(), answer.status == Status::CheckCondition, "{answer:?}");
-    if let Some(sense) = &answer.sense {
+fn check(completion: &Completion) {
+    assert_eq!(completion.sense.is_some(), completion.status == Status::CheckCondition, "{completion:?}");
+    if let Some(sense) = &completion.sense {
         assert!((8..=252).contains(&sense.len()), "{sense:?}");
         assert!(matches!(sense[0] & 0x7F, 0x70 | 0x72), "{sense:?}");
     }
-    assert!(answer.data.bytes() as u64 <= TRANSFER_BYTES_MAX);
+    assert!(completion.data.bytes() as u64 <= TRANSFER_BYTES_MAX);
 }

@@ -168,7 +168,7 @@ impl Login {
                 Verdict::RefuseLater(LoginStatus::AuthenticationFailed)
             }
             Err(Refusal::Status(status)) => Verdict::Refuse(status),
-            Err(Refusal::Elsewhere(address)) => Verdict::Redirect(address),
+            Err(Refusal::Redirect(address)) => Verdict::Redirect(address),
         }
     }
 
@@ -250,10 +250,10 @@ impl Login {
             self.identity = Some(identity);
         }
         if self.stage == Stage::Operational && !self.security.is_passed() {
-            return Err(self.security.fail(security::LEFT_OUT).into());
+            return Err(self.security.fail(security::CHAP_REQUIRED).into());
         }
         let discovery = self.identity.as_ref().is_some_and(|identity| identity.target.is_none());
-        self.parameters.foresee(&pairs);
+        self.parameters.prescan(&pairs);
         for &(key, value) in pairs.iter().filter(|(key, _)| !names::is_identity(key)) {
             if self.stage == Stage::Security && security::is_security(key) {
                 continue;
@@ -304,7 +304,7 @@ impl Login {
             target: identity.target.clone(),
             portal_tag: identity.portal_tag,
             local: self.local,
-            parameters: self.parameters.settled(),
+            parameters: self.parameters.effective(),
             admitted_by: Arc::clone(&self.targets),
         })
     }

@@ -28,7 +28,7 @@ pub(super) struct Identity {
 pub(super) enum Refusal {
     Status(LoginStatus),
     /// The target is served at this address instead of the one to which the initiator connected.
-    Elsewhere(SocketAddr),
+    Redirect(SocketAddr),
 }
 
 impl From<LoginStatus> for Refusal {
@@ -70,8 +70,8 @@ pub(super) fn identify(
             let rule = target.access.of(&initiator);
             if !target.is_reached_at(local) {
                 // Do not reveal the target's address to an unauthorised initiator.
-                let elsewhere = rule.and_then(|_| targets.elsewhere(target, local));
-                return Err(elsewhere.map_or(LoginStatus::TargetNotFound.into(), Refusal::Elsewhere));
+                let redirect = rule.and_then(|_| targets.redirect_address(target, local));
+                return Err(redirect.map_or(LoginStatus::TargetNotFound.into(), Refusal::Redirect));
             }
             let rule = rule.ok_or(LoginStatus::NotAuthorized)?;
             let credentials = target.credentials_of(&initiator).into_iter().collect();

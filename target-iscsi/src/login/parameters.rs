@@ -58,7 +58,7 @@ const REJECT: &str = "Reject";
 impl Parameters {
     /// Applies MaxBurstLength before the other keys of a text are negotiated, because FirstBurstLength must
     /// not exceed it (section 13.14), whichever key comes first.
-    pub fn foresee(&mut self, pairs: &[(&str, &str)]) {
+    pub fn prescan(&mut self, pairs: &[(&str, &str)]) {
         let burst = pairs.iter().find(|(key, _)| *key == "MaxBurstLength");
         let bytes = burst.and_then(|(_, value)| least(value, LENGTHS, BURST_BYTES_MAX));
         self.burst_bytes = bytes.unwrap_or(self.burst_bytes);
@@ -95,7 +95,7 @@ impl Parameters {
             key,
             "InitialR2T" | "ImmediateData" | "MaxBurstLength" | "FirstBurstLength" | "MaxOutstandingR2T"
         );
-        let answer = if discovery && is_of_normal_sessions(key) {
+        let answer = if discovery && is_normal_session_key(key) {
             "Irrelevant".to_owned()
         } else {
             self.agree(key, value).unwrap_or_else(|| REJECT.to_owned())
@@ -167,13 +167,13 @@ impl Parameters {
     /// Returns the effective parameters. Clamps FirstBurstLength, which can exceed MaxBurstLength if it has
     /// its default value or was negotiated in an earlier request.
     #[must_use]
-    pub fn settled(&self) -> Self {
+    pub fn effective(&self) -> Self {
         Self { first_burst_bytes: self.first_burst_bytes.min(self.burst_bytes), ..*self }
     }
 }
 
 /// Returns true for keys that are irrelevant in a discovery session (section 13).
-fn is_of_normal_sessions(key: &str) -> bool {
+fn is_normal_session_key(key: &str) -> bool {
     matches!(
         key,
         "MaxConnections"

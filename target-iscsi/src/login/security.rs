@@ -20,8 +20,8 @@ enum Progress {
 }
 
 /// Reasons for an authentication failure, for the operator's log.
-pub(super) const LEFT_OUT: &str = "it did not authenticate, and the target asks for CHAP";
-const NO_WAY: &str =
+pub(super) const CHAP_REQUIRED: &str = "it did not authenticate, and the target asks for CHAP";
+const NO_COMMON_METHOD: &str =
     "it offers neither to go without authentication nor CHAP with a secret that is known here";
 const NO_HASH: &str = "CHAP: it offers no hash that is known here";
 const MALFORMED: &str = "CHAP: its answer is not well formed";
@@ -89,7 +89,7 @@ impl Security {
             Progress::Open => match get("AuthMethod") {
                 Some(list) if !chap => self.choose(list, out)?,
                 None if !(chap || wants_to_leave && self.required) => {}
-                _ => return Err(self.fail(LEFT_OUT)),
+                _ => return Err(self.fail(CHAP_REQUIRED)),
             },
             Progress::Chosen => {
                 let algorithm = get("CHAP_A").and_then(Algorithm::first_of);
@@ -112,7 +112,7 @@ impl Security {
         } else if offers("CHAP") && !self.credentials.is_empty() {
             ("CHAP", Progress::Chosen)
         } else {
-            return Err(self.fail(if self.required { LEFT_OUT } else { NO_WAY }));
+            return Err(self.fail(if self.required { CHAP_REQUIRED } else { NO_COMMON_METHOD }));
         };
         text::push(out, "AuthMethod", method);
         self.progress = progress;

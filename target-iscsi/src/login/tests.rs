@@ -229,7 +229,10 @@ fn who_is_known_may_authenticate_where_nobody_must() {
     let targets = targets(Access::AnyHost(Arc::new(BTreeMap::from([(INITIATOR.into(), host)]))));
     for names in [names(), format!("InitiatorName={INITIATOR} SessionType=Discovery")] {
         let offer = |method| ask(&mut login(&targets), SECURITY_ON, &format!("{names} AuthMethod={method}"));
-        assert!(text_of(&offer("CHAP,None")).contains("AuthMethod=None"), "None is preferred if it is offered");
+        assert!(
+            text_of(&offer("CHAP,None")).contains("AuthMethod=None"),
+            "None is preferred if it is offered"
+        );
         for (secret, good) in [(SECRET, true), (b"another secret", false)] {
             let mut login = login(&targets);
             assert!(
@@ -326,20 +329,20 @@ fn i04_wrong_responses() {
 /// The initiator gets the same status for all these failures, so the log must distinguish them.
 #[test]
 fn the_operator_hears_why_chap_failed() {
-    let told = |keys: &[&str]| {
+    let report = |keys: &[&str]| {
         let mut login = login(&with_chap());
         let last = keys.iter().map(|keys| ask(&mut login, SECURITY, keys)).last().unwrap();
-        let told = login.refused(refused(&last));
-        assert_eq!((told.initiator.as_str(), told.target.as_str()), (INITIATOR, TARGET));
-        told.why
+        let report = login.refused(refused(&last));
+        assert_eq!((report.initiator.as_str(), report.target.as_str()), (INITIATOR, TARGET));
+        report.why
     };
     let offer = |methods: &str| format!("{} AuthMethod={methods}", names());
-    assert_eq!(told(&[&offer("None")]), security::LEFT_OUT);
+    assert_eq!(report(&[&offer("None")]), security::CHAP_REQUIRED);
     let chap = offer("CHAP");
     let with = |user| format!("CHAP_N={user} CHAP_R=0x{}", "00".repeat(16));
-    assert!(told(&[&chap, "CHAP_A=5", &with("a")]).contains("its secret"));
-    assert!(told(&[&chap, "CHAP_A=5", &with("b")]).contains("its user name"));
-    assert!(told(&[&chap, "CHAP_A=99"]).contains("no hash"));
+    assert!(report(&[&chap, "CHAP_A=5", &with("a")]).contains("its secret"));
+    assert!(report(&[&chap, "CHAP_A=5", &with("b")]).contains("its user name"));
+    assert!(report(&[&chap, "CHAP_A=99"]).contains("no hash"));
 }
 
 /// Completes CHAP with the correct response and the additional keys `more`.
@@ -506,6 +509,6 @@ fn who_comes_to_the_wrong_portal_is_sent_to_the_right_one() {
     assert_eq!(behind("192.0.2.1:3260", "192.0.2.2:3260"), Verdict::Redirect(address("192.0.2.2:3260")));
     assert_eq!(refused(&behind("192.0.2.1:3260", "192.0.2.1:3260")), LoginStatus::TargetNotFound);
     // An unauthorised initiator is not redirected.
-    let nobody = Access::Hosts(BTreeMap::new());
-    assert_eq!(refused(&at(nobody, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
+    let no_hosts = Access::Hosts(BTreeMap::new());
+    assert_eq!(refused(&at(no_hosts, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
 }

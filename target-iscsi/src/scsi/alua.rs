@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ashlar_env::Volume;
 use ashlar_env::reservation::Access;
 
-use super::block::nothing;
+use super::block::good;
 use super::long::{self, Io};
 use super::sense::{Asc, Failure, Key, Sense};
 use super::units::{Context, GroupChange, MappedUnit};
@@ -62,7 +62,7 @@ fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<Port
     let name = command.nexus.name();
     let (target, portals) = (command.units.target(), command.units.portals());
     let mut groups = vec![PortGroup::of(&name.target, target, portals, unit.unit.port_group)];
-    groups.extend(command.nexus.shared().port_groups_beside(unit.unit.volume.id, name));
+    groups.extend(command.nexus.shared().other_port_groups(unit.unit.volume.id, name));
     groups.sort_by_key(|group| group.number);
     groups
 }
@@ -100,7 +100,7 @@ pub(super) fn set<V: Volume>(
 ) -> Result<Step<V>, Failure> {
     let len = command.request.cdb.u32(6) as usize;
     if len == 0 {
-        return Ok(nothing());
+        return Ok(good());
     }
     if data.bytes() < len.min(1 << 16) {
         return Err(Sense::illegal(Asc::INFORMATION_UNIT).into());
@@ -125,15 +125,15 @@ pub(super) fn set<V: Volume>(
         wanted.insert(group, state);
     }
     wanted.retain(|group, state| groups[*group].state != *state);
-    let ask = command.units.change_group();
+    let callback = command.units.change_group();
     let (io, nexus) = (Io::new(command, unit), Arc::clone(command.nexus.state()));
     let shared = Arc::clone(command.nexus.shared());
     Ok(long::step(unit, async move {
         io.permit(Access::Write).await?;
         for (group, state) in wanted {
             let PortGroup { target, number, .. } = &groups[group];
-            let changed = match &ask {
-                Some(ask) => ask(target, *number, state).await,
+            let changed = match &callback {
+                Some(callback) => callback(target, *number, state).await,
                 None => GroupChange::Failed,
             };
             match changed {

@@ -7,12 +7,12 @@ use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Operation, VolumeInfo};
 
 use super::finish::Kind;
-use super::long::{self, Io, Repeat, Turn};
+use super::long::{self, Io, LongReadPermit, Repeat};
 use super::sense::{Asc, Failure, Sense};
 use super::table::{Code, Entry};
 use super::units::{Context, MappedUnit, TRANSFER_BYTES_MAX};
 use super::vpd::{atomic_blocks_max, compare_blocks_max, write_same_blocks_max};
-use super::{Answer, Cdb, Data, Finish, Step};
+use super::{Cdb, Completion, Data, Finish, Step};
 
 /// Decodes LOGICAL BLOCK ADDRESS and TRANSFER LENGTH (or the command's equivalent) for any CDB length.
 pub(super) fn addressed(entry: &Entry, cdb: &Cdb) -> (u64, u64) {
@@ -114,13 +114,13 @@ pub(super) fn start<V: Volume>(
         Code::GetLbaStatus => Ok(block.lba_status()),
         Code::SynchronizeCache => Ok(block.operate(Operation::Flush)),
         // PRE-FETCH: there is no read cache. GOOD means that not all blocks were cached.
-        _ => Ok(nothing()),
+        _ => Ok(good()),
     }
 }
 
 /// Completes a command immediately with GOOD status.
-pub(super) fn nothing<V>() -> Step<V> {
-    Step::Done(Answer::good(Data::None))
+pub(super) fn good<V>() -> Step<V> {
+    Step::Done(Completion::good(Data::None))
 }
 
 impl<V: Volume> Block<'_, V> {
@@ -151,7 +151,7 @@ impl<V: Volume> Block<'_, V> {
     }
 
     /// Fails if the transfer exceeds [`TRANSFER_BYTES_MAX`].
-    fn bounded(&self) -> Result<(), Failure> {
+    fn check_transfer_limit(&self) -> Result<(), Failure> {
         if self.bytes() > TRANSFER_BYTES_MAX {
             return Err(Sense::cdb(length_field(self.command.entry)).into());
         }
@@ -171,7 +171,7 @@ impl<V: Volume> Block<'_, V> {
     }
 
     /// Fails unless `data` is exactly `bytes` long.
-    fn complete(&self, data: &Data, bytes: u64) -> Result<(), Failure> {
+    fn check_length(&self, data: &Data, bytes: u64) -> Result<(), Failure> {
         if data.bytes() as u64 == bytes { Ok(()) } else { Err(Sense::illegal(Asc::INFORMATION_UNIT).into()) }
     }
 
@@ -180,23 +180,23 @@ impl<V: Volume> Block<'_, V> {
     }
 
     fn read(&self) -> Result<Step<V>, Failure> {
-        self.bounded()?;
+        self.check_transfer_limit()?;
         let range = self.range;
         if range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         if self.fits_buffer() {
             return Ok(self.operate(Operation::Read { range }));
         }
-        let turn = Turn::take(&self.command.units.long_reads)?;
-        Ok(long::step(self.unit, self.io().read(range, turn)))
+        let permit = LongReadPermit::take(&self.command.units.long_reads)?;
+        Ok(long::step(self.unit, self.io().read(range, permit)))
     }
 
     fn write(&self, data: Data) -> Result<Step<V>, Failure> {
-        self.bounded()?;
+        self.check_transfer_limit()?;
         let (range, durability) = (self.covered(&data)?, self.durability());
         if range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         if self.fits_buffer() {
             return Ok(self.operate(Operation::Write { range, data: data.gather(), durability }));
@@ -217,14 +217,14 @@ impl<V: Volume> Block<'_, V> {
             return Err(Sense::cdb(12).into());
         }
         // An atomic write must not be shortened to the data received.
-        self.complete(&data, self.bytes())?;
+        self.check_length(&data, self.bytes())?;
         self.write(data)
     }
 
     fn verify(&self, data: Data) -> Result<Step<V>, Failure> {
         let range = self.range;
         match byte_check(self.cdb()) {
-            0 if range.blocks() == 0 => Ok(nothing()),
+            0 if range.blocks() == 0 => Ok(good()),
             0 if self.bytes() <= long::VERIFY_BYTES_MAX as u64 => {
                 Ok(self.operate(Operation::Verify { range }))
             }
@@ -242,10 +242,10 @@ impl<V: Volume> Block<'_, V> {
     }
 
     fn compare(&self, data: Data) -> Result<Step<V>, Failure> {
-        self.bounded()?;
+        self.check_transfer_limit()?;
         let range = self.covered(&data)?;
         if range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         if self.fits_buffer() {
             return Ok(self.operate(Operation::Compare { range, expected: data.gather() }));
@@ -258,18 +258,18 @@ impl<V: Volume> Block<'_, V> {
     }
 
     /// Checks that the range is within MAXIMUM WRITE SAME LENGTH and that `data` is exactly one block.
-    fn repeats(&self, data: &Data) -> Result<(), Failure> {
+    fn check_pattern(&self, data: &Data) -> Result<(), Failure> {
         if self.range.blocks() > write_same_blocks_max(self.info) {
             return Err(Sense::cdb(length_field(self.command.entry)).into());
         }
-        self.complete(data, u64::from(self.info.block_size.bytes()))
+        self.check_length(data, u64::from(self.info.block_size.bytes()))
     }
 
     fn compare_same(&self, data: Data) -> Result<Step<V>, Failure> {
         if self.range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
-        self.repeats(&data)?;
+        self.check_pattern(&data)?;
         Ok(self.repeat(&data, Repeat::Compare))
     }
 
@@ -287,10 +287,10 @@ impl<V: Volume> Block<'_, V> {
             1 => true,
             _ => return Err(Sense::cdb_bit(1, 2).into()),
         };
-        self.bounded()?;
+        self.check_transfer_limit()?;
         let (io, range) = (self.io(), self.covered(&data)?);
         if range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         Ok(long::step(self.unit, async move {
             // Write with FUA, because verification applies to the medium.
@@ -315,7 +315,7 @@ impl<V: Volume> Block<'_, V> {
             return Err(Sense::cdb(13).into());
         }
         if self.range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         let (both, half) = (data.gather(), self.bytes() as usize);
         Ok(self.operate(Operation::CompareAndWrite {
@@ -327,10 +327,10 @@ impl<V: Volume> Block<'_, V> {
     }
 
     fn or_write(&self, data: Data) -> Result<Step<V>, Failure> {
-        self.bounded()?;
+        self.check_transfer_limit()?;
         let (io, range, durability) = (self.io(), self.covered(&data)?, self.durability());
         if range.blocks() == 0 {
-            return Ok(nothing());
+            return Ok(good());
         }
         Ok(long::step(self.unit, async move {
             io.or(range, &data, durability).await?;
@@ -361,7 +361,7 @@ impl<V: Volume> Block<'_, V> {
             return Err(Sense::cdb_bit(1, 0).into());
         }
         if !ndob {
-            self.repeats(data)?;
+            self.check_pattern(data)?;
             if out_bytes != self.info.block_size.bytes() {
                 return Err(Sense::illegal(Asc::INFORMATION_UNIT).into());
             }

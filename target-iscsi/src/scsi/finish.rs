@@ -4,7 +4,7 @@ use ashlar_env::VolumeError;
 use ashlar_env::volume::Outcome;
 
 use super::sense::{Asc, Failure, Key, Sense};
-use super::{Answer, Data, Status};
+use super::{Completion, Data, Status};
 
 /// The context needed to complete a command once its volume operation has finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(super) enum Kind {
     /// Returns the data read, if any.
     Plain,
     /// Returns this data once the reservation check has passed.
-    Give(Data),
+    Deliver(Data),
     /// Returns GET LBA STATUS parameter data, truncated to the allocation length.
     LbaStatus { allocation_bytes: u32 },
 }
@@ -27,22 +27,22 @@ pub(super) enum Kind {
 impl Finish {
     /// Builds the command's completion from the result of its volume operation.
     #[must_use]
-    pub fn answer(self, ended: Result<Outcome, VolumeError>) -> Answer {
+    pub fn completion(self, ended: Result<Outcome, VolumeError>) -> Completion {
         match ended {
-            Ok(Outcome::Data(data)) => Answer::good(Data::One(data)),
+            Ok(Outcome::Data(data)) => Completion::good(Data::One(data)),
             Ok(Outcome::Extents(extents)) => match self.kind {
                 Kind::LbaStatus { allocation_bytes } => {
                     let mut bytes = super::report::lba_status(&extents);
                     bytes.truncate(allocation_bytes as usize);
-                    Answer::good(Data::from_bytes(bytes))
+                    Completion::good(Data::from_bytes(bytes))
                 }
-                Kind::Plain | Kind::Give(_) => Answer::good(Data::None),
+                Kind::Plain | Kind::Deliver(_) => Completion::good(Data::None),
             },
             Ok(Outcome::Done | Outcome::Reservation { .. }) => match self.kind {
-                Kind::Give(data) => Answer::good(data),
-                Kind::Plain | Kind::LbaStatus { .. } => Answer::good(Data::None),
+                Kind::Deliver(data) => Completion::good(data),
+                Kind::Plain | Kind::LbaStatus { .. } => Completion::good(Data::None),
             },
-            Err(error) => failure(&error).answer(self.descriptor),
+            Err(error) => failure(&error).completion(self.descriptor),
         }
     }
 }
@@ -89,9 +89,9 @@ mod tests {
             (E::ReadFault, 0x3, (0x11, 0x00)),
             (E::WriteFault, 0x3, (0x0C, 0x00)),
         ] {
-            let answer = Finish { descriptor: false, kind: Kind::Plain }.answer(Err(error.clone()));
-            let sense = answer.sense.unwrap();
-            assert_eq!(answer.status, Status::CheckCondition);
+            let completion = Finish { descriptor: false, kind: Kind::Plain }.completion(Err(error.clone()));
+            let sense = completion.sense.unwrap();
+            assert_eq!(completion.status, Status::CheckCondition);
             assert_eq!((sense[2], (sense[12], sense[13])), (key, asc), "{error}");
         }
         assert_eq!(failure(&E::ReservationConflict), Failure::Status(Status::ReservationConflict));
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn a_miscompare_tells_where() {
-        let answer = failure(&VolumeError::Miscompare { at_bytes: 0x1234 }).answer(false);
-        assert_eq!(answer.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 0x12, 0x34]);
+        let completion = failure(&VolumeError::Miscompare { at_bytes: 0x1234 }).completion(false);
+        assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 0x12, 0x34]);
     }
 }

@@ -6,7 +6,7 @@ use super::reservation::transport_id;
 use super::testing::bench::{CONFLICT, verdict};
 use super::testing::{Bench, Host, Store};
 use super::token::list::tests::{populate_list, write_list};
-use super::{Answer, Attribute, Cdb, Data, Request, Step, vpd};
+use super::{Attribute, Cdb, Completion, Data, Request, Step, vpd};
 use ashlar_env::Volume;
 use ashlar_env::reservation::Nexus;
 use ashlar_env::units::BlockSize;
@@ -20,12 +20,12 @@ const NO_UNIT: Verdict = Some((5, 0x25, 0));
 const BAD_LIST: Verdict = Some((5, 0x26, 0));
 
 /// Logical units filled with a pattern that no test may change.
-struct Arena {
+struct Fixture {
     bench: Bench,
     host: Host,
 }
 
-impl Arena {
+impl Fixture {
     fn new() -> Self {
         let bench = Bench::new();
         bench.stores.iter().for_each(|store| store.fill(pattern));
@@ -38,13 +38,13 @@ impl Arena {
     }
 
     fn data(&self, cdb: &[u8]) -> Vec<u8> {
-        let answer = self.bench.send(&self.host, 1, cdb, &[]);
-        assert_eq!(verdict(&answer), None, "{cdb:02x?}");
-        answer.data.gather().to_vec()
+        let completion = self.bench.send(&self.host, 1, cdb, &[]);
+        assert_eq!(verdict(&completion), None, "{cdb:02x?}");
+        completion.data.gather().to_vec()
     }
 
     /// Asserts that the data is unmodified and that the unit still serves commands.
-    fn unharmed(self) {
+    fn assert_unmodified(self) {
         for store in &self.bench.stores {
             assert!(
                 store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)),
@@ -70,10 +70,10 @@ fn ranged(opcode: u8, flags: u8, lba: u64, blocks: u32) -> [u8; 16] {
 
 #[test]
 fn i20_unmap_lists() {
-    let arena = Arena::new();
-    let unmap = |list: &[u8]| arena.send(1, &[0x42, 0, 0, 0, 0, 0, 0, 0, list.len() as u8, 0], list);
-    let one = |said: u8, lba: u64, blocks: u32| {
-        let mut list = vec![0, said + 6, 0, said, 0, 0, 0, 0];
+    let fixture = Fixture::new();
+    let unmap = |list: &[u8]| fixture.send(1, &[0x42, 0, 0, 0, 0, 0, 0, 0, list.len() as u8, 0], list);
+    let one = |declared_len: u8, lba: u64, blocks: u32| {
+        let mut list = vec![0, declared_len + 6, 0, declared_len, 0, 0, 0, 0];
         list.extend(lba.to_be_bytes());
         list.extend(blocks.to_be_bytes());
         list.extend([0; 4]);
@@ -89,14 +89,14 @@ fn i20_unmap_lists() {
     for (lba, blocks) in [(u64::MAX, 1), (u64::MAX - 1, 8), (8191, 2), (8192, 1)] {
         assert_eq!(unmap(&one(16, lba, blocks)), BAD_RANGE, "{lba}");
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i21_reservation_lists() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     let out = |action: u8, list: &[u8]| {
-        arena.send(1, &[0x5F, action, 5, 0, 0, 0, 0, (list.len() >> 8) as u8, list.len() as u8, 0], list)
+        fixture.send(1, &[0x5F, action, 5, 0, 0, 0, 0, (list.len() >> 8) as u8, list.len() as u8, 0], list)
     };
     for action in 0..8 {
         for len in [0, 1, 23] {
@@ -124,32 +124,33 @@ fn i21_reservation_lists() {
         assert_eq!(out(7, &to(&id)), BAD_LIST, "{cut}");
     }
     // Exceed the registrant limit: existing registrations must survive.
-    let hosts: Vec<_> = (0..1000).map(|n| arena.bench.login(&format!("h{n}"))).collect();
+    let hosts: Vec<_> = (0..1000).map(|n| fixture.bench.login(&format!("h{n}"))).collect();
     let register = [&[0; 15][..], &[1], &[0; 8]].concat();
-    let told = |host| verdict(&arena.bench.send(host, 1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &register));
-    let verdicts: Vec<_> = hosts.iter().map(told).collect();
+    let register_host =
+        |host| verdict(&fixture.bench.send(host, 1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &register));
+    let verdicts: Vec<_> = hosts.iter().map(register_host).collect();
     let registered = verdicts.iter().take_while(|verdict| verdict.is_none()).count();
     assert!((64..1000).contains(&registered), "{registered}");
     assert!(verdicts[registered..].iter().all(|verdict| *verdict == Some((5, 0x55, 4))));
-    let keys = arena.data(&[0x5E, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0]);
+    let keys = fixture.data(&[0x5E, 0, 0, 0, 0, 0, 0, 0xFF, 0xFF, 0]);
     assert_eq!(keys.len(), 8 + 8 * registered);
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i22_copies_from_and_to_nowhere() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     let copy = |list: &[u8]| {
         let mut cdb = [0; 16];
         cdb[0] = 0x83;
         cdb[10..14].copy_from_slice(&(list.len() as u32).to_be_bytes());
-        arena.send(1, &cdb, list)
+        fixture.send(1, &cdb, list)
     };
-    let own = naa_cscd(&vpd::naa(arena.bench.stores[0].info().id));
+    let own = naa_cscd(&vpd::naa(fixture.bench.stores[0].info().id));
     let segment = || block_segment(0, 1, 8, 0, 0);
     // A logical unit of another target.
     let foreign = Store::new(77, BlockSize::B512, 8192);
-    let _tenant = Bench::of(std::sync::Arc::clone(&arena.bench.shared), vec![foreign.clone()]);
+    let _tenant = Bench::of(std::sync::Arc::clone(&fixture.bench.shared), vec![foreign.clone()]);
     let theirs = naa_cscd(&vpd::naa(foreign.info().id));
     assert_eq!(copy(&list(1, 0, &[theirs.clone(), own.clone()], &[segment()])), Some((0xA, 0x0D, 2)));
     assert_eq!(copy(&list(1, 0, &[own.clone(), theirs], &[segment()])), Some((0xA, 0x0D, 2)));
@@ -161,145 +162,153 @@ fn i22_copies_from_and_to_nowhere() {
     many[8..12].copy_from_slice(&(65535_u32 * 28).to_be_bytes());
     assert_eq!(copy(&many), BAD_LENGTH);
     assert_eq!(copy(&list(1, 0, &[own], &vec![segment(); 65])), Some((5, 0x26, 8)));
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i23a_what_is_supported_of_what_there_is_not() {
-    let arena = Arena::new();
-    let ask = |options: u8, opcode: u8, action: u16, len: u32| {
+    let fixture = Fixture::new();
+    let request = |options: u8, opcode: u8, action: u16, len: u32| {
         let mut cdb = [0xA3, 0x0C, options, opcode, 0, 0, 0, 0, 0, 0, 0, 0];
         cdb[4..6].copy_from_slice(&action.to_be_bytes());
         cdb[6..10].copy_from_slice(&len.to_be_bytes());
         cdb
     };
     for (options, opcode, action) in [(1, 0x9E, 0), (2, 0x28, 0), (4, 0x28, 0), (7, 0, 0)] {
-        assert_eq!(arena.send(1, &ask(options, opcode, action, 255), &[]), BAD_CDB, "{options} {opcode:x}");
+        assert_eq!(
+            fixture.send(1, &request(options, opcode, action, 255), &[]),
+            BAD_CDB,
+            "{options} {opcode:x}"
+        );
     }
     for (options, opcode, action) in [(1, 0xFF, 0), (2, 0x9E, 0x1F), (2, 0x9E, 0xFF10), (3, 0x28, 5)] {
-        assert_eq!(arena.data(&ask(options, opcode, action, u32::MAX)), [0, 1, 0, 0], "{options} {opcode:x}");
+        assert_eq!(
+            fixture.data(&request(options, opcode, action, u32::MAX)),
+            [0, 1, 0, 0],
+            "{options} {opcode:x}"
+        );
     }
-    let all = arena.data(&ask(0, 0, 0, u32::MAX)).len();
+    let all = fixture.data(&request(0, 0, 0, u32::MAX)).len();
     for len in [0, 1, 4, 5000] {
-        assert_eq!(arena.data(&ask(0, 0, 0, len)).len(), all.min(len as usize));
+        assert_eq!(fixture.data(&request(0, 0, 0, len)).len(), all.min(len as usize));
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i23b_mode_pages_that_lie_about_their_length() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     for len in [0, 1, 9, 11, 0x20, 0xFF] {
         for page in [[0x0A, len], [0x08, len], [0x3F, len]] {
             let list = [&[0; 4], &page[..], &[0; 10]].concat();
-            let told = arena.send(1, &[0x15, 0x10, 0, 0, list.len() as u8, 0], &list);
-            assert!([BAD_LENGTH, BAD_LIST].contains(&told), "{page:02x?}: {told:?}");
+            let result = fixture.send(1, &[0x15, 0x10, 0, 0, list.len() as u8, 0], &list);
+            assert!([BAD_LENGTH, BAD_LIST].contains(&result), "{page:02x?}: {result:?}");
         }
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i23c_buffers_that_are_not_there() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     for opcode in [0x3B, 0x3C] {
         for mode in 0..32 {
             let cdb = [opcode, mode, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0];
-            assert_eq!(arena.send(1, &cdb, &[]), Some((5, 0x20, 0)));
+            assert_eq!(fixture.send(1, &cdb, &[]), Some((5, 0x20, 0)));
         }
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i24a_compare_and_write_of_other_lengths() {
-    let arena = Arena::new();
-    let send = |lun, blocks, bytes| arena.send(lun, &ranged(0x89, 0, 0, blocks), &vec![7; bytes]);
+    let fixture = Fixture::new();
+    let send = |lun, blocks, bytes| fixture.send(lun, &ranged(0x89, 0, 0, blocks), &vec![7; bytes]);
     assert_eq!(send(3, 129, 2 * 129 * 4096), BAD_CDB, "more than the limit");
     for bytes in [0, 512, 1023, 1536, 4096] {
         assert_eq!(send(1, 1, bytes), BAD_CDB, "{bytes}");
     }
     assert_eq!(send(1, 0, 0), None);
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i24b_write_same_of_other_lengths() {
-    let arena = Arena::new();
-    let send = |flags, blocks, bytes| arena.send(1, &ranged(0x93, flags, 0, blocks), &vec![0; bytes]);
+    let fixture = Fixture::new();
+    let send = |flags, blocks, bytes| fixture.send(1, &ranged(0x93, flags, 0, blocks), &vec![0; bytes]);
     assert_eq!(send(0, 0, 512), BAD_CDB, "WSNZ");
     assert_eq!(send(1, 8, 512), BAD_CDB, "NDOB with Data-Out");
     for bytes in [0, 511, 513, 1024] {
         assert!(send(0, 8, bytes).is_some(), "{bytes}");
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i24c_ranges_at_the_end_of_all_numbers() {
-    let arena = Arena::new();
-    assert_eq!(arena.send(1, &ranged(0x8F, 0x04, 0, 1), &[]), BAD_CDB, "BYTCHK 2");
+    let fixture = Fixture::new();
+    assert_eq!(fixture.send(1, &ranged(0x8F, 0x04, 0, 1), &[]), BAD_CDB, "BYTCHK 2");
     // READ, WRITE, WRITE AND VERIFY, VERIFY, PRE-FETCH, SYNCHRONIZE CACHE, WRITE SAME.
     for opcode in [0x88, 0x8A, 0x8E, 0x8F, 0x90, 0x91, 0x93] {
         let data = if matches!(opcode, 0x8A | 0x8E | 0x93) { &[0; 512][..] } else { &[] };
         for (lba, blocks) in [(u64::MAX, 1), (u64::MAX - 7, 8), (8192, 1), (8191, 2)] {
-            assert_eq!(arena.send(1, &ranged(opcode, 0, lba, blocks), data), BAD_RANGE, "{opcode:x} {lba}");
+            assert_eq!(fixture.send(1, &ranged(opcode, 0, lba, blocks), data), BAD_RANGE, "{opcode:x} {lba}");
         }
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i25a_luns_of_every_form() {
-    let arena = Arena::new();
-    let ask = |lun: u64| -> Answer {
+    let fixture = Fixture::new();
+    let request = |lun: u64| -> Completion {
         let cdb = Cdb::new(&[0; 6]);
         let request = Request { lun, cdb, attribute: Attribute::Simple, task: 0, out_bytes: 0, in_bytes: 0 };
-        match arena.bench.units.start(&arena.host.nexus, &request, Data::None) {
-            Step::Done(answer) => answer,
-            Step::Operate { .. } | Step::Long(_) => Answer::good(Data::None),
+        match fixture.bench.units.start(&fixture.host.nexus, &request, Data::None) {
+            Step::Done(completion) => completion,
+            Step::Operate { .. } | Step::Long(_) => Completion::good(Data::None),
         }
     };
     // Peripheral device and flat space addressing of unit 1.
     for lun in [0x0001 << 48, 0x4001 << 48] {
-        assert_eq!(verdict(&ask(lun)), None, "{lun:x}");
+        assert_eq!(verdict(&request(lun)), None, "{lun:x}");
     }
     for lun in [0x8001 << 48, 0xC101 << 48, 0xC001 << 48, 0x0101 << 48, u64::MAX, 1, 0x0001_0000_0000_0001] {
-        assert_eq!(verdict(&ask(lun)), NO_UNIT, "{lun:x}");
+        assert_eq!(verdict(&request(lun)), NO_UNIT, "{lun:x}");
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i25b_allocation_lengths() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     for len in [0_u16, 1, 4, 65535] {
         let [high, low] = len.to_be_bytes();
         let asked = usize::from(len);
-        assert_eq!(arena.data(&[0x12, 0, 0, high, low, 0]).len(), asked.min(96));
-        assert_eq!(arena.data(&[0xA0, 0, 0, 0, 0, 0, 0, 0, high, low, 0, 0]).len(), asked.min(32));
-        assert_eq!(arena.data(&[0x03, 0, 0, 0, low, 0]).len(), usize::from(low).min(18));
+        assert_eq!(fixture.data(&[0x12, 0, 0, high, low, 0]).len(), asked.min(96));
+        assert_eq!(fixture.data(&[0xA0, 0, 0, 0, 0, 0, 0, 0, high, low, 0, 0]).len(), asked.min(32));
+        assert_eq!(fixture.data(&[0x03, 0, 0, 0, low, 0]).len(), usize::from(low).min(18));
     }
-    arena.unharmed();
+    fixture.assert_unmodified();
 }
 
 #[test]
 fn i27_tokens_and_list_identifiers_that_are_none() {
-    let arena = Arena::new();
+    let fixture = Fixture::new();
     let cdb = |action: u8, len: usize| {
         let mut cdb = [0; 16];
         (cdb[0], cdb[1], cdb[9]) = (0x83, action, 1);
         cdb[10..14].copy_from_slice(&(len as u32).to_be_bytes());
         cdb
     };
-    let told = |id: u8| [0x84, 7, 0, 0, 0, id, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
-    assert_eq!(arena.send(1, &told(1), &[]), BAD_CDB, "unknown list identifier");
+    let information = |id: u8| [0x84, 7, 0, 0, 0, id, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
+    assert_eq!(fixture.send(1, &information(1), &[]), BAD_CDB, "unknown list identifier");
     let made = populate_list(0, &[(0, 8)]);
-    assert_eq!(arena.send(1, &cdb(0x10, made.len()), &made), None);
-    let good = arena.data(&told(1))[38..].to_vec();
+    assert_eq!(fixture.send(1, &cdb(0x10, made.len()), &made), None);
+    let good = fixture.data(&information(1))[38..].to_vec();
     let write = |token: &[u8]| {
         let list = write_list(0, 0, token, &[(64, 8)]);
-        arena.send(2, &cdb(0x11, list.len()), &list)
+        fixture.send(2, &cdb(0x11, list.len()), &list)
     };
     let changed = |at: usize| {
         let mut token = good.clone();
@@ -309,12 +318,12 @@ fn i27_tokens_and_list_identifiers_that_are_none() {
     assert_eq!(write(&changed(100)), Some((5, 0x23, 5)), "forged");
     assert_eq!(write(&changed(7)), Some((5, 0x23, 0x0A)), "wrong token length");
     let tenant =
-        Bench::of(std::sync::Arc::clone(&arena.bench.shared), vec![Store::new(77, BlockSize::B512, 8192)]);
+        Bench::of(std::sync::Arc::clone(&fixture.bench.shared), vec![Store::new(77, BlockSize::B512, 8192)]);
     let stranger = tenant.login("b");
     let list = write_list(0, 0, &good, &[(64, 8)]);
     let stolen = tenant.send(&stranger, 1, &cdb(0x11, list.len()), &list);
     assert_eq!(verdict(&stolen), Some((5, 0x23, 4)), "token of another tenant");
-    arena.bench.now_s.set(61);
+    fixture.bench.now_s.set(61);
     assert_eq!(write(&good), Some((5, 0x23, 7)), "expired");
-    arena.unharmed();
+    fixture.assert_unmodified();
 }

@@ -16,7 +16,7 @@ use ashlar_env::{Volume, VolumeError};
 use super::finish::failure;
 use super::sense::Failure;
 use super::units::{Context, MappedUnit};
-use super::{Answer, Data, Status, Step};
+use super::{Completion, Data, Status, Step};
 
 /// Maximum concurrent multi-buffer reads per reactor and target. Their data is held on the heap, outside the
 /// buffer pool.
@@ -35,7 +35,7 @@ pub(super) struct Io<V> {
     pub issuer: Issuer,
     pub size: BlockSize,
     /// Set when the command is aborted.
-    given_up: Rc<Cell<bool>>,
+    aborted: Rc<Cell<bool>>,
 }
 
 /// Wraps `work` in a [`Step::Long`] that converts its result into a completion.
@@ -46,8 +46,8 @@ pub(super) fn step<V: Volume>(
     let descriptor = unit.state.descriptor_sense();
     Step::Long(Box::pin(async move {
         match work.await {
-            Ok(data) => Answer::good(data),
-            Err(failure) => failure.answer(descriptor),
+            Ok(data) => Completion::good(data),
+            Err(failure) => failure.completion(descriptor),
         }
     }))
 }
@@ -69,13 +69,13 @@ impl<V: Volume> Io<V> {
         let volume = unit.volume.clone();
         let size = volume.info().block_size;
         let issuer = command.issuer();
-        let given_up = command.nexus.begin_long(unit.unit.volume.id, issuer);
-        Self { volume, issuer, size, given_up }
+        let aborted = command.nexus.begin_long(unit.unit.volume.id, issuer);
+        Self { volume, issuer, size, aborted }
     }
 
     /// Executes one operation unless the command was aborted. `before_bytes` is added to a miscompare offset.
     pub async fn run(&self, operation: Operation, before_bytes: u64) -> Result<Outcome, Failure> {
-        if self.given_up.get() {
+        if self.aborted.get() {
             return Err(failure(&VolumeError::Aborted));
         }
         let ended = self.volume.execute(self.issuer, operation).await;
@@ -105,18 +105,18 @@ impl<V: Volume> Io<V> {
 
     /// Reads a range larger than one buffer. Each part is copied out of the buffer pool before the next is
     /// read.
-    pub async fn read(self, range: BlockRange, turn: Turn) -> Result<Data, Failure> {
+    pub async fn read(self, range: BlockRange, permit: LongReadPermit) -> Result<Data, Failure> {
         let mut pieces = Vec::new();
         for part in parts(range, self.size, MAX_BYTES) {
             let data = self.read_part(part).await?;
             pieces.push(Buf::from_heap(Arc::from(&data[..])));
         }
-        drop(turn);
+        drop(permit);
         Ok(Data::Many(pieces))
     }
 
     pub async fn write(&self, range: BlockRange, data: &Data, durability: Durability) -> Result<(), Failure> {
-        for (part, data) in self.cut(range, data) {
+        for (part, data) in self.split(range, data) {
             self.run(Operation::Write { range: part, data, durability }, 0).await?;
         }
         Ok(())
@@ -132,7 +132,7 @@ impl<V: Volume> Io<V> {
 
     pub async fn compare(&self, range: BlockRange, data: &Data) -> Result<(), Failure> {
         let mut before = 0;
-        for (part, expected) in self.cut(range, data) {
+        for (part, expected) in self.split(range, data) {
             let bytes = expected.len() as u64;
             self.run(Operation::Compare { range: part, expected }, before).await?;
             before += bytes;
@@ -160,7 +160,7 @@ impl<V: Volume> Io<V> {
 
     /// ORs `data` into the blocks. Each part is atomic with respect to other writes.
     pub async fn or(&self, range: BlockRange, data: &Data, durability: Durability) -> Result<(), Failure> {
-        for (part, bits) in self.cut(range, data) {
+        for (part, bits) in self.split(range, data) {
             self.or_part(part, &bits, durability).await?;
         }
         Ok(())
@@ -183,8 +183,8 @@ impl<V: Volume> Io<V> {
     }
 
     /// Splits `range` and `data` into matching parts of at most one buffer.
-    fn cut(&self, range: BlockRange, data: &Data) -> Vec<(BlockRange, Buf)> {
-        let whole = data.gather_unless_cut(MAX_BYTES);
+    fn split(&self, range: BlockRange, data: &Data) -> Vec<(BlockRange, Buf)> {
+        let whole = data.gather_unless_split(MAX_BYTES);
         let mut out = Vec::new();
         for (at, part) in parts(range, self.size, MAX_BYTES).enumerate() {
             let piece = match &whole {
@@ -205,9 +205,9 @@ pub(super) enum Repeat {
 }
 
 /// A permit for one multi-buffer read; see [`LONG_READS_MAX`].
-pub(super) struct Turn(Rc<Cell<usize>>);
+pub(super) struct LongReadPermit(Rc<Cell<usize>>);
 
-impl Turn {
+impl LongReadPermit {
     /// Takes a permit. Fails with BUSY if none is free, so that the initiator retries.
     pub fn take(taken: &Rc<Cell<usize>>) -> Result<Self, Failure> {
         if taken.get() >= LONG_READS_MAX {
@@ -218,7 +218,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for LongReadPermit {
     fn drop(&mut self) {
         self.0.set(self.0.get() - 1);
     }

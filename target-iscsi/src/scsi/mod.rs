@@ -129,7 +129,7 @@ pub struct Cdb {
 /// The work that remains after a command has been started with its Data-Out.
 pub enum Step<V> {
     /// The command completed without a volume operation.
-    Done(Answer),
+    Done(Completion),
     /// The command needs one volume operation. This is the path of reads and writes, and it does not
     /// allocate.
     Operate {
@@ -141,12 +141,12 @@ pub enum Step<V> {
         finish: Finish,
     },
     /// The command needs several operations or has to wait: reservations, copies, patterns.
-    Long(Pin<Box<dyn Future<Output = Answer>>>),
+    Long(Pin<Box<dyn Future<Output = Completion>>>),
 }
 
 /// The status, sense data and Data-In of a completed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Completion {
     /// The status.
     pub status: Status,
     /// Sense data for CHECK CONDITION, in the unit's current format (fixed or descriptor).
@@ -175,7 +175,7 @@ impl PartialEq for Data {
 
 impl Eq for Data {}
 
-impl Answer {
+impl Completion {
     /// Creates a completion with GOOD status and `data`.
     #[must_use]
     pub fn good(data: Data) -> Self {
@@ -248,11 +248,12 @@ impl Data {
 
     /// Gathers the data into one buffer. Returns `None` if it is already split into buffers of `piece_bytes`,
     /// of which only the last may be shorter.
-    fn gather_unless_cut(&self, piece_bytes: usize) -> Option<Buf> {
+    fn gather_unless_split(&self, piece_bytes: usize) -> Option<Buf> {
         let bytes = self.bytes();
         let fits = |(at, piece): (usize, &Buf)| piece.len() == piece_bytes.min(bytes - at * piece_bytes);
-        let cut = self.pieces().count() == bytes.div_ceil(piece_bytes) && self.pieces().enumerate().all(fits);
-        (!cut).then(|| self.gather())
+        let split =
+            self.pieces().count() == bytes.div_ceil(piece_bytes) && self.pieces().enumerate().all(fits);
+        (!split).then(|| self.gather())
     }
 
     /// Returns the total length in bytes.

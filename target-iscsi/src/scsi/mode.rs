@@ -31,13 +31,13 @@ pub(super) const SWP: u8 = 0x08;
 
 /// The inputs from which a unit's mode pages are built.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct PageInputs<'a> {
     state: &'a UnitState,
     info: &'a VolumeInfo,
     space: Option<Space>,
 }
 
-impl<'a> Facts<'a> {
+impl<'a> PageInputs<'a> {
     pub fn of<V: Volume>(command: &Context<'_, V>, unit: &'a MappedUnit<V>, info: &'a VolumeInfo) -> Self {
         Self { state: &unit.state, info, space: space::of(command, unit, info) }
     }
@@ -49,8 +49,8 @@ impl<'a> Facts<'a> {
 }
 
 /// Builds a mode page, including its header.
-pub(super) fn page(code: u8, subpage: u8, values: Values, facts: Facts<'_>) -> Vec<u8> {
-    let Facts { state, info, space } = facts;
+pub(super) fn page(code: u8, subpage: u8, values: Values, inputs: PageInputs<'_>) -> Vec<u8> {
+    let PageInputs { state, info, space } = inputs;
     let len = PAGES.iter().find(|page| (page.0, page.1) == (code, subpage)).map_or(0, |page| page.2);
     let mut out = if subpage == 0 { vec![code, len as u8] } else { vec![0x40 | code, subpage, 0, len as u8] };
     let header = out.len();
@@ -98,8 +98,8 @@ pub(super) fn sense<V: Volume>(
         2 => Values::Default,
         _ => return Err(Sense::illegal(Asc::NO_SAVING).into()),
     };
-    let facts = Facts::of(command, unit, info);
-    let pages = chosen(cdb.head[2] & 0x3F, cdb.head[3], facts)?;
+    let inputs = PageInputs::of(command, unit, info);
+    let pages = chosen(cdb.head[2] & 0x3F, cdb.head[3], inputs)?;
     let long_lba = long && cdb.head[1] & 0x10 != 0;
     let descriptor = if cdb.head[1] & 0x08 != 0 { Vec::new() } else { block_descriptor(info, long_lba) };
     let protected = info.read_only || unit.state.write_protect.load(Ordering::Relaxed);
@@ -112,7 +112,7 @@ pub(super) fn sense<V: Volume>(
     };
     data.extend(descriptor);
     for (code, subpage) in pages {
-        data.extend(page(code, subpage, values, facts));
+        data.extend(page(code, subpage, values, inputs));
     }
     if long {
         let len = (data.len() - 2) as u16;
@@ -126,8 +126,8 @@ pub(super) fn sense<V: Volume>(
 }
 
 /// Returns the pages that a page code and a subpage code select.
-fn chosen(code: u8, subpage: u8, facts: Facts<'_>) -> Result<Vec<(u8, u8)>, Failure> {
-    let all = facts.pages().map(|page| (page.0, page.1));
+fn chosen(code: u8, subpage: u8, inputs: PageInputs<'_>) -> Result<Vec<(u8, u8)>, Failure> {
+    let all = inputs.pages().map(|page| (page.0, page.1));
     let pages: Vec<_> = match (code, subpage) {
         (0x3F, 0x00) => all.filter(|page| page.1 == 0).collect(),
         (0x3F, 0xFF) => all.collect(),
@@ -138,7 +138,7 @@ fn chosen(code: u8, subpage: u8, facts: Facts<'_>) -> Result<Vec<(u8, u8)>, Fail
     if !pages.is_empty() {
         return Ok(pages);
     }
-    let known = code == 0x3F || facts.pages().any(|page| page.0 == code);
+    let known = code == 0x3F || inputs.pages().any(|page| page.0 == code);
     Err(if known { Sense::cdb(3) } else { Sense::cdb_bit(2, 5) }.into())
 }
 

@@ -8,7 +8,7 @@ use ashlar_env::reservation::Access;
 use ashlar_env::volume::VolumeInfo;
 
 use super::long::{self, Io};
-use super::mode::{D_SENSE, Facts, SWP, Values, block_descriptor, page};
+use super::mode::{D_SENSE, PageInputs, SWP, Values, block_descriptor, page};
 use super::sense::{Asc, Failure, Sense};
 use super::shared::UnitState;
 use super::table::Code;
@@ -85,7 +85,7 @@ fn parse<V: Volume>(
     header(&mut list, long, info)?;
     let mut control = None;
     while list.at < len {
-        control = next_page(&mut list, Facts::of(command, unit, info))?.or(control);
+        control = next_page(&mut list, PageInputs::of(command, unit, info))?.or(control);
     }
     Ok(control)
 }
@@ -122,7 +122,7 @@ fn header(list: &mut List<'_>, long: bool, info: &VolumeInfo) -> Result<(), Fail
 }
 
 /// Validates the next page. Returns its bytes if it is the Control page.
-fn next_page(list: &mut List<'_>, facts: Facts<'_>) -> Result<Option<Vec<u8>>, Failure> {
+fn next_page(list: &mut List<'_>, inputs: PageInputs<'_>) -> Result<Option<Vec<u8>>, Failure> {
     let head = list.take(2)?;
     let (code, long) = (head[0] & 0x3F, head[0] & 0x40 != 0);
     let (subpage, len, header) = if long {
@@ -131,15 +131,15 @@ fn next_page(list: &mut List<'_>, facts: Facts<'_>) -> Result<Option<Vec<u8>>, F
     } else {
         (0, usize::from(head[1]), 2)
     };
-    let Some(known) = facts.pages().find(|page| (page.0, page.1) == (code, subpage)) else {
+    let Some(known) = inputs.pages().find(|page| (page.0, page.1) == (code, subpage)) else {
         return Err(list.wrong(header));
     };
     if len != known.2 || long != (subpage != 0) {
         return Err(list.wrong(1));
     }
     let given = list.take(len)?;
-    let now = page(code, subpage, Values::Current, facts);
-    let may = page(code, subpage, Values::Changeable, facts);
+    let now = page(code, subpage, Values::Current, inputs);
+    let may = page(code, subpage, Values::Changeable, inputs);
     for (at, byte) in given.iter().enumerate() {
         if (byte ^ now[header + at]) & !may[header + at] != 0 {
             return Err(list.wrong(len - at));

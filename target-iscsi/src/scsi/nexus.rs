@@ -124,7 +124,7 @@ pub struct Nexus {
 struct LongCommand {
     unit: VolumeId,
     issuer: Issuer,
-    given_up: Rc<Cell<bool>>,
+    aborted: Rc<Cell<bool>>,
 }
 
 impl Nexus {
@@ -136,18 +136,18 @@ impl Nexus {
     /// operation.
     pub(super) fn begin_long(&self, unit: VolumeId, issuer: Issuer) -> Rc<Cell<bool>> {
         let mut long = self.long.borrow_mut();
-        long.retain(|command| Rc::strong_count(&command.given_up) > 1);
-        let given_up = Rc::default();
-        long.push(LongCommand { unit, issuer, given_up: Rc::clone(&given_up) });
-        given_up
+        long.retain(|command| Rc::strong_count(&command.aborted) > 1);
+        let aborted = Rc::default();
+        long.push(LongCommand { unit, issuer, aborted: Rc::clone(&aborted) });
+        aborted
     }
 
     /// Aborts the multi-operation command of `issuer` on `unit`, or all of them with [`Issuer::ANY_QUEUE`].
     /// The abort takes effect after the current operation.
-    pub fn give_up(&self, unit: VolumeId, issuer: Issuer) {
+    pub fn abort_long(&self, unit: VolumeId, issuer: Issuer) {
         for command in self.long.borrow().iter() {
             if command.unit == unit && issuer.gives_up(command.issuer) {
-                command.given_up.set(true);
+                command.aborted.set(true);
             }
         }
     }

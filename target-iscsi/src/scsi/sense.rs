@@ -1,6 +1,6 @@
 //! Sense data (SPC-4, section 4.5) and command failures.
 
-use super::{Answer, Data, Status};
+use super::{Completion, Data, Status};
 
 /// Sense keys (SPC-4, table 48).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -253,12 +253,12 @@ impl Failure {
     /// Builds the completion, with sense data in descriptor format if `descriptor` is set, else in fixed
     /// format.
     #[must_use]
-    pub fn answer(self, descriptor: bool) -> Answer {
+    pub fn completion(self, descriptor: bool) -> Completion {
         let (status, sense) = match self {
             Self::Check(sense) => (Status::CheckCondition, Some(sense.bytes(descriptor))),
             Self::Status(status) => (status, None),
         };
-        Answer { status, sense, data: Data::None }
+        Completion { status, sense, data: Data::None }
     }
 }
 

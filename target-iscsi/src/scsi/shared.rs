@@ -13,7 +13,7 @@ use super::alua::PortGroup;
 use super::copy::Copies;
 use super::lock;
 use super::nexus::{Nexus, NexusName, NexusState};
-use super::reservation::Elsewhere;
+use super::reservation::NoticeForwarder;
 use super::sense::Asc;
 use super::space::Space;
 use super::token::rod::Tokens;
@@ -71,7 +71,7 @@ pub struct Shared {
     /// The last reported usage of the space that thin units share.
     space: Mutex<Option<Space>>,
     /// Forwards reservation notices to other protocols.
-    pub(super) elsewhere: Elsewhere,
+    pub(super) forwarder: NoticeForwarder,
     /// Copies in flight and retained copy results.
     pub copies: Copies,
     /// ROD tokens.
@@ -149,7 +149,7 @@ impl Shared {
     }
 
     /// Returns the port groups of other targets through which the nexus's initiator may reach `volume`.
-    pub(super) fn port_groups_beside(&self, volume: VolumeId, nexus: &NexusName) -> Vec<PortGroup> {
+    pub(super) fn other_port_groups(&self, volume: VolumeId, nexus: &NexusName) -> Vec<PortGroup> {
         let announced = lock(&self.announced);
         let Targets { targets, portals } = &announced.targets;
         let others = announced.reached_by.get(&volume).into_iter().flatten();
@@ -235,12 +235,12 @@ fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
             raised.push((id, Asc::CAPACITY_CHANGED));
         }
         // The volume properties and the port group that the VPD pages report; capacity is handled above.
-        let told = |unit: &Unit| {
+        let vpd_fields = |unit: &Unit| {
             let info = unit.volume;
             let writes = (info.thin, info.unmap_granularity_blocks, info.atomic_write_blocks);
             (unit.port_group, info.preferred_write_blocks, info.volatile_cache, writes)
         };
-        if told(old) != told(unit) {
+        if vpd_fields(old) != vpd_fields(unit) {
             raised.push((id, Asc::INQUIRY_CHANGED));
         }
         if old.volume.read_only != unit.volume.read_only {

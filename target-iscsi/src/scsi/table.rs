@@ -174,7 +174,7 @@ impl Entry {
 
     /// Returns true if a pending unit attention fails this command.
     #[must_use]
-    pub fn meets_unit_attentions(&self) -> bool {
+    pub fn reports_unit_attentions(&self) -> bool {
         self.access != Access::Always
     }
 

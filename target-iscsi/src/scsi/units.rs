@@ -12,12 +12,12 @@ use ashlar_env::Volume;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, VolumeInfo};
 
-use super::copy::world::World;
+use super::copy::env::CopyEnv;
 use super::finish::Kind;
 use super::sense::{Asc, Failure, Key, Sense};
 use super::shared::{Shared, UnitState};
 use super::table::{self, Access, Code, Entry, Found};
-use super::{Answer, Attribute, Data, Finish, Nexus, Request, Step};
+use super::{Attribute, Completion, Data, Finish, Nexus, Request, Step};
 use super::{Status, copy, reservation, token};
 use super::{alua, block, diagnostic, inquiry, lun, mode, mode_select, opcodes, report, space, unmap};
 use crate::view::{AluaState, Portal, Target, Unit};
@@ -49,7 +49,7 @@ pub struct Units<V> {
     reserved: Rc<RefCell<Vec<(VolumeId, Issuer)>>>,
     change_group: Option<ChangeGroup>,
     /// The environment for token-based copies.
-    world: Option<World>,
+    copy_env: Option<CopyEnv>,
 }
 
 /// Asks the node to change the state of a port group. Takes the target name in lower case and the group
@@ -101,7 +101,7 @@ impl<V: Volume> Units<V> {
             units.insert(lun, MappedUnit { lun, volume, unit: unit.clone(), state });
         }
         let (long_reads, reserved) = Default::default();
-        Self { shared, target, portals, units, long_reads, reserved, change_group: None, world: None }
+        Self { shared, target, portals, units, long_reads, reserved, change_group: None, copy_env: None }
     }
 
     /// Applies a new configuration of the same target. Commands in flight are unaffected.
@@ -114,17 +114,17 @@ impl<V: Volume> Units<V> {
         portals: Arc<[Portal]>,
         open: impl FnMut(VolumeId) -> Option<V>,
     ) {
-        if let Some(world) = &self.world {
+        if let Some(copy_env) = &self.copy_env {
             let left = self.take_reserved(|id, _| !target.units.values().any(|unit| unit.volume.id == id));
             if !left.is_empty() {
-                world.spawn(reservation::release(left));
+                copy_env.spawn(reservation::release(left));
             }
         }
         let (long_reads, reserved) = (Rc::clone(&self.long_reads), Rc::clone(&self.reserved));
         let (shared, change_group) = (Arc::clone(&self.shared), self.change_group.clone());
-        let world = self.world.clone();
+        let copy_env = self.copy_env.clone();
         *self =
-            Self { long_reads, reserved, change_group, world, ..Self::new(shared, target, portals, open) };
+            Self { long_reads, reserved, change_group, copy_env, ..Self::new(shared, target, portals, open) };
     }
 
     /// Records that a session may hold a RESERVE reservation on `volume`.
@@ -150,17 +150,17 @@ impl<V: Volume> Units<V> {
     }
 
     /// Sets the environment for token-based copies. Without it, those commands are rejected.
-    pub fn set_world(&mut self, world: World) {
-        self.world = Some(world);
+    pub fn set_env(&mut self, copy_env: CopyEnv) {
+        self.copy_env = Some(copy_env);
     }
 
-    pub(super) fn world(&self) -> Option<&World> {
-        self.world.as_ref()
+    pub(super) fn copy_env(&self) -> Option<&CopyEnv> {
+        self.copy_env.as_ref()
     }
 
     /// Sets the callback for SET TARGET PORT GROUPS. Without it, only the current state can be requested.
-    pub fn on_change_group(&mut self, ask: ChangeGroup) {
-        self.change_group = Some(ask);
+    pub fn on_change_group(&mut self, callback: ChangeGroup) {
+        self.change_group = Some(callback);
     }
 
     /// Returns the callback for SET TARGET PORT GROUPS.
@@ -222,7 +222,7 @@ impl<V: Volume> Units<V> {
             Ok(step) => step,
             Err(failure) => {
                 let descriptor = unit.is_some_and(|unit| unit.state.descriptor_sense());
-                Step::Done(failure.answer(descriptor))
+                Step::Done(failure.completion(descriptor))
             }
         }
     }
@@ -230,7 +230,7 @@ impl<V: Volume> Units<V> {
     /// Fails a command with LOGICAL UNIT NOT SUPPORTED because its unit has been removed.
     pub fn no_unit(&self, request: &Request) -> Step<V> {
         let descriptor = self.find(request.lun).is_some_and(|unit| unit.state.descriptor_sense());
-        Step::Done(Failure::from(Sense::illegal(Asc::NO_UNIT)).answer(descriptor))
+        Step::Done(Failure::from(Sense::illegal(Asc::NO_UNIT)).completion(descriptor))
     }
 
     fn begin(
@@ -274,7 +274,7 @@ impl<V: Volume> Units<V> {
     ) -> Result<(), Failure> {
         let (nexus, entry) = (command.nexus, command.entry);
         if nexus.state.any()
-            && entry.meets_unit_attentions()
+            && entry.reports_unit_attentions()
             && let Some(what) = nexus.state.take(info.id)
         {
             return Err(Sense::new(Key::UnitAttention, what).into());
@@ -312,7 +312,7 @@ fn without_unit<V: Volume>(command: &Context<'_, V>) -> Result<Step<V>, Failure>
         Code::RequestSense => report::request_sense(command, Some(Sense::illegal(Asc::NO_UNIT))),
         _ => return Err(Sense::illegal(Asc::NO_UNIT).into()),
     };
-    Ok(Step::Done(Answer::good(Data::from_bytes(data))))
+    Ok(Step::Done(Completion::good(Data::from_bytes(data))))
 }
 
 /// Dispatches a command to its handler.
@@ -322,7 +322,7 @@ fn dispatch<V: Volume>(
     info: &VolumeInfo,
     data: Data,
 ) -> Result<Step<V>, Failure> {
-    let answer = match command.entry.code {
+    let data_in = match command.entry.code {
         // The medium is not removable.
         Code::TestUnitReady | Code::PreventAllow => Vec::new(),
         Code::Inquiry => inquiry::inquiry(command, Some((unit, info)))?,
@@ -351,21 +351,21 @@ fn dispatch<V: Volume>(
         Code::ReceiveTokenInformation => token::information(command, unit, info)?,
         _ => match block::start(command, unit, info, data)? {
             // A command that needs no I/O is still subject to reservations.
-            Step::Done(Answer { status: Status::Good, data, .. }) => {
+            Step::Done(Completion { status: Status::Good, data, .. }) => {
                 return Ok(permitted(command, unit, data));
             }
             other => return Ok(other),
         },
     };
-    Ok(permitted(command, unit, Data::from_bytes(answer)))
+    Ok(permitted(command, unit, Data::from_bytes(data_in)))
 }
 
 /// Completes a command with `data` once the reservation check has passed.
 fn permitted<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>, data: Data) -> Step<V> {
     let Some(access) = reservation::allowed::rule(&command.request.cdb).access() else {
-        return Step::Done(Answer::good(data));
+        return Step::Done(Completion::good(data));
     };
-    let finish = Finish { descriptor: unit.state.descriptor_sense(), kind: Kind::Give(data) };
+    let finish = Finish { descriptor: unit.state.descriptor_sense(), kind: Kind::Deliver(data) };
     Step::Operate { volume: unit.volume.clone(), operation: Operation::Permit(access), finish }
 }
 

@@ -4,7 +4,7 @@ use ashlar_env::Volume;
 use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Operation, VolumeInfo};
 
-use super::block::nothing;
+use super::block::good;
 use super::finish::Kind;
 use super::sense::{Asc, Failure, Sense};
 use super::units::{Context, MappedUnit};
@@ -27,14 +27,14 @@ pub(super) fn start<V: Volume>(
     }
     let len = usize::from(cdb.u16(7));
     if len == 0 {
-        return Ok(nothing());
+        return Ok(good());
     }
     if data.bytes() < len {
         return Err(Sense::illegal(Asc::INFORMATION_UNIT).into());
     }
     let ranges = parse(&data.gather()[..len], info)?;
     if ranges.is_empty() {
-        return Ok(nothing());
+        return Ok(good());
     }
     let finish = Finish { descriptor: unit.state.descriptor_sense(), kind: Kind::Plain };
     let operation = Operation::Unmap { ranges: ranges.into() };

@@ -54,7 +54,7 @@ pub(super) fn page<V: Volume>(
         0x86 => extended(info),
         // Mode Page Policy: all pages are per logical unit and shared by all nexuses.
         0x87 => vec![0x3F, 0xFF, 0x00, 0x00],
-        0x8F => third_party::page(info, command.units.world().is_some()),
+        0x8F => third_party::page(info, command.units.copy_env().is_some()),
         0xB0 => limits(info),
         0xB1 => characteristics(),
         _ => provisioning(space::of(command, unit, info).map_or(0, |_| space::exponent(info.block_size))),

@@ -16,13 +16,13 @@ use ashlar_env::volume::{Hold, Issuer, Operation, Outcome, Volume, VolumeError};
 use super::exports::{Counter, Export};
 use super::stats::{IoCounts, IoStats};
 use crate::scsi::units::MappedUnit;
-use crate::scsi::{Answer, Attribute, Data, Finish, Nexus, Status, Step};
+use crate::scsi::{Attribute, Completion, Data, Finish, Nexus, Status, Step};
 use crate::session::{Admission, Management, SENDING_BYTES_MAX, Session, TaskId};
 
 /// The result of a volume operation.
 pub(super) type Ended = Result<Outcome, VolumeError>;
 /// A command of several operations.
-pub(super) type Long = Pin<Box<dyn Future<Output = Answer>>>;
+pub(super) type Long = Pin<Box<dyn Future<Output = Completion>>>;
 
 /// The execution state of a session's commands.
 pub(super) struct Commands<V> {
@@ -91,10 +91,10 @@ impl<V: Volume> Commands<V> {
 
     /// Aborts throttled operations that have not started, multi-operation commands and foreground copies, on
     /// the LUNs that match `concerns`.
-    pub fn give_up(&self, concerns: impl Fn(u16) -> bool) {
+    pub fn abort_pending(&self, concerns: impl Fn(u16) -> bool) {
         let issuer = Issuer { queue: Issuer::ANY_QUEUE, ..self.nexus.issuer() };
         let units = self.export.units.borrow();
-        units.iter().filter(|unit| concerns(unit.lun)).for_each(|unit| self.give_up_on(unit, issuer));
+        units.iter().filter(|unit| concerns(unit.lun)).for_each(|unit| self.abort_on_unit(unit, issuer));
     }
 
     /// Cancels the throttled operations and remaining steps of one aborted command.
@@ -105,12 +105,12 @@ impl<V: Volume> Commands<V> {
         }
         let issuer = Issuer { queue: id.0, ..self.nexus.issuer() };
         // A copy may be throttled by the I/O limits of a unit other than the addressed one.
-        self.export.units.borrow().iter().for_each(|unit| self.give_up_on(unit, issuer));
+        self.export.units.borrow().iter().for_each(|unit| self.abort_on_unit(unit, issuer));
     }
 
-    fn give_up_on(&self, unit: &MappedUnit<V>, issuer: Issuer) {
+    fn abort_on_unit(&self, unit: &MappedUnit<V>, issuer: Issuer) {
         unit.volume.give_up(issuer);
-        self.nexus.give_up(unit.unit.volume.id, issuer);
+        self.nexus.abort_long(unit.unit.volume.id, issuer);
         self.nexus.shared().copies.abort(unit.unit.volume.id, issuer);
     }
 
@@ -155,8 +155,9 @@ impl<V: Volume> Commands<V> {
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let first = link.session.request(id).attribute == Attribute::HeadOfQueue;
-        let next = first || self.deferred.is_empty() && link.session.is_in_turn(id, link.session.turn());
-        if next && self.has_room(id, link.session) {
+        let next =
+            first || self.deferred.is_empty() && link.session.is_enabled(id, link.session.task_order());
+        if next && self.fits_read_budget(id, link.session) {
             self.start(id, data, link, execute);
         } else if first {
             self.deferred.push_front((id, data));
@@ -167,7 +168,7 @@ impl<V: Volume> Commands<V> {
 
     /// Returns true if the command's Data-In fits the session's budget. The data occupies the reactor's
     /// shared buffers until the initiator has read it, so a slow initiator must be limited to its share.
-    fn has_room(&self, id: TaskId, session: &Session) -> bool {
+    fn fits_read_budget(&self, id: TaskId, session: &Session) -> bool {
         let request = session.request(id);
         let held = self.reading_bytes + session.pending_bytes();
         request.in_bytes == 0 || held == 0 || held + request.in_bytes as usize <= SENDING_BYTES_MAX
@@ -176,9 +177,9 @@ impl<V: Volume> Commands<V> {
     /// Returns the index of the next deferred command to start. Dormant commands are skipped: one that became
     /// ready early must not block the older command that it waits for.
     fn next_deferred(&self, session: &Session) -> Option<usize> {
-        let turn = session.turn();
-        let at = self.deferred.iter().position(|(id, _)| session.is_in_turn(*id, turn))?;
-        self.has_room(self.deferred[at].0, session).then_some(at)
+        let order = session.task_order();
+        let at = self.deferred.iter().position(|(id, _)| session.is_enabled(*id, order))?;
+        self.fits_read_budget(self.deferred[at].0, session).then_some(at)
     }
 
     /// Starts enabled deferred commands until the connection's time slice ends. Returns true on progress.
@@ -204,8 +205,8 @@ impl<V: Volume> Commands<V> {
     fn drop_halted<F>(&mut self, link: &mut Link<'_, '_, '_, F>) -> bool {
         let before = self.deferred.len();
         self.deferred.retain(|(id, _)| match link.session.halted(*id) {
-            Some(answer) => {
-                link.session.complete(*id, answer, link.now);
+            Some(completion) => {
+                link.session.complete(*id, completion, link.now);
                 false
             }
             None => true,
@@ -220,8 +221,8 @@ impl<V: Volume> Commands<V> {
         link: &mut Link<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
-        if let Some(answer) = link.session.halted(id) {
-            return link.session.complete(id, answer, link.now);
+        if let Some(completion) = link.session.halted(id) {
+            return link.session.complete(id, completion, link.now);
         }
         link.session.begin(id);
         let request = link.session.request(id);
@@ -233,8 +234,8 @@ impl<V: Volume> Commands<V> {
         self.reading_bytes += request.in_bytes as usize;
         let began = link.now;
         match step {
-            Step::Done(answer) => {
-                self.end(Owner { id, finish: None, kind: Kind::Other, counter, began }, answer, link);
+            Step::Done(completion) => {
+                self.end(Owner { id, finish: None, kind: Kind::Other, counter, began }, completion, link);
             }
             Step::Operate { volume, operation, finish } => {
                 if let Some(counter) = &counter {
@@ -244,7 +245,7 @@ impl<V: Volume> Commands<V> {
                 let kind = kind(&operation);
                 if let Some(outcome) = volume.at_once(issuer, &operation) {
                     let owner = Owner { id, finish: None, kind, counter, began };
-                    return self.end(owner, finish.answer(Ok(outcome)), link);
+                    return self.end(owner, finish.completion(Ok(outcome)), link);
                 }
                 let owner = Owner { id, finish: Some(finish), kind, counter, began };
                 let future = execute(&volume, issuer, operation);
@@ -262,8 +263,8 @@ impl<V: Volume> Commands<V> {
                 };
                 let owner = Owner { id, finish: None, kind: Kind::Other, counter, began };
                 put(&mut self.long_owners, slot, owner);
-                if let Poll::Ready(answer) = link.longs.poll_one(slot, link.cx) {
-                    self.long_ended(slot, answer, link);
+                if let Poll::Ready(completion) = link.longs.poll_one(slot, link.cx) {
+                    self.long_ended(slot, completion, link);
                 }
             }
         }
@@ -279,10 +280,10 @@ impl<V: Volume> Commands<V> {
             turn.ended(link.session.pending_bytes().saturating_sub(before));
         }
         while !turn.is_over()
-            && let Poll::Ready(Some((slot, answer))) = link.longs.poll_next(link.cx)
+            && let Poll::Ready(Some((slot, completion))) = link.longs.poll_next(link.cx)
         {
             let before = link.session.pending_bytes();
-            self.long_ended(slot, answer, link);
+            self.long_ended(slot, completion, link);
             turn.ended(link.session.pending_bytes().saturating_sub(before));
         }
     }
@@ -290,23 +291,23 @@ impl<V: Volume> Commands<V> {
     fn operation_ended<F>(&mut self, slot: SlotId, ended: Ended, link: &mut Link<'_, '_, '_, F>) {
         let mut owner = take(&mut self.owners, slot);
         let finish = owner.finish.take().expect("every operation has a Finish");
-        self.end(owner, finish.answer(ended), link);
+        self.end(owner, finish.completion(ended), link);
     }
 
-    fn long_ended<F>(&mut self, slot: SlotId, answer: Answer, link: &mut Link<'_, '_, '_, F>) {
+    fn long_ended<F>(&mut self, slot: SlotId, completion: Completion, link: &mut Link<'_, '_, '_, F>) {
         let owner = take(&mut self.long_owners, slot);
-        self.end(owner, answer, link);
+        self.end(owner, completion, link);
     }
 
-    fn end<F>(&mut self, owner: Owner, answer: Answer, link: &mut Link<'_, '_, '_, F>) {
-        self.count(&owner, &answer, link.now);
+    fn end<F>(&mut self, owner: Owner, completion: Completion, link: &mut Link<'_, '_, '_, F>) {
+        self.count(&owner, &completion, link.now);
         self.reading_bytes -= link.session.request(owner.id).in_bytes as usize;
-        link.session.complete(owner.id, answer, link.now);
+        link.session.complete(owner.id, completion, link.now);
     }
 
-    fn count(&mut self, owner: &Owner, answer: &Answer, now: Instant) {
-        let good = answer.status == Status::Good;
-        let read_bytes = answer.data.bytes() as u64;
+    fn count(&mut self, owner: &Owner, completion: &Completion, now: Instant) {
+        let good = completion.status == Status::Good;
+        let read_bytes = completion.data.bytes() as u64;
         match owner.kind {
             Kind::Read => {
                 self.counts.reads += 1;

@@ -107,14 +107,14 @@ pub(super) async fn serve<E, V, M, X>(
     let (mut slots, mut longs) = (Slots::new(tasks), Slots::new(tasks));
     poll_fn(|cx| connection.turn(cx, &mut slots, &mut longs, &execute)).await;
     let Connection { stream, session, stage, ticket, why, buffer, .. } = connection;
-    let was_told = matches!(why, Some(Closed::ProtocolError | Closed::Refused | Closed::LoggedOut));
-    if !was_told {
+    let sent_final_pdu = matches!(why, Some(Closed::ProtocolError | Closed::Refused | Closed::LoggedOut));
+    if !sent_final_pdu {
         stream.shutdown();
     }
     let known = !matches!(stage, Stage::Fresh);
     let ended = match stage {
         Stage::Normal(commands) => {
-            commands.give_up(|_| true);
+            commands.abort_pending(|_| true);
             // The hold also covers volumes that have since been removed from the target.
             commands.held.iter().for_each(Hold::end);
             Some((commands.nexus, commands.export, commands.held))
@@ -142,7 +142,7 @@ pub(super) async fn serve<E, V, M, X>(
     if known {
         server.request(id, Request::Gone);
     }
-    if was_told {
+    if sent_final_pdu {
         linger(&server.inner.env, &stream).await;
         stream.shutdown();
     }
@@ -193,7 +193,7 @@ where
         let now = self.server.inner.env.now();
         self.inbox.listen(cx);
         self.take_replies(now);
-        self.follow_initiator(now);
+        self.check_liveness(now);
         let mut alive = true;
         let mut turn = self.seat.begin(now);
         loop {
@@ -246,10 +246,10 @@ where
     /// Holds back throttled writes while the initiator is unresponsive: it may have retried them on another
     /// path and then overwritten the same blocks. A live initiator responds to the ping, which releases the
     /// writes.
-    fn follow_initiator(&mut self, now: Instant) {
+    fn check_liveness(&mut self, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
         let works = || self.session.outstanding() > 0 || commands.nexus.shared().copies.counts().0 > 0;
-        let silent = now >= self.session.silent_at() && works();
+        let silent = now >= self.session.unresponsive_at() && works();
         if commands.hold(silent) && silent {
             self.session.ping(now);
         }
@@ -295,7 +295,7 @@ where
             Poll::Ready(Ok(n)) => {
                 turn.moved(n);
                 self.session.received(n, now);
-                self.follow_initiator(now);
+                self.check_liveness(now);
                 Poll::Ready(true)
             }
             Poll::Ready(Err(_)) => Poll::Ready(false),
@@ -363,7 +363,7 @@ where
                         why,
                     });
                 }
-                (Event::Quiet(job), _) => self.server.request(self.id, Request::IsQuiet(job)),
+                (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
                 (Event::Closed(why), _) => {
                     let refused_logins = u64::from(why == Closed::Refused);
                     self.server.inner.stats.add(&IoCounts { refused_logins, ..IoCounts::default() });
@@ -380,7 +380,7 @@ where
     fn manage(&mut self, what: Management, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
         let of_target = matches!(what.function, function::TARGET_WARM_RESET | function::TARGET_COLD_RESET);
-        commands.give_up(|unit| of_target || lun::decode(what.lun) == Some(unit));
+        commands.abort_pending(|unit| of_target || lun::decode(what.lun) == Some(unit));
         if !of_target && commands.export.units.borrow().find(what.lun).is_none() {
             return self.session.finish_management(what.tag, TmfStatus::NoUnit, now);
         }
@@ -389,12 +389,12 @@ where
         }
         commands.managing.push(what);
         let lun = if of_target { None } else { lun::decode(what.lun) };
-        self.server.request(self.id, Request::Quiet { tag: what.tag, lun });
+        self.server.request(self.id, Request::Quiesce { tag: what.tag, lun });
     }
 
     /// Continues a function once all earlier commands of other sessions have finished: stops copies and
     /// releases RESERVE reservations if it is a reset.
-    fn all_quiet(&mut self, tag: u32, now: Instant) {
+    fn all_quiesced(&mut self, tag: u32, now: Instant) {
         let Stage::Normal(commands) = &self.stage else { return };
         let Some(what) = commands.managing.iter().find(|what| what.tag == tag) else { return };
         let units = commands.export.units.borrow();
@@ -448,15 +448,15 @@ where
             match reply {
                 Reply::Registered(Ok(granted)) => self.registered(granted, now),
                 Reply::Registered(Err(status)) => self.session.refuse(status, now),
-                Reply::Quiet { job, luns } => {
+                Reply::Quiesce { job, luns } => {
                     let concerns = |unit| luns.as_ref().is_none_or(|luns| luns.contains(&unit));
                     let of_task = |of| luns.is_none() || lun::decode(of).is_some_and(concerns);
-                    self.session.quiet(job, of_task, now);
+                    self.session.quiesce(job, of_task, now);
                     if let Stage::Normal(commands) = &self.stage {
-                        commands.give_up(concerns);
+                        commands.abort_pending(concerns);
                     }
                 }
-                Reply::AllQuiet { tag } => self.all_quiet(tag, now),
+                Reply::AllQuiesced { tag } => self.all_quiesced(tag, now),
                 Reply::WasReset { tag } => self.managed(tag, now),
                 Reply::End => self.session.end_session(now),
                 Reply::Configured => {
@@ -529,8 +529,8 @@ where
 
     fn poll_timer(&mut self, cx: &mut Context<'_>, mut now: Instant) -> Poll<()> {
         loop {
-            let silent_at = Some(self.session.silent_at()).filter(|at| *at > now);
-            let deadlines = [Some(self.session.deadline()), silent_at, self.drain_by];
+            let unresponsive_at = Some(self.session.unresponsive_at()).filter(|at| *at > now);
+            let deadlines = [Some(self.session.deadline()), unresponsive_at, self.drain_by];
             let deadline = deadlines.into_iter().flatten().min().unwrap_or(Instant::FAR_FUTURE);
             if self.timer.as_ref().is_none_or(|(armed, _)| deadline < *armed) {
                 if deadline == Instant::FAR_FUTURE {
@@ -549,7 +549,7 @@ where
                 self.session.end_session(now);
             }
             self.session.handle_timeout(now);
-            self.follow_initiator(now);
+            self.check_liveness(now);
             // The next time slice handles the effects of the timeout.
             if self.session.is_over() || self.session.has_output() {
                 cx.waker().wake_by_ref();

@@ -9,7 +9,7 @@ use ashlar_env::counts::{VolumeCounter, VolumeCounts};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 
-use crate::scsi::copy::world::World;
+use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::units::ChangeGroup;
 use crate::scsi::{Shared, Units, lun};
 use crate::view::{Portal, Targets};
@@ -17,7 +17,7 @@ use crate::view::{Portal, Targets};
 /// The targets of a reactor.
 pub struct Exports<V> {
     shared: Arc<Shared>,
-    world: World,
+    copy_env: CopyEnv,
     change_group: RefCell<Option<ChangeGroup>>,
     targets: RefCell<Arc<Targets>>,
     by_name: RefCell<BTreeMap<String, Rc<Export<V>>>>,
@@ -44,10 +44,10 @@ impl<V> Export<V> {
 impl<V: Volume> Exports<V> {
     /// Creates an empty set of targets.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, world: World) -> Self {
+    pub fn new(shared: Arc<Shared>, copy_env: CopyEnv) -> Self {
         Self {
             shared,
-            world,
+            copy_env,
             change_group: RefCell::default(),
             targets: RefCell::default(),
             by_name: RefCell::default(),
@@ -56,8 +56,8 @@ impl<V: Volume> Exports<V> {
     }
 
     /// Sets the SET TARGET PORT GROUPS callback for targets created from now on.
-    pub fn on_change_group(&self, ask: ChangeGroup) {
-        self.change_group.replace(Some(ask));
+    pub fn on_change_group(&self, callback: ChangeGroup) {
+        self.change_group.replace(Some(callback));
     }
 
     /// Returns the SCSI state that all reactors share.
@@ -86,9 +86,9 @@ impl<V: Volume> Exports<V> {
                 let shared = Arc::clone(&self.shared);
                 let mut units =
                     Units::new(shared, Arc::clone(&shared_target), Arc::clone(&portals), |_| None);
-                units.set_world(self.world.clone());
-                if let Some(ask) = &*self.change_group.borrow() {
-                    units.on_change_group(Rc::clone(ask));
+                units.set_env(self.copy_env.clone());
+                if let Some(callback) = &*self.change_group.borrow() {
+                    units.on_change_group(Rc::clone(callback));
                 }
                 Rc::new(Export { units: RefCell::new(units), counts: RefCell::default() })
             });

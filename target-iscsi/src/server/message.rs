@@ -42,7 +42,7 @@ pub enum Request {
     Gone,
     /// Quiesces all other sessions that reach the same volumes, through any target: their earlier commands
     /// must finish or be aborted.
-    Quiet {
+    Quiesce {
         /// The tag of the task management function.
         tag: u32,
         /// The LUN in this session's target; `None` for all LUNs.
@@ -51,7 +51,7 @@ pub enum Request {
     /// Ends all sessions of the target, including this one.
     EndAll,
     /// The [`Reply::Quiesce`] with this job number has completed.
-    IsQuiet(u64),
+    Quiesced(u64),
 }
 
 /// A message from the registry or the server to a connection.
@@ -60,14 +60,14 @@ pub enum Reply {
     /// The result of registering the session.
     Registered(Result<Granted, LoginStatus>),
     /// Quiesce the commands on some or all logical units, then send [`Request::Quiesced`].
-    Quiet {
+    Quiesce {
         /// The job number to report.
         job: u64,
         /// The LUNs in this session's target; `None` for all LUNs.
         luns: Option<BTreeSet<u16>>,
     },
     /// All other sessions have been quiesced.
-    AllQuiet {
+    AllQuiesced {
         /// The tag of the task management function.
         tag: u32,
     },

@@ -33,7 +33,7 @@ use ashlar_env::volume::Volume;
 
 use crate::limits::Limits;
 use crate::scsi::Shared;
-use crate::scsi::copy::world::World;
+use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::units::ChangeGroup;
 use crate::view::Targets;
 use admission::{Admission, Ticket};
@@ -128,7 +128,7 @@ where
         let here = outbox.here() == registry_at;
         let registry = here.then(|| RefCell::new(Registry::new(&limits, first_session)));
         let admission = RefCell::new(Admission::new(&limits));
-        let exports = Exports::new(shared, World::of(&env));
+        let exports = Exports::new(shared, CopyEnv::of(&env));
         Self {
             inner: Rc::new(Inner {
                 env,
@@ -157,8 +157,8 @@ where
 
     /// Sets the callback with which SET TARGET PORT GROUPS requests state changes. Call this before any
     /// target exists. Without it, only the current states can be requested.
-    pub fn on_change_group(&self, ask: ChangeGroup) {
-        self.inner.exports.on_change_group(ask);
+    pub fn on_change_group(&self, callback: ChangeGroup) {
+        self.inner.exports.on_change_group(callback);
     }
 
     /// Makes new connections share time slices with all other connections that use `turns`.
@@ -167,8 +167,8 @@ where
     }
 
     /// Sets the callback for failed logins on this reactor.
-    pub fn on_refused(&self, told: OnRefused) {
-        self.inner.on_refused.set(told);
+    pub fn on_refused(&self, callback: OnRefused) {
+        self.inner.on_refused.set(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
@@ -177,8 +177,8 @@ where
         if let Some(registry) = &self.inner.registry {
             registry.borrow_mut().set_targets(Arc::clone(targets));
         }
-        self.carry_out();
-        self.tell_all(|| Reply::Configured);
+        self.deliver_replies();
+        self.broadcast(|| Reply::Configured);
     }
 
     /// Returns the node's sessions if this reactor owns the registry, else an empty list.
@@ -219,10 +219,10 @@ where
     /// operations in flight have completed.
     pub fn drain(&self) {
         self.inner.draining.set(true);
-        self.tell_all(|| Reply::Drain);
+        self.broadcast(|| Reply::Drain);
     }
 
-    fn tell_all(&self, what: impl Fn() -> Reply) {
+    fn broadcast(&self, what: impl Fn() -> Reply) {
         for inbox in self.inner.connections.borrow().values() {
             inbox.push(what());
         }
@@ -298,14 +298,14 @@ where
         match &self.inner.registry {
             Some(registry) => {
                 registry.borrow_mut().request(from, request, self.inner.env.now());
-                self.carry_out();
+                self.deliver_replies();
             }
             None => self.inner.outbox.send(self.inner.registry_at, Message::Request(from, request).into()),
         }
     }
 
     /// Delivers the registry's pending replies to their connections.
-    fn carry_out(&self) {
+    fn deliver_replies(&self) {
         let Some(registry) = &self.inner.registry else { return };
         while let Some((to, reply)) = registry.borrow_mut().poll_effect() {
             if to.reactor == self.inner.outbox.here() {

@@ -54,7 +54,7 @@ impl Entry {
     /// Returns true if this session must end before login `other` succeeds, because it is being reinstated or
     /// is already ending, as after a move to another portal. Otherwise its commands in flight could take
     /// effect after those of the new session.
-    fn holds_up(&self, other: &Established) -> bool {
+    fn blocks(&self, other: &Established) -> bool {
         self.is_of(other) && (self.ending || self.report.portal == other.portal_tag)
     }
 
@@ -140,10 +140,10 @@ impl Registry {
         match request {
             Request::Register(established) => self.register(from, established, now),
             Request::Gone => self.gone(from, now),
-            Request::Quiet { tag, lun } => self.quiet(from, tag, lun),
+            Request::Quiesce { tag, lun } => self.quiesce(from, tag, lun),
             Request::EndAll => self.end_all(from),
-            Request::IsQuiet(job) => {
-                self.is_quiet(from, |number| number == job);
+            Request::Quiesced(job) => {
+                self.mark_quiesced(from, |number| number == job);
             }
         }
     }
@@ -155,16 +155,16 @@ impl Registry {
                 (&other.target, &other.initiator, other.isid, other.portal_tag)
                     == (&established.target, &established.initiator, established.isid, established.portal_tag)
             };
-            let (beaten, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending)
+            let (superseded, left): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending)
                 .into_iter()
                 .partition(|other| established.target.is_some() && same(other));
             self.pending = left;
-            for (other, _) in beaten {
+            for (other, _) in superseded {
                 self.refuse(other, LoginStatus::ServiceUnavailable);
             }
             let mut waits = false;
             for (&connection, entry) in &mut self.sessions {
-                waits |= entry.holds_up(&established);
+                waits |= entry.blocks(&established);
                 if entry.is_replaced_by(&established) && !std::mem::replace(&mut entry.ending, true) {
                     self.effects.push_back((connection, Reply::End));
                 }
@@ -252,10 +252,10 @@ impl Registry {
     fn gone(&mut self, connection: ConnectionId, now: Instant) {
         self.sessions.remove(&connection);
         self.pending.retain(|(waiting, _)| *waiting != connection);
-        self.is_quiet(connection, |_| true);
+        self.mark_quiesced(connection, |_| true);
         self.jobs.retain(|_, job| job.from != connection);
         let sessions = &self.sessions;
-        let free = |established: &Established| !sessions.values().any(|entry| entry.holds_up(established));
+        let free = |established: &Established| !sessions.values().any(|entry| entry.blocks(established));
         let (ready, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.pending).into_iter().partition(|(_, established)| free(established));
         self.pending = left;
@@ -268,7 +268,7 @@ impl Registry {
         }
     }
 
-    fn quiet(&mut self, from: ConnectionId, tag: u32, lun: Option<u16>) {
+    fn quiesce(&mut self, from: ConnectionId, tag: u32, lun: Option<u16>) {
         let job = self.next_job;
         self.next_job += 1;
         let target = self.sessions.get(&from).and_then(|entry| entry.report.target.as_deref());
@@ -278,7 +278,7 @@ impl Registry {
             let luns = entry.report.target.as_ref().and_then(|target| concerned.get(target));
             if let Some(luns) = luns.cloned() {
                 waits_for.insert(id);
-                self.effects.push_back((id, Reply::Quiet { job, luns }));
+                self.effects.push_back((id, Reply::Quiesce { job, luns }));
             }
         }
         self.jobs.insert(job, Job { from, tag, waits_for });
@@ -309,7 +309,7 @@ impl Registry {
     }
 
     /// Records that a session has quiesced for the jobs that match `which`.
-    fn is_quiet(&mut self, connection: ConnectionId, which: impl Fn(u64) -> bool) {
+    fn mark_quiesced(&mut self, connection: ConnectionId, which: impl Fn(u64) -> bool) {
         for (_, job) in self.jobs.iter_mut().filter(|(number, _)| which(**number)) {
             job.waits_for.remove(&connection);
         }
@@ -320,7 +320,7 @@ impl Registry {
         let done: Vec<u64> =
             self.jobs.iter().filter(|(_, job)| job.waits_for.is_empty()).map(|(number, _)| *number).collect();
         for Job { from, tag, .. } in done.into_iter().filter_map(|number| self.jobs.remove(&number)) {
-            self.effects.push_back((from, Reply::AllQuiet { tag }));
+            self.effects.push_back((from, Reply::AllQuiesced { tag }));
         }
     }
 

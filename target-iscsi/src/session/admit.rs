@@ -4,14 +4,14 @@ use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::clock::Instant;
 use ashlar_env::{BufMut, BufPool};
 
-use super::incoming::{Asked, Incoming};
+use super::incoming::{Incoming, Solicitation};
 use super::receive::{LARGE_BYTES, PDUS_BETWEEN_LARGE, Sink};
 use super::reply::Reply;
 use super::store::Store;
 use super::tasks::State;
-use super::{Event, Phase, RECEIVING_BYTES_MAX, Receive, Session, TaskId, UNASKED_BYTES_MAX};
+use super::{Event, Phase, RECEIVING_BYTES_MAX, Receive, Session, TaskId, UNSOLICITED_BYTES_MAX};
 use crate::login::parameters::Parameters;
-use crate::scsi::{Answer, Data, Status};
+use crate::scsi::{Completion, Data, Status};
 use crate::wire::NO_TAG;
 
 /// While a session's Data-Out buffers total at most this many bytes, a command gets buffers for its whole
@@ -55,41 +55,41 @@ impl Session {
             self.wait_for_r2t(id);
             self.request_waiting(now);
         } else {
-            self.make_room(id, now);
+            self.allocate_first_burst(id, now);
         }
         Admission::Waiting
     }
 
     /// Allocates buffers for a command's immediate and unsolicited data, and resumes receiving.
-    fn make_room(&mut self, id: TaskId, now: Instant) {
-        let (others, unasked) = (self.incoming_bytes, self.unasked_bytes);
+    fn allocate_first_burst(&mut self, id: TaskId, now: Instant) {
+        let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
         let whole = if take == first || others + take <= EAGER_BYTES_MAX { take } else { first };
-        if unasked > 0 && unasked + first > UNASKED_BYTES_MAX {
+        if unsolicited_bytes > 0 && unsolicited_bytes + first > UNSOLICITED_BYTES_MAX {
             incoming.starved = true;
-            return self.let_come(id, now);
+            return self.resume_receiving(id, now);
         }
         let store = if whole > first { Store::try_new(&self.buffers, whole) } else { None };
-        let store = store.or_else(|| Store::try_new(&self.pressing_buffers, first));
+        let store = store.or_else(|| Store::try_new(&self.unsolicited_buffers, first));
         match store {
             Some(store) => {
                 self.incoming_bytes += store.len();
                 incoming.store = store;
-                incoming.unasked = first;
-                self.unasked_bytes += first;
-                self.let_come(id, now);
+                incoming.unsolicited_bytes = first;
+                self.unsolicited_bytes += first;
+                self.resume_receiving(id, now);
             }
             None if others == 0 => self.starving = Some(id),
             None => {
                 incoming.starved = true;
-                self.let_come(id, now);
+                self.resume_receiving(id, now);
             }
         }
     }
 
     /// Resumes receiving after the command's header, starting with any immediate data.
-    fn let_come(&mut self, id: TaskId, now: Instant) {
+    fn resume_receiving(&mut self, id: TaskId, now: Instant) {
         let Receive::Command { id: announced, len } = self.receive else {
             unreachable!("the receiver is paused at a command while its buffers are allocated")
         };
@@ -113,14 +113,14 @@ impl Session {
         }
         if incoming.is_open() {
             if ends {
-                self.ask(id, now);
+                self.solicit(id, now);
             }
             return;
         }
         if incoming.starved {
-            return self.fail(id, Answer { status: Status::Busy, sense: None, data: Data::None }, now);
+            return self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }
-        if incoming.is_whole() {
+        if incoming.is_complete() {
             return self.data_complete(id, now);
         }
         self.wait_for_r2t(id);
@@ -133,14 +133,14 @@ impl Session {
             unreachable!("only a command that is receiving can complete its Data-Out")
         };
         task.r2ts = incoming.r2t_sn;
-        self.data_are_here(id, incoming.store.len(), incoming.unasked);
+        self.data_received(id, incoming.store.len(), incoming.unsolicited_bytes);
         self.events.push_back(Event::Data(id, incoming.store.freeze()));
         self.request_waiting(now);
     }
 
     /// Fails a command that is still receiving Data-Out. Any further data for it is discarded.
-    pub(super) fn fail(&mut self, id: TaskId, answer: Answer, now: Instant) {
-        self.end(id, answer, now);
+    pub(super) fn fail(&mut self, id: TaskId, completion: Completion, now: Instant) {
+        self.end(id, completion, now);
     }
 
     /// Sends R2Ts for the waiting commands, as long as buffers are available.
@@ -168,13 +168,13 @@ impl Session {
         };
         let others = self.incoming_bytes - incoming.store.len();
         let fits = others + incoming.take as usize <= RECEIVING_BYTES_MAX;
-        let may_ask = || fits || !self.is_any_asked() && self.is_in_turn(id, self.turn());
-        (self.phase == Phase::Full && may_ask()).then_some(id)
+        let may_solicit = || fits || !self.has_outstanding_r2t() && self.is_enabled(id, self.task_order());
+        (self.phase == Phase::Full && may_solicit()).then_some(id)
     }
 
     /// Returns true if any R2T is outstanding. If none is, the next enabled command must get its R2T
     /// regardless of the memory held by later commands, or the session would deadlock.
-    fn is_any_asked(&self) -> bool {
+    fn has_outstanding_r2t(&self) -> bool {
         self.tasks
             .iter()
             .any(|(_, task)| matches!(&task.state, State::Incoming(incoming) if incoming.ttt != NO_TAG))
@@ -197,16 +197,16 @@ impl Session {
         self.times.starving_since = None;
         self.times.data_since = Some(now);
         let Some(incoming) = self.tasks.incoming(id) else { return };
-        self.unasked_bytes -= std::mem::take(&mut incoming.unasked);
-        self.ask(id, now);
+        self.unsolicited_bytes -= std::mem::take(&mut incoming.unsolicited_bytes);
+        self.solicit(id, now);
     }
 
     /// Sends as many R2Ts as MaxOutstandingR2T allows. The command must have buffers for its entire transfer.
-    fn ask(&mut self, id: TaskId, now: Instant) {
+    fn solicit(&mut self, id: TaskId, now: Instant) {
         let (lun, tag) = (self.tasks.get(id).request.lun, self.tasks.tag(id));
         let Parameters { burst_bytes, r2ts, .. } = self.parameters;
-        while let Some(incoming) = self.tasks.incoming(id).filter(|incoming| incoming.may_ask(r2ts)) {
-            let Asked { ttt, number, offset, bytes } = incoming.ask(id.0, burst_bytes);
+        while let Some(incoming) = self.tasks.incoming(id).filter(|incoming| incoming.may_solicit(r2ts)) {
+            let Solicitation { ttt, number, offset, bytes } = incoming.solicit(id.0, burst_bytes);
             if bytes >= LARGE_BYTES {
                 self.large = PDUS_BETWEEN_LARGE;
             }
@@ -226,7 +226,7 @@ impl Session {
     /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
-        if self.starving.is_some() { &self.pressing_buffers } else { &self.buffers }
+        if self.starving.is_some() { &self.unsolicited_buffers } else { &self.buffers }
     }
 
     /// Supplies the buffer that [`Self::wants_buffer`] requested.
@@ -239,7 +239,7 @@ impl Session {
                 self.incoming_bytes += buf.len();
                 incoming.store = Store::One(buf);
             }
-            return self.let_come(id, now);
+            return self.resume_receiving(id, now);
         }
         let Some(id) = self.next_waiting() else { return };
         let take = self.tasks.incoming(id).map_or(0, |incoming| incoming.take as usize);
@@ -251,7 +251,7 @@ impl Session {
         };
         let Some(whole) = whole else {
             // The session cannot wait for several buffers at once.
-            return self.fail(id, Answer { status: Status::Busy, sense: None, data: Data::None }, now);
+            return self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         };
         self.widen(id, whole);
         self.send_r2t(id, now);
@@ -260,10 +260,10 @@ impl Session {
 
     /// Fails the oldest waiting command with BUSY after its wait for memory has timed out. This leaves the
     /// memory to commands that are closer to completion.
-    pub(super) fn give_up_waiting(&mut self, now: Instant) {
+    pub(super) fn time_out_buffer_wait(&mut self, now: Instant) {
         self.times.starving_since = None;
         if let Some(&id) = self.waiting.front() {
-            self.fail(id, Answer { status: Status::Busy, sense: None, data: Data::None }, now);
+            self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }
     }
 }

@@ -33,10 +33,10 @@ impl Session {
             AhsError::Unsupported => RejectReason::NotSupported,
         })?;
         let (reads, writes) = (pdu.flags & ScsiCommand::READ != 0, pdu.flags & ScsiCommand::WRITE != 0);
-        let (expected, goes_on) = (pdu.expected_bytes.get(), pdu.flags & FINAL == 0);
+        let (expected, continues) = (pdu.expected_bytes.get(), pdu.flags & FINAL == 0);
         let tag = pdu.itt.get();
         // Only a write may be followed by Data-Out PDUs.
-        if tag == NO_TAG || reads && writes || expected > 0 && !reads && !writes || goes_on && !writes {
+        if tag == NO_TAG || reads && writes || expected > 0 && !reads && !writes || continues && !writes {
             return Err(RejectReason::InvalidField);
         }
         self.check_immediate_data(len, expected, writes)?;
@@ -59,7 +59,7 @@ impl Session {
             request,
             state: State::Arrived,
             immediate,
-            unsolicited: goes_on && !self.parameters.initial_r2t && len < self.first_burst(expected),
+            unsolicited: continues && !self.parameters.initial_r2t && len < self.first_burst(expected),
             wanted: 0,
             r2ts: 0,
             begun: false,

@@ -3,11 +3,11 @@
 use ashlar_env::clock::Instant;
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::incoming::Wrong;
+use super::incoming::DataOutError;
 use super::receive::Sink;
 use super::tasks::State;
 use super::{Receive, Session, TaskId};
-use crate::scsi::{Answer, Data, Status};
+use crate::scsi::{Completion, Data, Status};
 use crate::wire::NO_TAG;
 use crate::wire::request::DataOut;
 
@@ -18,22 +18,22 @@ impl Session {
     /// before it saw the task complete. The LUN field is ignored, because Windows sets it incorrectly.
     pub(super) fn data_out(&mut self, len: u32, now: Instant) {
         let pdu = DataOut::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
-        let Some(id) = self.task_of(&pdu) else { return self.pass(len) };
-        let Some(incoming) = self.tasks.incoming(id) else { return self.pass(len) };
+        let Some(id) = self.task_of(&pdu) else { return self.skip_data(len) };
+        let Some(incoming) = self.tasks.incoming(id) else { return self.skip_data(len) };
         match incoming.check(&pdu) {
             Ok(ends) if len > 0 => self.receive = Receive::payload(Sink::Task { id, ends }, len),
             Ok(ends) => {
                 self.times.pdu_since = None;
                 self.data_pdu_ended(id, ends, now);
             }
-            Err(wrong) => {
-                self.fail(id, broken(wrong), now);
-                self.pass(len);
+            Err(error) => {
+                self.fail(id, aborted_command(error), now);
+                self.skip_data(len);
             }
         }
     }
 
-    fn pass(&mut self, len: u32) {
+    fn skip_data(&mut self, len: u32) {
         if len == 0 {
             self.times.pdu_since = None;
         }
@@ -50,14 +50,14 @@ impl Session {
 }
 
 /// Builds ABORTED COMMAND in fixed format, with the additional sense from RFC 7143, section 11.4.7.2.
-fn broken(wrong: Wrong) -> Answer {
-    let (asc, ascq) = match wrong {
+fn aborted_command(error: DataOutError) -> Completion {
+    let (asc, ascq) = match error {
         // WRITE ERROR - UNEXPECTED UNSOLICITED DATA
-        Wrong::Unexpected => (0x0C, 0x0C),
+        DataOutError::Unexpected => (0x0C, 0x0C),
         // DATA PHASE ERROR
-        Wrong::Sequence => (0x4B, 0x00),
+        DataOutError::Sequence => (0x4B, 0x00),
     };
     let mut sense = vec![0; 18];
     (sense[0], sense[2], sense[7], sense[12], sense[13]) = (0x70, 0x0B, 10, asc, ascq);
-    Answer { status: Status::CheckCondition, sense: Some(sense.into()), data: Data::None }
+    Completion { status: Status::CheckCondition, sense: Some(sense.into()), data: Data::None }
 }

@@ -18,7 +18,7 @@ pub(super) struct Incoming {
     /// True while the unsolicited sequence is open.
     pub unsolicited: bool,
     /// Bytes charged to the session's unsolicited budget; 0 after the first R2T.
-    pub unasked: usize,
+    pub unsolicited_bytes: usize,
     /// The next expected DataSN.
     data_sn: u32,
     /// The target transfer tag of the open R2T.
@@ -26,7 +26,7 @@ pub(super) struct Incoming {
     /// The number of outstanding R2Ts after the open one.
     queued: u32,
     /// The end offset of all solicited data.
-    asked_end: u32,
+    solicited_end: u32,
     /// The next R2TSN.
     pub r2t_sn: u32,
     /// True if no memory was available. The command fails with BUSY once its unsolicited data has been
@@ -36,7 +36,7 @@ pub(super) struct Incoming {
 
 /// A protocol error in a Data-Out PDU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Wrong {
+pub(super) enum DataOutError {
     /// The PDU belongs to no open sequence.
     Unexpected,
     /// The PDU is out of order, exceeds its sequence, or has the wrong F bit.
@@ -54,23 +54,23 @@ impl Incoming {
             at: 0,
             burst_end,
             unsolicited,
-            unasked: 0,
+            unsolicited_bytes: 0,
             data_sn: 0,
             ttt: NO_TAG,
             queued: 0,
-            asked_end: 0,
+            solicited_end: 0,
             r2t_sn: 0,
             starved: false,
         }
     }
 
     /// Validates a Data-Out header and advances DataSN. Returns true if the PDU ends its sequence.
-    pub fn check(&mut self, pdu: &DataOut) -> Result<bool, Wrong> {
+    pub fn check(&mut self, pdu: &DataOut) -> Result<bool, DataOutError> {
         let len = pdu.length.data_bytes();
         let is_final = pdu.flags & FINAL != 0;
         let open = if pdu.ttt.get() == NO_TAG { self.unsolicited } else { pdu.ttt.get() == self.ttt };
         if !open {
-            return Err(Wrong::Unexpected);
+            return Err(DataOutError::Unexpected);
         }
         let end = u64::from(pdu.offset.get()) + u64::from(len);
         let at_end = end == u64::from(self.burst_end);
@@ -78,7 +78,7 @@ impl Incoming {
         // An unsolicited sequence may end early; a solicited one may not.
         let ends_right = is_final == at_end || is_final && self.unsolicited;
         if !in_order || end > u64::from(self.burst_end) || !ends_right {
-            return Err(Wrong::Sequence);
+            return Err(DataOutError::Sequence);
         }
         self.data_sn += 1;
         Ok(is_final)
@@ -94,7 +94,7 @@ impl Incoming {
         self.queued -= 1;
         self.ttt = tag((self.ttt >> 16) as u16, self.ttt + 1);
         self.data_sn = 0;
-        self.burst_end = self.asked_end.min(self.burst_end + burst_bytes);
+        self.burst_end = self.solicited_end.min(self.burst_end + burst_bytes);
     }
 
     /// Returns true if a sequence is open.
@@ -103,36 +103,36 @@ impl Incoming {
     }
 
     /// Returns true if all needed data has been received.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.at >= self.take
     }
 
     /// Returns true if another R2T may be sent, with at most `r2ts_max` outstanding.
-    pub fn may_ask(&self, r2ts_max: u32) -> bool {
+    pub fn may_solicit(&self, r2ts_max: u32) -> bool {
         let sent = if self.ttt == NO_TAG { 0 } else { 1 + self.queued };
-        !self.unsolicited && sent < r2ts_max && (sent == 0 || self.asked_end < self.take)
+        !self.unsolicited && sent < r2ts_max && (sent == 0 || self.solicited_end < self.take)
     }
 
     /// Solicits the next sequence for the command in `slot`, and returns the fields of its R2T.
-    pub fn ask(&mut self, slot: u16, burst_bytes: u32) -> Asked {
+    pub fn solicit(&mut self, slot: u16, burst_bytes: u32) -> Solicitation {
         let first = !self.is_open();
-        let offset = if first { self.at } else { self.asked_end };
+        let offset = if first { self.at } else { self.solicited_end };
         let bytes = burst_bytes.min(self.take - offset);
         assert!(bytes > 0, "an R2T must request at least one byte");
         let (number, ttt) = (self.r2t_sn, tag(slot, self.r2t_sn));
         self.r2t_sn += 1;
-        self.asked_end = offset + bytes;
+        self.solicited_end = offset + bytes;
         if first {
-            (self.ttt, self.data_sn, self.burst_end) = (ttt, 0, self.asked_end);
+            (self.ttt, self.data_sn, self.burst_end) = (ttt, 0, self.solicited_end);
         } else {
             self.queued += 1;
         }
-        Asked { ttt, number, offset, bytes }
+        Solicitation { ttt, number, offset, bytes }
     }
 }
 
 /// The fields of an R2T.
-pub(super) struct Asked {
+pub(super) struct Solicitation {
     pub ttt: u32,
     pub number: u32,
     pub offset: u32,

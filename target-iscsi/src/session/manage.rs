@@ -12,18 +12,18 @@ use super::reply::Reply;
 use super::tasks::{State, Task};
 use super::{Event, Management, Session, TaskId};
 use crate::limits::TASK_MANAGEMENT_MAX;
-use crate::scsi::{Answer, Data, Status, lun};
+use crate::scsi::{Completion, Data, Status, lun};
 use crate::wire::bhs::FINAL;
 use crate::wire::request::{TaskManagement, function};
 use crate::wire::response::{RejectReason, TmfStatus};
 
 /// The tasks that a task management function is waiting for.
 pub(super) struct Drain {
-    whom: Whom,
+    waiter: Waiter,
     tasks: Vec<TaskId>,
 }
 
-enum Whom {
+enum Waiter {
     /// This session's function: its task tag, and its response once known.
     Initiator { tag: u32, status: Option<TmfStatus> },
     /// Another session's function, by job number.
@@ -31,9 +31,9 @@ enum Whom {
 }
 
 /// A RefCmdSN at least this far from ExpCmdSN cannot belong to a task of this session.
-const PLAUSIBLE: u32 = 1 << 16;
+const CMD_SN_DISTANCE_MAX: u32 = 1 << 16;
 
-const ABORTED: Answer = Answer { status: Status::TaskAborted, sense: None, data: Data::None };
+const ABORTED: Completion = Completion { status: Status::TaskAborted, sense: None, data: Data::None };
 
 impl Session {
     pub(super) fn task_management(&mut self, now: Instant) {
@@ -58,12 +58,12 @@ impl Session {
                 self.abort(tag, None, tasks, now);
                 self.events.push_back(Event::Manage(Management { tag, function: which, lun }));
             }
-            function::TASK_REASSIGN => self.answer(tag, TmfStatus::ReassignNotSupported, now),
-            _ => self.answer(tag, TmfStatus::NotSupported, now),
+            function::TASK_REASSIGN => self.respond(tag, TmfStatus::ReassignNotSupported, now),
+            _ => self.respond(tag, TmfStatus::NotSupported, now),
         }
     }
 
-    fn answer(&mut self, tag: u32, status: TmfStatus, now: Instant) {
+    fn respond(&mut self, tag: u32, status: TmfStatus, now: Instant) {
         self.push(Reply::TaskManagement { tag, status }, now);
     }
 
@@ -79,17 +79,18 @@ impl Session {
         // The task has completed or never arrived (section 11.6.1). Some initiators reset the target if they
         // get "Task does not exist".
         let back = self.window.expected().wrapping_sub(pdu.referenced_cmd_sn.get());
-        let was_there = referenced != tag && (back < PLAUSIBLE || back.wrapping_neg() < PLAUSIBLE);
-        self.answer(tag, if was_there { TmfStatus::Complete } else { TmfStatus::NoTask }, now);
+        let was_there =
+            referenced != tag && (back < CMD_SN_DISTANCE_MAX || back.wrapping_neg() < CMD_SN_DISTANCE_MAX);
+        self.respond(tag, if was_there { TmfStatus::Complete } else { TmfStatus::NoTask }, now);
     }
 
     /// Returns the completion to use instead of executing the command, if it was aborted before it started.
     #[must_use]
-    pub fn halted(&self, id: TaskId) -> Option<Answer> {
+    pub fn halted(&self, id: TaskId) -> Option<Completion> {
         let task = self.tasks.get(id);
         match (task.aborted, task.cleared) {
             // A placeholder: no response is sent for an aborted task.
-            (true, _) => Some(Answer::good(Data::None)),
+            (true, _) => Some(Completion::good(Data::None)),
             (false, true) => Some(ABORTED),
             (false, false) => None,
         }
@@ -98,7 +99,7 @@ impl Session {
     /// Marks a command as started.
     pub fn begin(&mut self, id: TaskId) {
         self.tasks.get_mut(id).begun = true;
-        self.let_go(id);
+        self.uncharge(id);
     }
 
     fn select(&self, concerns: impl Fn(&Task) -> bool) -> Vec<TaskId> {
@@ -116,8 +117,8 @@ impl Session {
             }
             executes
         });
-        self.drains.push(Drain { whom: Whom::Initiator { tag, status }, tasks });
-        self.settle(now);
+        self.drains.push(Drain { waiter: Waiter::Initiator { tag, status }, tasks });
+        self.finish_drains(now);
     }
 
     /// Drops a task that is not executing yet, without a response.
@@ -138,20 +139,20 @@ impl Session {
     /// not found. The response is sent when this session's affected tasks have finished too.
     pub fn finish_management(&mut self, tag: u32, status: TmfStatus, now: Instant) {
         for drain in &mut self.drains {
-            if let Whom::Initiator { tag: of, status: answer @ None } = &mut drain.whom
+            if let Waiter::Initiator { tag: of, status: response @ None } = &mut drain.waiter
                 && *of == tag
             {
-                *answer = Some(status);
+                *response = Some(status);
                 break;
             }
         }
-        self.settle(now);
+        self.finish_drains(now);
     }
 
     /// Quiesces the tasks whose LUN matches `concerns`, for another session's task management function. Tasks
     /// that have not started complete with TASK ABORTED. [`Event::Quiesced`] follows once the others have
     /// completed normally.
-    pub fn quiet(&mut self, job: u64, concerns: impl Fn(u64) -> bool, now: Instant) {
+    pub fn quiesce(&mut self, job: u64, concerns: impl Fn(u64) -> bool, now: Instant) {
         let mut tasks = self.select(|task| concerns(task.request.lun));
         tasks.retain(|&id| match &self.tasks.get(id).state {
             State::Executing => {
@@ -166,33 +167,33 @@ impl Session {
             // Not admitted yet, so it is ordered after the function.
             State::Arrived | State::Free => false,
         });
-        self.drains.push(Drain { whom: Whom::Other(job), tasks });
-        self.settle(now);
+        self.drains.push(Drain { waiter: Waiter::Other(job), tasks });
+        self.finish_drains(now);
     }
 
     /// Advances the functions, R2Ts and logout that were waiting for task `id` to end.
     pub(super) fn task_gone(&mut self, id: TaskId, now: Instant) {
         if !self.drains.is_empty() {
             self.drains.iter_mut().for_each(|drain| drain.tasks.retain(|task| *task != id));
-            self.settle(now);
+            self.finish_drains(now);
         }
         self.request_waiting(now);
         self.maybe_logged_out(now);
     }
 
     /// Completes the drains that have no tasks left.
-    fn settle(&mut self, now: Instant) {
+    fn finish_drains(&mut self, now: Instant) {
         let (done, left): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.drains).into_iter().partition(|drain| {
-                drain.tasks.is_empty() && !matches!(drain.whom, Whom::Initiator { status: None, .. })
+                drain.tasks.is_empty() && !matches!(drain.waiter, Waiter::Initiator { status: None, .. })
             });
         self.drains = left;
         for drain in done {
-            match drain.whom {
-                Whom::Initiator { tag, status } => {
-                    self.answer(tag, status.unwrap_or(TmfStatus::Complete), now);
+            match drain.waiter {
+                Waiter::Initiator { tag, status } => {
+                    self.respond(tag, status.unwrap_or(TmfStatus::Complete), now);
                 }
-                Whom::Other(job) => self.events.push_back(Event::Quiet(job)),
+                Waiter::Other(job) => self.events.push_back(Event::Quiesced(job)),
             }
         }
     }

@@ -34,8 +34,8 @@ mod admit;
 mod batch;
 mod command;
 mod data_out;
-mod enter;
 mod incoming;
+mod login_phase;
 mod manage;
 mod order;
 mod receive;
@@ -62,14 +62,14 @@ use crate::limits::{IMMEDIATE_COMMANDS_MAX, Limits, QUEUE_DEPTH_MAX};
 use crate::login::chap::Challenge;
 use crate::login::parameters::Parameters;
 use crate::login::{Established, Login, Refused};
-use crate::scsi::{Answer, Data, Request};
+use crate::scsi::{Completion, Data, Request};
 use crate::view::Targets;
 use crate::wire::Bhs;
 use crate::wire::response::RejectReason;
 pub use admit::Admission;
-use enter::Entering;
+use login_phase::LoginState;
 use manage::Drain;
-pub use order::Turn;
+pub use order::TaskOrder;
 use receive::Receive;
 use reply::{Done, Reply, Residual};
 pub use send::BATCH_SLICES as SEND_SLICES_MAX;
@@ -90,13 +90,13 @@ pub const STAGING_BYTES: usize = 128 << 10;
 pub const RECEIVING_BYTES_MAX: usize = 16 << 20;
 /// Limit in bytes on the unsolicited data of commands that are still receiving or waiting. A command that
 /// would exceed it fails with BUSY.
-pub const UNASKED_BYTES_MAX: usize = 16 << 20;
+pub const UNSOLICITED_BYTES_MAX: usize = 16 << 20;
 /// Receiving pauses while more than this many reply bytes are unsent. A read is not started if its data plus
 /// the unsent bytes would exceed the limit, unless it is the only one.
 pub const SENDING_BYTES_MAX: usize = 4 << 20;
 
 /// Request processing pauses while more than this many bytes of Text and NOP-In responses are unsent.
-pub const ANSWERS_BYTES_MAX: usize = 256 << 10;
+pub const TEXT_NOP_BYTES_MAX: usize = 256 << 10;
 /// A discovery session pauses request processing while more than this many reply bytes are unsent.
 pub const SENDING_BYTES_DISCOVERY: usize = 16 << 10;
 
@@ -123,7 +123,7 @@ pub enum Event {
     /// See [`Session::finish_management`].
     Manage(Management),
     /// The [`Session::quiesce`] request with this job number has completed.
-    Quiet(u64),
+    Quiesced(u64),
     /// Nothing more will be received. Send the remaining output, then close the connection.
     Closed(Closed),
 }
@@ -174,7 +174,7 @@ pub struct Session {
     phase: Phase,
     buffers: BufPool,
     /// The pool handle for unsolicited data.
-    pressing_buffers: BufPool,
+    unsolicited_buffers: BufPool,
     depth: u16,
     staging: Staging,
     receive: Receive,
@@ -188,7 +188,7 @@ pub struct Session {
     /// The data segment of the current PDU, unless it is command data.
     collected: Vec<u8>,
     events: VecDeque<Event>,
-    entering: Option<Box<Entering>>,
+    login_state: Option<Box<LoginState>>,
     parameters: Parameters,
     discovery: bool,
     cid: u16,
@@ -202,7 +202,7 @@ pub struct Session {
     /// Buffer bytes of commands that are receiving Data-Out or are dormant.
     incoming_bytes: usize,
     /// The part of `incoming_bytes` that is unsolicited data of commands without an R2T so far.
-    unasked_bytes: usize,
+    unsolicited_bytes: usize,
     drains: Vec<Drain>,
     sender: Sender,
     closed: Option<Closed>,
@@ -226,7 +226,7 @@ impl Session {
         let login = Login::new(Arc::clone(&targets), local, Challenge::draw(rng));
         Self {
             phase: Phase::Login,
-            pressing_buffers: buffers.for_holder(buffers.holder().pressing()),
+            unsolicited_buffers: buffers.for_holder(buffers.holder().pressing()),
             buffers,
             depth,
             staging: Staging::new(STAGING_BYTES_BEFORE_LOGIN),
@@ -236,7 +236,7 @@ impl Session {
             held_back: false,
             collected: Vec::new(),
             events: VecDeque::new(),
-            entering: Some(Box::new(Entering::new(login, limits.chap_failure_delay))),
+            login_state: Some(Box::new(LoginState::new(login, limits.chap_failure_delay))),
             parameters: Parameters::default(),
             discovery: false,
             cid: 0,
@@ -246,7 +246,7 @@ impl Session {
             waiting: VecDeque::new(),
             starving: None,
             incoming_bytes: 0,
-            unasked_bytes: 0,
+            unsolicited_bytes: 0,
             drains: Vec::new(),
             sender: Sender::default(),
             closed: None,
@@ -275,15 +275,15 @@ impl Session {
     /// Returns true if receiving should pause because too many replies are unsent.
     #[must_use]
     pub fn is_congested(&self) -> bool {
-        self.pending_bytes() > SENDING_BYTES_MAX || self.is_unread()
+        self.pending_bytes() > SENDING_BYTES_MAX || self.is_backpressured()
     }
 
     /// Returns true if request processing must pause until the initiator has read earlier responses.
-    fn is_unread(&self) -> bool {
+    fn is_backpressured(&self) -> bool {
         if self.discovery {
             self.pending_bytes() > SENDING_BYTES_DISCOVERY
         } else {
-            self.sender.answers_bytes() > ANSWERS_BYTES_MAX
+            self.sender.text_nop_bytes() > TEXT_NOP_BYTES_MAX
         }
     }
 
@@ -296,7 +296,7 @@ impl Session {
     /// Returns true if [`Self::next_event`] can make progress without receiving more bytes.
     #[must_use]
     pub fn has_events(&self) -> bool {
-        !self.events.is_empty() || self.held_back && !self.is_unread()
+        !self.events.is_empty() || self.held_back && !self.is_backpressured()
     }
 
     /// Returns the numbers of PDUs received and of PDUs encoded for sending since the previous call.
@@ -308,29 +308,29 @@ impl Session {
     ///
     /// # Panics
     /// If the command is still receiving Data-Out.
-    pub fn complete(&mut self, id: TaskId, answer: Answer, now: Instant) {
+    pub fn complete(&mut self, id: TaskId, completion: Completion, now: Instant) {
         let state = &self.tasks.get(id).state;
         assert!(
             !matches!(state, State::Incoming(_)),
             "a command must not complete while it is receiving Data-Out"
         );
-        self.end(id, answer, now);
+        self.end(id, completion, now);
     }
 
-    fn end(&mut self, id: TaskId, answer: Answer, now: Instant) {
+    fn end(&mut self, id: TaskId, completion: Completion, now: Instant) {
         let tag = self.tasks.tag(id);
         let task = self.tasks.get(id);
         let (aborted, in_bytes) = (task.aborted, task.request.in_bytes);
         let r2ts = if let State::Incoming(incoming) = &task.state { incoming.r2t_sn } else { task.r2ts };
         let (needed, expected) = match task.request.out_bytes {
-            0 if task.wanted > 0 && answer.data.is_none() => (task.wanted, in_bytes),
-            0 => (answer.data.bytes() as u32, in_bytes),
+            0 if task.wanted > 0 && completion.data.is_none() => (task.wanted, in_bytes),
+            0 => (completion.data.bytes() as u32, in_bytes),
             out_bytes => (task.wanted, out_bytes),
         };
         self.release(id);
         if !aborted && self.closed.is_none() {
             let residual = Residual::of(needed, expected);
-            let Answer { status, sense, data } = answer;
+            let Completion { status, sense, data } = completion;
             self.push(Reply::Done(Done { tag, status, sense, data, in_bytes, residual, r2ts }), now);
         }
         self.task_gone(id, now);
@@ -345,10 +345,10 @@ impl Session {
         if !self.tasks.get(id).immediate {
             self.window.ends();
         }
-        self.let_go(id);
+        self.uncharge(id);
         if let State::Incoming(incoming) = self.tasks.release(id) {
             self.incoming_bytes -= incoming.store.len();
-            self.unasked_bytes -= incoming.unasked;
+            self.unsolicited_bytes -= incoming.unsolicited_bytes;
             self.waiting.retain(|waiting| *waiting != id);
         }
     }
@@ -379,7 +379,7 @@ impl Session {
         }
         self.phase = Phase::Closing;
         self.closed = Some(why);
-        self.receive = Receive::Over { told: false };
+        self.receive = Receive::Over { reported: false };
         self.staging.clear();
         self.times.closing(now);
     }

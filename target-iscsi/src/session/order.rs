@@ -12,13 +12,13 @@ use crate::scsi::Attribute;
 
 /// The arrival numbers that determine which commands are enabled. Valid until a command completes.
 #[derive(Clone, Copy, Debug)]
-pub struct Turn {
+pub struct TaskOrder {
     oldest: u64,
     oldest_ordered: u64,
 }
 
-impl Turn {
-    fn has_come(self, task: &Task) -> bool {
+impl TaskOrder {
+    fn enables(self, task: &Task) -> bool {
         match task.request.attribute {
             Attribute::HeadOfQueue => true,
             Attribute::Ordered => task.number <= self.oldest,
@@ -30,24 +30,24 @@ impl Turn {
 impl Session {
     /// Returns the current ordering state, for use with [`Self::is_enabled`].
     #[must_use]
-    pub fn turn(&self) -> Turn {
-        let mut turn = Turn { oldest: u64::MAX, oldest_ordered: u64::MAX };
+    pub fn task_order(&self) -> TaskOrder {
+        let mut task_order = TaskOrder { oldest: u64::MAX, oldest_ordered: u64::MAX };
         if self.tasks.ordered() == 0 {
-            return turn;
+            return task_order;
         }
         for (_, task) in self.tasks.iter() {
-            turn.oldest = turn.oldest.min(task.number);
+            task_order.oldest = task_order.oldest.min(task.number);
             if task.request.attribute == Attribute::Ordered {
-                turn.oldest_ordered = turn.oldest_ordered.min(task.number);
+                task_order.oldest_ordered = task_order.oldest_ordered.min(task.number);
             }
         }
-        turn
+        task_order
     }
 
     /// Returns true if the task attributes of the outstanding commands allow command `id` to start.
     #[must_use]
-    pub fn is_in_turn(&self, id: TaskId, turn: Turn) -> bool {
-        turn.has_come(self.tasks.get(id))
+    pub fn is_enabled(&self, id: TaskId, task_order: TaskOrder) -> bool {
+        task_order.enables(self.tasks.get(id))
     }
 
     /// Queues a command for its R2T, in arrival order.
@@ -59,18 +59,18 @@ impl Session {
 
     /// Records that a command's Data-Out is complete. Its buffers stay charged to the session while it is
     /// dormant.
-    pub(super) fn data_are_here(&mut self, id: TaskId, bytes: usize, unasked: usize) {
-        self.tasks.get_mut(id).held = Held { bytes, unasked };
-        if self.is_in_turn(id, self.turn()) {
-            self.let_go(id);
+    pub(super) fn data_received(&mut self, id: TaskId, bytes: usize, unsolicited_bytes: usize) {
+        self.tasks.get_mut(id).held = Held { bytes, unsolicited_bytes };
+        if self.is_enabled(id, self.task_order()) {
+            self.uncharge(id);
         }
     }
 
     /// Uncharges a command's buffers from the session's budgets, when it starts or is dropped.
-    pub(super) fn let_go(&mut self, id: TaskId) {
+    pub(super) fn uncharge(&mut self, id: TaskId) {
         let held = std::mem::take(&mut self.tasks.get_mut(id).held);
         self.incoming_bytes -= held.bytes;
-        self.unasked_bytes -= held.unasked;
+        self.unsolicited_bytes -= held.unsolicited_bytes;
     }
 }
 
@@ -78,5 +78,5 @@ impl Session {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {
     bytes: usize,
-    unasked: usize,
+    unsolicited_bytes: usize,
 }

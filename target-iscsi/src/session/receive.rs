@@ -23,7 +23,7 @@ pub(super) enum Receive {
     /// Before the padding and digest of a data segment of `len` bytes.
     Trailer { sink: Sink, len: u32, crc: u32 },
     /// Nothing more is received. `reported` is true once [`Event::Closed`] has been emitted.
-    Over { told: bool },
+    Over { reported: bool },
 }
 
 /// The destination of a PDU's data segment.
@@ -117,12 +117,12 @@ impl Session {
         if n == 0 {
             if self.refuses_at().is_some() {
                 // The authentication failure is still sent after its delay, even on a half-closed connection.
-                self.receive = Receive::Over { told: true };
+                self.receive = Receive::Over { reported: true };
                 return;
             }
             return self.close(Closed::ByInitiator, now);
         }
-        self.times.heard(now);
+        self.times.record_receive(now);
         let mut direct = 0;
         if let Receive::Payload { sink: Sink::Task { id, .. }, remaining, .. } = self.receive
             && let Some(incoming) = self.tasks.incoming(id)
@@ -143,20 +143,23 @@ impl Session {
             if let Some(event) = self.events.pop_front() {
                 return Some(event);
             }
-            let goes_on = match self.receive {
-                Receive::Over { told } => {
-                    self.receive = Receive::Over { told: true };
-                    return self.closed.filter(|_| !told).map(Event::Closed);
+            let continues = match self.receive {
+                Receive::Over { reported } => {
+                    self.receive = Receive::Over { reported: true };
+                    return self.closed.filter(|_| !reported).map(Event::Closed);
                 }
                 Receive::Command { .. } => false,
                 Receive::Payload { sink, remaining, .. } => self.take_payload(sink, remaining, now),
                 Receive::Trailer { sink, len, crc } => self.take_trailer(sink, len, crc, now),
                 Receive::Header => {
-                    self.held_back = self.is_unread();
+                    self.held_back = self.is_backpressured();
                     self.phase != Phase::Held && !self.held_back && self.next_pdu(now)
                 }
             };
-            if !goes_on && self.events.is_empty() && !matches!(self.receive, Receive::Over { told: false }) {
+            if !continues
+                && self.events.is_empty()
+                && !matches!(self.receive, Receive::Over { reported: false })
+            {
                 return None;
             }
         }
@@ -288,7 +291,7 @@ impl Session {
         self.staging.consume(head + digest);
         self.current = header;
         self.received_pdus += 1;
-        self.large = match self.incoming_bytes - self.unasked_bytes {
+        self.large = match self.incoming_bytes - self.unsolicited_bytes {
             _ if len >= LARGE_BYTES => PDUS_BETWEEN_LARGE,
             // Solicited data is still outstanding.
             asked if asked >= LARGE_BYTES as usize => self.large,

@@ -106,7 +106,7 @@ impl Session {
             return self.push_logout(tag, response, now);
         }
         self.phase = Phase::LoggingOut { tag };
-        self.receive = Receive::Over { told: true };
+        self.receive = Receive::Over { reported: true };
         self.staging.clear();
         self.times.logging_out(now);
         self.abort_unready(now);

@@ -47,8 +47,8 @@ pub(super) struct Sender {
     /// Bytes held by the replies in `queue`.
     queued_bytes: usize,
     /// Bytes of Text and NOP-In responses in `queue` and, in the next field, in `batch`.
-    queued_answers_bytes: usize,
-    batch_answers_bytes: usize,
+    queued_text_nop_bytes: usize,
+    batch_text_nop_bytes: usize,
     outgoing: Option<Outgoing>,
     batch: Batch,
     stat_sn: u32,
@@ -81,7 +81,7 @@ impl Sender {
 
     pub fn push(&mut self, reply: Reply) {
         self.queued_bytes += reply.held_bytes();
-        self.queued_answers_bytes += reply.answer_bytes();
+        self.queued_text_nop_bytes += reply.text_nop_bytes();
         self.queue.push_back(reply);
     }
 
@@ -95,13 +95,13 @@ impl Sender {
     }
 
     /// Returns the unsent bytes of Text and NOP-In responses.
-    pub fn answers_bytes(&self) -> usize {
-        self.queued_answers_bytes + if self.batch.bytes_left() > 0 { self.batch_answers_bytes } else { 0 }
+    pub fn text_nop_bytes(&self) -> usize {
+        self.queued_text_nop_bytes + if self.batch.bytes_left() > 0 { self.batch_text_nop_bytes } else { 0 }
     }
 
     pub fn clear(&mut self) {
         self.queue.clear();
-        (self.queued_bytes, self.queued_answers_bytes) = (0, 0);
+        (self.queued_bytes, self.queued_text_nop_bytes) = (0, 0);
         self.outgoing = None;
         self.batch.clear();
     }
@@ -119,7 +119,7 @@ impl Sender {
 
     fn encode_batch(&mut self, numbers: CommandNumbers) {
         self.batch.clear();
-        self.batch_answers_bytes = 0;
+        self.batch_text_nop_bytes = 0;
         let most = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
         let mut replies = 0;
         while self.batch.slices() < BATCH_SLICES {
@@ -132,8 +132,8 @@ impl Sender {
             }
             let Some(reply) = self.queue.pop_front() else { return };
             self.queued_bytes -= reply.held_bytes();
-            self.queued_answers_bytes -= reply.answer_bytes();
-            self.batch_answers_bytes += reply.answer_bytes();
+            self.queued_text_nop_bytes -= reply.text_nop_bytes();
+            self.batch_text_nop_bytes += reply.text_nop_bytes();
             replies += 1;
             self.encode(reply, numbers);
         }
@@ -367,7 +367,7 @@ impl Reply {
     }
 
     /// Returns the bytes charged for a Text or NOP-In response, and 0 for any other reply.
-    fn answer_bytes(&self) -> usize {
+    fn text_nop_bytes(&self) -> usize {
         if matches!(self, Self::Text { .. } | Self::Nop { .. }) { self.held_bytes() } else { 0 }
     }
 }

@@ -37,8 +37,8 @@ fn writes_and_reads_at_every_split() {
             let mut at = 20_000;
             let mut number = 0;
             while at < big.len() {
-                let asked = host.take(opcode::R2T);
-                let r2t: R2t = asked.header();
+                let solicited = host.take(opcode::R2T);
+                let r2t: R2t = solicited.header();
                 assert_eq!((r2t.itt.get(), r2t.offset.get() as usize, r2t.r2t_sn.get()), (2, at, number));
                 let end = at + r2t.wanted_bytes.get() as usize;
                 assert!(end <= big.len() && end - at <= 20_480);
@@ -61,13 +61,13 @@ fn several_r2ts_are_sent_at_a_time_and_answered_in_order() {
     let mut host = Host::logged_in(Digests::default(), "MaxBurstLength=1024 MaxOutstandingR2T=3");
     let data = pattern(5500);
     host.command(1, ScsiCommand::WRITE, 5500, 5500);
-    let mut asked = VecDeque::new();
+    let mut solicited = VecDeque::new();
     for number in 0..6 {
         while let Some(received) = host.try_take() {
-            asked.push_back(received.header::<R2t>());
+            solicited.push_back(received.header::<R2t>());
         }
-        assert_eq!(asked.len(), 3.min(6 - number));
-        let r2t = asked.pop_front().unwrap();
+        assert_eq!(solicited.len(), 3.min(6 - number));
+        let r2t = solicited.pop_front().unwrap();
         let (at, len) = (r2t.offset.get() as usize, r2t.wanted_bytes.get() as usize);
         assert_eq!((r2t.r2t_sn.get() as usize, at, len), (number, number * 1024, 1024.min(5500 - at)));
         host.data_out(1, r2t.ttt.get(), 0, at as u32, &data[at..at + len], true);
@@ -145,11 +145,11 @@ fn data_that_were_asked_for_are_not_copied() {
 fn unasked_data_beyond_the_bound_are_refused() {
     let mut host = Host::with_pool("InitialR2T=No FirstBurstLength=262144", [200, 200, 200, 200, 40]);
     let part = pattern(4096);
-    let most = UNASKED_BYTES_MAX as u32 / (256 << 10);
+    let most = UNSOLICITED_BYTES_MAX as u32 / (256 << 10);
     for tag in 0..most {
         host.write(tag, 1 << 20, &part, false);
     }
-    assert_eq!((host.session.unasked_bytes, host.try_take().is_none()), (UNASKED_BYTES_MAX, true));
+    assert_eq!((host.session.unsolicited_bytes, host.try_take().is_none()), (UNSOLICITED_BYTES_MAX, true));
     host.write(most, 1 << 20, &part, false);
     host.data_out(most, NO_TAG, 0, 4096, &pattern(4096), true);
     let refused: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
@@ -157,7 +157,7 @@ fn unasked_data_beyond_the_bound_are_refused() {
     for tag in 0..most {
         host.manage(1000 + tag, crate::wire::request::function::ABORT_TASK, tag);
     }
-    assert_eq!((host.session.unasked_bytes, host.session.incoming_bytes), (0, 0));
+    assert_eq!((host.session.unsolicited_bytes, host.session.incoming_bytes), (0, 0));
 }
 
 #[test]
@@ -171,24 +171,25 @@ fn data_that_wait_for_their_commands_turn_take_no_more_than_their_share() {
         host.command(tag, ScsiCommand::WRITE, 1 << 20, 1 << 20);
     }
     let part = pattern(256 << 10);
-    let answer = |host: &mut Host| {
+    let serve_r2ts = |host: &mut Host| {
         let received = std::iter::from_fn(|| host.try_take());
-        let asked = received.filter(|received| received.bhs.kind() == opcode::R2T);
-        let asked: Vec<R2t> = asked.map(|received| received.header()).collect();
-        for r2t in &asked {
+        let solicited = received.filter(|received| received.bhs.kind() == opcode::R2T);
+        let solicited: Vec<R2t> = solicited.map(|received| received.header()).collect();
+        for r2t in &solicited {
             for n in 0..4 {
                 host.data_out(r2t.itt.get(), r2t.ttt.get(), n, n << 18, &part, n == 3);
             }
         }
-        asked.len()
+        solicited.len()
     };
-    let before: usize = std::iter::from_fn(|| Some(answer(&mut host)).filter(|asked| *asked > 0)).sum();
+    let before: usize =
+        std::iter::from_fn(|| Some(serve_r2ts(&mut host)).filter(|solicited| *solicited > 0)).sum();
     assert_eq!((before, host.written.len()), (15, 0), "16 MiB including the first command");
     assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX);
     host.data_out(1, first.ttt.get(), 0, 0, &pattern(512), true);
     while host.written.len() < 41 {
         assert!(host.session.outstanding() > 0);
-        answer(&mut host);
+        serve_r2ts(&mut host);
     }
     assert_eq!((host.session.incoming_bytes, host.written[0].len()), (0, 512));
 }
@@ -269,8 +270,8 @@ fn sense_data_travel_behind_their_length() {
     host.command(1, ScsiCommand::READ, 512, 512);
     let id = host.running.remove(0);
     let sense = Some(vec![0x70; 18].into());
-    let answer = Answer { status: Status::CheckCondition, sense, data: Data::None };
-    host.session.complete(id, answer, host.now);
+    let completion = Completion { status: Status::CheckCondition, sense, data: Data::None };
+    host.session.complete(id, completion, host.now);
     let received = host.take(opcode::SCSI_RESPONSE);
     let response: ScsiResponse = received.header();
     assert_eq!((response.status, response.flags & UNDERFLOW, response.residual.get()), (2, UNDERFLOW, 512));
@@ -380,13 +381,13 @@ fn many_large_writes_are_asked_for_in_turn() {
     }
     let mut finished = 0;
     while finished < 100 {
-        let asked: Vec<R2t> = std::iter::from_fn(|| host.try_take())
+        let solicited: Vec<R2t> = std::iter::from_fn(|| host.try_take())
             .filter(|received| received.bhs.kind() == opcode::R2T)
             .map(|received| received.header())
             .collect();
-        assert!(!asked.is_empty(), "{finished} finished");
-        assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX + (8 << 20) + UNASKED_BYTES_MAX);
-        for r2t in asked {
+        assert!(!solicited.is_empty(), "{finished} finished");
+        assert!(host.session.incoming_bytes <= RECEIVING_BYTES_MAX + (8 << 20) + UNSOLICITED_BYTES_MAX);
+        for r2t in solicited {
             // Abort each task instead of sending its data; only the order of the R2Ts matters.
             host.manage(1000, crate::wire::request::function::ABORT_TASK, r2t.itt.get());
             finished += 1;

@@ -32,13 +32,13 @@ pub(super) struct Texts {
 enum State {
     Idle,
     /// The initiator's request continues in further PDUs under these tags.
-    Asking {
+    Receiving {
         tag: u32,
         ttt: u32,
         text: Vec<u8>,
     },
     /// The rest of the response is waiting for the initiator to request it.
-    Answering {
+    Responding {
         tag: u32,
         ttt: u32,
         text: Vec<u8>,
@@ -71,39 +71,39 @@ impl Texts {
     /// reason.
     fn take(&mut self, pdu: &Text, data: &[u8]) -> Result<(u32, u8, Vec<u8>), RejectReason> {
         let (tag, ttt) = (pdu.itt.get(), pdu.ttt.get());
-        let (ends, goes_on) = (pdu.flags & FINAL != 0, pdu.flags & CONTINUE != 0);
-        if tag == NO_TAG || ends && goes_on || goes_on && data.is_empty() {
+        let (ends, continues) = (pdu.flags & FINAL != 0, pdu.flags & CONTINUE != 0);
+        if tag == NO_TAG || ends && continues || continues && data.is_empty() {
             return Err(RejectReason::ProtocolError);
         }
         let state = std::mem::replace(&mut self.state, State::Idle);
         let mut whole = match state {
-            State::Answering { tag: of, ttt: expected, text, at } if ttt != NO_TAG => {
+            State::Responding { tag: of, ttt: expected, text, at } if ttt != NO_TAG => {
                 if of != tag || expected != ttt || !data.is_empty() {
                     return Err(RejectReason::ProtocolError);
                 }
                 return Ok(self.chunk(tag, text, at));
             }
-            State::Asking { tag: of, ttt: expected, text } => {
+            State::Receiving { tag: of, ttt: expected, text } => {
                 if of != tag || expected != ttt {
                     return Err(RejectReason::ProtocolError);
                 }
                 text
             }
             // A new request discards an unfinished response.
-            State::Idle | State::Answering { .. } if ttt == NO_TAG => Vec::new(),
+            State::Idle | State::Responding { .. } if ttt == NO_TAG => Vec::new(),
             _ => return Err(RejectReason::ProtocolError),
         };
         whole.extend_from_slice(data);
         if whole.len() > LONG_TEXT_BYTES_MAX {
             return Err(RejectReason::ProtocolError);
         }
-        if goes_on {
+        if continues {
             let ttt = self.next_ttt();
-            self.state = State::Asking { tag, ttt, text: whole };
+            self.state = State::Receiving { tag, ttt, text: whole };
             return Ok((ttt, 0, Vec::new()));
         }
-        let answer = self.answer(&whole)?;
-        Ok(self.chunk(tag, answer, 0))
+        let response = self.respond(&whole)?;
+        Ok(self.chunk(tag, response, 0))
     }
 
     /// Returns the part of the response from offset `at` that fits into one PDU.
@@ -113,11 +113,11 @@ impl Texts {
             return (NO_TAG, FINAL, rest.to_vec());
         }
         let (part, ttt) = (rest[..TEXT_BYTES_MAX].to_vec(), self.next_ttt());
-        self.state = State::Answering { tag, ttt, text, at: at + TEXT_BYTES_MAX };
+        self.state = State::Responding { tag, ttt, text, at: at + TEXT_BYTES_MAX };
         (ttt, CONTINUE, part)
     }
 
-    fn answer(&self, request: &[u8]) -> Result<Vec<u8>, RejectReason> {
+    fn respond(&self, request: &[u8]) -> Result<Vec<u8>, RejectReason> {
         let pairs: Result<Vec<_>, _> = text::pairs(request).collect();
         let pairs = pairs.map_err(|_| RejectReason::ProtocolError)?;
         let (mut out, mut listed) = (Vec::new(), false);
@@ -130,7 +130,7 @@ impl Texts {
                 "SendTargets" => self.send_targets(value, &mut out),
                 _ => text::push(&mut out, key, "NotUnderstood"),
             }
-            if out.len() > ANSWER_BYTES_MAX {
+            if out.len() > RESPONSE_BYTES_MAX {
                 return Err(RejectReason::ProtocolError);
             }
         }
@@ -167,7 +167,7 @@ impl Texts {
 }
 
 /// Maximum length of a response in bytes; enough for several thousand targets.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 impl Session {
     /// Handles a complete Text Request.

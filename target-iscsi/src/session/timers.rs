@@ -18,15 +18,15 @@ const LINGER: Duration = Duration::from_secs(5);
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this much silence, the initiator may soon declare the connection lost and retry its in-flight
 /// commands on another path. open-iscsi does so when its own ping gets no response for 5 s.
-const SILENT_AFTER: Duration = Duration::from_secs(3);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
 /// The target pings the initiator after this much silence.
 const PING_AFTER: Duration = Duration::from_secs(30);
 /// Silence timeout for an initiator that has responded to a ping before.
 const SILENCE_MAX: Duration = Duration::from_secs(60 + 5);
 /// Silence timeout for an initiator that has never responded to a ping. Some working initiators never do.
-const SILENCE_MAX_MUTE: Duration = Duration::from_secs(600);
+const SILENCE_MAX_NO_PING_RESPONSE: Duration = Duration::from_secs(600);
 /// Timeout for a command that is waiting for memory.
-const STARVING_MAX: Duration = Duration::from_secs(5);
+const BUFFER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The target transfer tag of the target's pings. Only one is outstanding at a time.
 const PING_TAG: u32 = 0xFFFF_0000;
@@ -46,7 +46,7 @@ pub(super) struct Times {
     /// The time since which the oldest command has been waiting for memory.
     pub starving_since: Option<Instant>,
     /// The time at which bytes were last received; set only in full feature phase.
-    heard: Option<Instant>,
+    last_received: Option<Instant>,
     pinged: bool,
     /// True if the initiator has ever responded to a ping.
     pub ping_answered: bool,
@@ -64,7 +64,7 @@ impl Times {
             data_since: None,
             unread_since: None,
             starving_since: None,
-            heard: None,
+            last_received: None,
             pinged: false,
             ping_answered: false,
             ping_ignored: false,
@@ -73,12 +73,12 @@ impl Times {
 
     pub fn established(&mut self, now: Instant) {
         self.step_deadline = None;
-        self.heard = Some(now);
+        self.last_received = Some(now);
     }
 
-    pub fn heard(&mut self, now: Instant) {
-        if self.heard.is_some() {
-            self.heard = Some(now);
+    pub fn record_receive(&mut self, now: Instant) {
+        if self.last_received.is_some() {
+            self.last_received = Some(now);
             self.ping_ignored |= std::mem::take(&mut self.pinged);
         }
     }
@@ -98,12 +98,13 @@ impl Times {
     }
 
     fn silence(&self) -> Option<Instant> {
-        let most = if self.ping_answered { SILENCE_MAX } else { SILENCE_MAX_MUTE };
-        self.heard.map(|heard| heard.plus(if self.pinged { most } else { PING_AFTER }))
+        let most = if self.ping_answered { SILENCE_MAX } else { SILENCE_MAX_NO_PING_RESPONSE };
+        self.last_received
+            .map(|last_received| last_received.plus(if self.pinged { most } else { PING_AFTER }))
     }
 
     fn next(&self) -> Instant {
-        let starving = self.starving_since.map(|since| since.plus(STARVING_MAX));
+        let starving = self.starving_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT));
         let all = [self.step_deadline, self.refuse_at, self.stall(), self.silence(), starving];
         all.into_iter().flatten().min().unwrap_or(Instant::FAR_FUTURE)
     }
@@ -124,18 +125,18 @@ impl Session {
             self.times.refuse_at = None;
             return self.refuse_now(now);
         }
-        if due(self.times.starving_since.map(|since| since.plus(STARVING_MAX))) {
-            self.give_up_waiting(now);
+        if due(self.times.starving_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT))) {
+            self.time_out_buffer_wait(now);
         }
-        if due(self.times.data_since.map(|since| since.plus(STALL_TIMEOUT))) && !self.is_owed_data() {
+        if due(self.times.data_since.map(|since| since.plus(STALL_TIMEOUT))) && !self.awaits_data_out() {
             self.times.data_since = None;
         }
         if due(self.times.step_deadline) || due(self.times.stall()) {
-            return self.give_up(now);
+            return self.time_out(now);
         }
         if due(self.times.silence()) {
             if self.times.pinged {
-                return self.give_up(now);
+                return self.time_out(now);
             }
             self.ping(now);
         }
@@ -145,12 +146,12 @@ impl Session {
     /// Returns the far future if silence proves nothing: the initiator ignores pings, or the target is
     /// waiting for memory.
     #[must_use]
-    pub fn silent_at(&self) -> Instant {
+    pub fn unresponsive_at(&self) -> Instant {
         let times = &self.times;
-        let is_mute = times.ping_ignored && !times.ping_answered;
+        let ignores_pings = times.ping_ignored && !times.ping_answered;
         let reads = self.starving.is_none() && times.starving_since.is_none();
-        let heard = times.heard.filter(|_| reads && !is_mute);
-        heard.map_or(Instant::FAR_FUTURE, |heard| heard.plus(SILENT_AFTER))
+        let last_received = times.last_received.filter(|_| reads && !ignores_pings);
+        last_received.map_or(Instant::FAR_FUTURE, |last_received| last_received.plus(UNRESPONSIVE_AFTER))
     }
 
     /// Pings the initiator, unless a ping has been sent since bytes were last received.
@@ -160,14 +161,14 @@ impl Session {
         }
     }
 
-    fn is_owed_data(&self) -> bool {
+    fn awaits_data_out(&self) -> bool {
         self.tasks
             .iter()
             .any(|(_, task)| matches!(&task.state, State::Incoming(incoming) if incoming.is_open()))
     }
 
     /// Closes the connection on a timeout and discards all unsent output.
-    fn give_up(&mut self, now: Instant) {
+    fn time_out(&mut self, now: Instant) {
         self.sender.clear();
         self.close(Closed::TimedOut, now);
         self.times.unread_since = None;

@@ -93,9 +93,10 @@ pub fn headers() -> Vec<Row> {
         let later = |header: &mut Login| (header.version_min, header.version_max) = (1, 2);
         changed(c, later, &bytes::text(&names(TARGET)))
     }));
-    for (id, flags) in
-        [("I06 the security stage is skipped", OPERATIONAL_ON), ("I06 AuthMethod=None when CHAP is required", SECURITY_ON)]
-    {
+    for (id, flags) in [
+        ("I06 the security stage is skipped", OPERATIONAL_ON),
+        ("I06 AuthMethod=None when CHAP is required", SECURITY_ON),
+    ] {
         rows.push(row(id, &[Tcp], &[L(NOT_PROVEN)], move |c| {
             let keys = format!("{} AuthMethod=None", names(GUARDED));
             requests::login(c, flags, &bytes::text(&keys))

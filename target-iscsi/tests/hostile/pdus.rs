@@ -28,9 +28,7 @@ fn own_data(c: &Ctx, data: &[u8]) -> Vec<u8> {
 pub fn texts() -> Vec<Row> {
     const PROTOCOL: &[Expect] = &[R(4), R(0xB)];
     vec![
-        row("I09 C bit with empty text", SESSIONS, &[R(4)], |c| {
-            requests::text(c, NO_TAG, CONTINUE, &[])
-        }),
+        row("I09 C bit with empty text", SESSIONS, &[R(4)], |c| requests::text(c, NO_TAG, CONTINUE, &[])),
         row("I10a F and C", SESSIONS, PROTOCOL, |c| requests::text(c, NO_TAG, FINAL | CONTINUE, b"a=b\0")),
         row("I10a an unknown transfer tag", SESSIONS, PROTOCOL, |c| requests::text(c, 1234, FINAL, &[])),
         row("I10a another task tag during a text sequence", SESSIONS, PROTOCOL, |c| {
@@ -159,7 +157,9 @@ pub fn data() -> Vec<Row> {
 pub fn order() -> Vec<Row> {
     let mut rows = Vec::new();
     let depth = u32::from(limits().queue_depth);
-    for (what, ahead) in [("beyond the window", depth), ("before the window", u32::MAX), ("2^31 away", 1 << 31)] {
+    for (what, ahead) in
+        [("beyond the window", depth), ("before the window", u32::MAX), ("2^31 away", 1 << 31)]
+    {
         rows.push(row(format!("I15a CmdSN {what}"), &[Full, R2t], &[Ignored], move |c| {
             let c = Ctx { cmd_sn: c.cmd_sn.wrapping_add(ahead), ..c.clone() };
             requests::write(&c, 8, &[0xEE; 4096])

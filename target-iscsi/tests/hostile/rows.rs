@@ -297,7 +297,11 @@ async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, Stri
             return Ok(if ended { Left::Session } else { Left::All });
         }
         let rest = raw.expect_close(Duration::from_secs(30)).await?;
-        return if rest.is_empty() { Ok(Left::Nothing) } else { Err(format!("PDUs after a fatal error: {rest:?}")) };
+        return if rest.is_empty() {
+            Ok(Left::Nothing)
+        } else {
+            Err(format!("PDUs after a fatal error: {rest:?}"))
+        };
     }
 }
 
@@ -360,5 +364,9 @@ async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), Stri
         return Err(format!("a window of {window}: {:02X?}", numbers.as_bytes()));
     }
     raw.ctx.cmd_sn = numbers.exp_cmd_sn.get();
-    if raw.read(1, 0, 8).await? == [0; 4096] { Ok(()) } else { Err("a later read returned wrong data".into()) }
+    if raw.read(1, 0, 8).await? == [0; 4096] {
+        Ok(())
+    } else {
+        Err("a later read returned wrong data".into())
+    }
 }

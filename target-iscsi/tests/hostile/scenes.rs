@@ -443,7 +443,11 @@ async fn reads_nothing(arena: &Arena) -> Outcome {
     }
     let before = arena.connections();
     arena.sleep(Duration::from_secs(40)).await;
-    if arena.connections() < before { Ok(()) } else { Err("a host that never reads was not disconnected".into()) }
+    if arena.connections() < before {
+        Ok(())
+    } else {
+        Err("a host that never reads was not disconnected".into())
+    }
 }
 
 /// Fills the queue with writes and sends no data. The session must stay within its memory share and time out.

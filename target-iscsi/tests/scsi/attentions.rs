@@ -116,7 +116,11 @@ fn what_changes_of_a_unit_is_told_by_its_kind() {
         });
         world.run(&READY, &[])
     };
-    assert_eq!(change(&mut world, |unit| unit.name = "other".into()).status, Status::Good, "hosts do not see the name");
+    assert_eq!(
+        change(&mut world, |unit| unit.name = "other".into()).status,
+        Status::Good,
+        "hosts do not see the name"
+    );
     assert_eq!(sense(&change(&mut world, |unit| unit.volume.thin = false)), (6, 0x3F, 3));
     assert_eq!(sense(&change(&mut world, |unit| unit.volume.read_only = true)), (6, 0x2A, 1));
 }

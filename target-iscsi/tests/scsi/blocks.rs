@@ -81,8 +81,8 @@ fn empty_transfers_are_fine_up_to_the_end() {
     let world = World::small();
     for opcode in [0x88, 0x8A, 0x8B, 0x8E, 0x8F, 0x90] {
         for lba in [0, 1023, 1024] {
-            let answer = world.run(&cdb_16(opcode, lba, 0), &[]);
-            assert_eq!((answer.status, answer.data.bytes()), (Status::Good, 0), "{opcode:#x}");
+            let completion = world.run(&cdb_16(opcode, lba, 0), &[]);
+            assert_eq!((completion.status, completion.data.bytes()), (Status::Good, 0), "{opcode:#x}");
         }
     }
     assert!(world.memory.seen().is_empty());
@@ -94,8 +94,8 @@ fn protection_is_refused_where_it_is() {
     for opcode in [0x88, 0x8A, 0x8B, 0x8E, 0x8F, 0x89, 0x93] {
         let mut cdb = cdb_16(opcode, 0, 1);
         cdb[1] = 0x20;
-        let answer = world.run(&cdb, &[0; 512]);
-        let sense = answer.sense.unwrap();
+        let completion = world.run(&cdb, &[0; 512]);
+        let sense = completion.sense.unwrap();
         assert_eq!((sense[2], sense[12], &sense[15..18]), (5, 0x24, &[0xCF, 0, 1][..]), "{opcode:#x}");
     }
 }
@@ -128,12 +128,12 @@ fn transfers_beyond_one_buffer_are_served_in_pieces_and_beyond_the_most_not_at_a
     assert_eq!(world.run(&verify, &data).status, Status::Good);
     let mut wrong = data.clone();
     wrong[MAX_BYTES + 5] ^= 1;
-    let answer = world.run(&verify, &wrong);
-    let information = u32::from_be_bytes(answer.sense.unwrap()[3..7].try_into().unwrap());
+    let completion = world.run(&verify, &wrong);
+    let information = u32::from_be_bytes(completion.sense.unwrap()[3..7].try_into().unwrap());
     assert_eq!(information as usize, MAX_BYTES + 5);
     for opcode in [0x88, 0x8A, 0x8B, 0x8E] {
-        let answer = world.run(&cdb_16(opcode, 0, 2049), &[0; 512]);
-        assert_eq!(crate::world::sense(&answer), CDB_FIELD, "{opcode:#x}");
+        let completion = world.run(&cdb_16(opcode, 0, 2049), &[0; 512]);
+        assert_eq!(crate::world::sense(&completion), CDB_FIELD, "{opcode:#x}");
     }
 }
 
@@ -181,9 +181,9 @@ fn verifying_looks_or_compares() {
         assert_eq!(world.sense(&with(2), &[7; 2048]), CDB_FIELD);
         let mut wrong = [7; 2048];
         wrong[1500] = 8;
-        let answer = world.run(&with(1), &wrong);
-        assert_eq!(crate::world::sense(&answer), MISCOMPARE);
-        assert_eq!(answer.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 5, 0xDC]);
+        let completion = world.run(&with(1), &wrong);
+        assert_eq!(crate::world::sense(&completion), MISCOMPARE);
+        assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 5, 0xDC]);
         assert_eq!(world.sense(&with(3), &[8; 512]), MISCOMPARE);
         world.memory.seen();
     }
@@ -220,9 +220,9 @@ fn a_long_verify_that_is_given_up_ends_after_the_part_at_hand() {
     let mut cx = Context::from_waker(Waker::noop());
     let (unit, issuer) = (world.memory.info().id, world.nexus.issuer());
     assert!(verify.as_mut().poll(&mut cx).is_pending());
-    world.nexus.give_up(unit, Issuer { queue: 6, ..issuer });
+    world.nexus.abort_long(unit, Issuer { queue: 6, ..issuer });
     assert!(verify.as_mut().poll(&mut cx).is_pending(), "another command was aborted");
-    world.nexus.give_up(unit, Issuer { queue: 5, ..issuer });
+    world.nexus.abort_long(unit, Issuer { queue: 5, ..issuer });
     assert_eq!(wait(verify).status, Status::TaskAborted);
     assert_eq!(world.memory.seen().len(), 2);
 }
@@ -255,9 +255,9 @@ fn compare_and_write_is_exact_about_its_data() {
     assert_eq!(world.memory.bytes()[5 * 512..7 * 512], [1; 1024]);
     let mut wrong = [&[1; 1024][..], &[2; 1024]].concat();
     wrong[700] = 0;
-    let answer = world.run(&caw(5, 2), &wrong);
-    assert_eq!(crate::world::sense(&answer), MISCOMPARE);
-    assert_eq!(answer.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 2, 0xBC]);
+    let completion = world.run(&caw(5, 2), &wrong);
+    assert_eq!(crate::world::sense(&completion), MISCOMPARE);
+    assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 2, 0xBC]);
     assert_eq!(world.memory.bytes()[5 * 512..7 * 512], [1; 1024]);
     for len in [0, 512, 1024, 3072] {
         assert_eq!(world.sense(&caw(5, 2), &vec![1; len]), CDB_FIELD);

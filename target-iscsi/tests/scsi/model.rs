@@ -118,9 +118,9 @@ fn perform(world: &World, size: usize, act: &Act) -> (Ending, Vec<u8>) {
             (vec![0x42, 0, 0, 0, 0, 0, 0, high, low, 0], list)
         }
     };
-    let answer = world.run(&cdb, &out);
-    let ending = if answer.status == Status::Good { 0 } else { answer.sense.as_ref().unwrap()[2] };
-    (ending, answer.data.gather().to_vec())
+    let completion = world.run(&cdb, &out);
+    let ending = if completion.status == Status::Good { 0 } else { completion.sense.as_ref().unwrap()[2] };
+    (ending, completion.data.gather().to_vec())
 }
 
 proptest! {

@@ -14,8 +14,8 @@ fn mode_sense(control: u8, page: u8, subpage: u8) -> [u8; 6] {
 /// Sends MODE SELECT (6) with one page.
 fn select(world: &World, page: &[u8]) -> (Status, Option<(u8, u8, u8)>) {
     let list = [&[0; 4], page].concat();
-    let answer = world.run(&[0x15, 0x10, 0, 0, list.len() as u8, 0], &list);
-    (answer.status, (answer.status == Status::CheckCondition).then(|| sense(&answer)))
+    let completion = world.run(&[0x15, 0x10, 0, 0, list.len() as u8, 0], &list);
+    (completion.status, (completion.status == Status::CheckCondition).then(|| sense(&completion)))
 }
 
 /// Returns the current Control mode page.
@@ -71,8 +71,8 @@ fn descriptor_sense_is_given_when_it_is_asked_for() {
     page[2] |= 0x04;
     assert_eq!(select(&world, &page).0, Status::Good);
     assert_eq!(control(&world), page);
-    let answer = world.run(&cdb_16(0x88, u64::MAX, 1), &[]);
-    assert_eq!(answer.sense.unwrap()[..8], [0x72, 5, 0x21, 0, 0, 0, 0, 0]);
+    let completion = world.run(&cdb_16(0x88, u64::MAX, 1), &[]);
+    assert_eq!(completion.sense.unwrap()[..8], [0x72, 5, 0x21, 0, 0, 0, 0, 0]);
     assert_eq!(world.data(&mode_sense(2, CONTROL, 0))[4 + 2] & 0x04, 0, "the default stays");
     page[2] &= !0x04;
     assert_eq!(select(&world, &page).0, Status::Good);
@@ -105,8 +105,8 @@ fn other_nexuses_learn_of_a_change_and_only_of_a_change() {
     page[2] |= 0x04;
     assert_eq!(select(&world, &page).0, Status::Good);
     assert_eq!(world.run(&ready, &[]).status, Status::Good);
-    let answer = world.run_as(&other, &ready, &[]);
-    assert_eq!(answer.sense.unwrap()[..4], [0x72, 6, 0x2A, 1]);
+    let completion = world.run_as(&other, &ready, &[]);
+    assert_eq!(completion.sense.unwrap()[..4], [0x72, 6, 0x2A, 1]);
 }
 
 #[test]

@@ -56,15 +56,15 @@ proptest! {
         };
         let wanted = world.units.wanted_bytes(&request);
         prop_assert!(u64::from(wanted) <= TRANSFER_BYTES_MAX);
-        let answer = world.give(&world.nexus, &request, &out);
-        prop_assert_eq!(answer.status == Status::CheckCondition, answer.sense.is_some());
-        prop_assert!(answer.status == Status::Good || answer.data.is_empty());
+        let completion = world.give(&world.nexus, &request, &out);
+        prop_assert_eq!(completion.status == Status::CheckCondition, completion.sense.is_some());
+        prop_assert!(completion.status == Status::Good || completion.data.is_empty());
         for operation in volume.seen() {
             let ok = check(&ashlar_env::Volume::info(&volume), &operation);
             prop_assert_eq!(ok, Ok(()), "{:?}", operation);
         }
-        let unaltered = matches!(answer.status, Status::Good);
-        prop_assert!(unaltered || answer.sense.as_ref().is_none_or(|sense| sense.len() >= 8));
+        let unaltered = matches!(completion.status, Status::Good);
+        prop_assert!(unaltered || completion.sense.as_ref().is_none_or(|sense| sense.len() >= 8));
     }
 
     #[test]

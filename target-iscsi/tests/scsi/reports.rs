@@ -142,8 +142,8 @@ fn luns_are_reported_and_the_unmapped_answer_little() {
     );
     assert_eq!(first(0x4001 << 48), 0, "the flat form of a mapped LUN");
     for cdb in [&[0; 6][..], &vpd(0x83), &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], &[0xFF; 10]] {
-        let answer = other(0, cdb);
-        assert_eq!(answer.status, Status::CheckCondition);
+        let completion = other(0, cdb);
+        assert_eq!(completion.status, Status::CheckCondition);
     }
     assert_eq!(sense(&other(0, &[0; 6])), (5, 0x25, 0));
     assert_eq!(other(0, &luns(0, 255)).data.bytes(), 24);

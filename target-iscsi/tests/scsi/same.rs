@@ -33,8 +33,8 @@ fn status(world: &World, lba: u64, allocation: u32) -> Vec<(u64, u32, bool)> {
 
 fn unmap(world: &World, ranges: &[(u64, u32)]) -> (Status, Option<(u8, u8, u8)>) {
     let list = list(ranges);
-    let answer = world.run(&cdb_10(0x42, 0, list.len() as u16), &list);
-    (answer.status, (answer.status == Status::CheckCondition).then(|| sense(&answer)))
+    let completion = world.run(&cdb_10(0x42, 0, list.len() as u16), &list);
+    (completion.status, (completion.status == Status::CheckCondition).then(|| sense(&completion)))
 }
 
 fn list(ranges: &[(u64, u32)]) -> Vec<u8> {

@@ -13,7 +13,7 @@ use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 use ashlar_iscsi::scsi::{
-    Answer, Attribute, Cdb, Data, Nexus, NexusName, Request, Shared, Status, Step, Units, lun,
+    Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units, lun,
 };
 use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Targets, Unit};
 use ashlar_volume::check::check;
@@ -235,22 +235,22 @@ impl World {
     }
 
     /// Runs a command on LUN 1 with `out` as Data-Out.
-    pub fn run(&self, cdb: &[u8], out: &[u8]) -> Answer {
+    pub fn run(&self, cdb: &[u8], out: &[u8]) -> Completion {
         self.give(&self.nexus, &self.request(cdb, out.len()), out)
     }
 
-    pub fn run_as(&self, nexus: &Nexus, cdb: &[u8], out: &[u8]) -> Answer {
+    pub fn run_as(&self, nexus: &Nexus, cdb: &[u8], out: &[u8]) -> Completion {
         self.give(nexus, &self.request(cdb, out.len()), out)
     }
 
     /// Runs `request` with as much of `out` as the device server requests.
-    pub fn give(&self, nexus: &Nexus, request: &Request, out: &[u8]) -> Answer {
+    pub fn give(&self, nexus: &Nexus, request: &Request, out: &[u8]) -> Completion {
         let wanted = (self.units.wanted_bytes(request) as usize).min(out.len());
         let pieces = out[..wanted].chunks(MAX_BYTES).map(|piece| Buf::from_heap(piece.into())).collect();
         match self.units.start(nexus, request, Data::Many(pieces)) {
-            Step::Done(answer) => answer,
+            Step::Done(completion) => completion,
             Step::Operate { volume, operation, finish } => {
-                finish.answer(wait(volume.execute(nexus.issuer(), operation)))
+                finish.completion(wait(volume.execute(nexus.issuer(), operation)))
             }
             Step::Long(work) => wait(work),
         }
@@ -258,9 +258,9 @@ impl World {
 
     /// Runs a command that must succeed, and returns its Data-In.
     pub fn data(&self, cdb: &[u8]) -> Vec<u8> {
-        let answer = self.run(cdb, &[]);
-        assert_eq!(answer.status, Status::Good, "{cdb:02x?}: {answer:?}");
-        answer.data.gather().to_vec()
+        let completion = self.run(cdb, &[]);
+        assert_eq!(completion.status, Status::Good, "{cdb:02x?}: {completion:?}");
+        completion.data.gather().to_vec()
     }
 
     /// Runs a command that must fail with CHECK CONDITION, and returns its sense key, ASC and ASCQ.
@@ -280,9 +280,9 @@ fn nexus(shared: &Arc<Shared>, targets: &Targets, session: u64) -> Nexus {
 }
 
 /// Returns the sense key, ASC and ASCQ from fixed format sense data.
-pub fn sense(answer: &Answer) -> (u8, u8, u8) {
-    assert_eq!(answer.status, Status::CheckCondition, "{answer:?}");
-    let sense = answer.sense.as_ref().unwrap();
+pub fn sense(completion: &Completion) -> (u8, u8, u8) {
+    assert_eq!(completion.status, Status::CheckCondition, "{completion:?}");
+    let sense = completion.sense.as_ref().unwrap();
     assert_eq!(sense[0] & 0x7F, 0x70);
     (sense[2], sense[12], sense[13])
 }

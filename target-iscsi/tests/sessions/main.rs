@@ -146,7 +146,10 @@ fn i07_a_victims_session_without_its_secret() {
         let mut thief = arena.connect().await;
         let before = arena.env.now();
         assert_eq!(authenticate(&mut thief, 0, b"secret-of-host-b").await, 0x0201);
-        assert!(arena.env.now().since(before) >= Duration::from_secs(1), "authentication failures are delayed");
+        assert!(
+            arena.env.now().since(before) >= Duration::from_secs(1),
+            "authentication failures are delayed"
+        );
         let mut thief = arena.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         assert_eq!(thief.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);

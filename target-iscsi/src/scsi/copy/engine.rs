@@ -24,7 +24,7 @@ pub struct Copy<V> {
 
 /// The reason why a copy stopped early.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failed {
+pub enum CopyError {
     /// The source volume returned an error.
     Source(VolumeError),
     /// The destination volume returned an error.
@@ -35,11 +35,11 @@ pub enum Failed {
 
 /// The method used for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Method {
     /// Offloaded to the volume, which updates only its map if it can.
-    Within,
+    SameVolume,
     /// Offloaded to the destination volume, which updates only maps if both volumes share their storage.
-    Beside,
+    CrossVolume,
     /// Read and write in ascending order.
     Forward,
     /// Read and write in descending order, because the destination overlaps the source at a higher LBA.
@@ -47,21 +47,21 @@ enum Way {
 }
 
 /// Selects the method for `copy`.
-fn way<V: Volume>(copy: &Copy<V>) -> Way {
+fn method<V: Volume>(copy: &Copy<V>) -> Method {
     let (from, to) = (copy.from.info(), copy.to.info());
     if from.id != to.id {
-        return if from.block_size == to.block_size { Way::Beside } else { Way::Forward };
+        return if from.block_size == to.block_size { Method::CrossVolume } else { Method::Forward };
     }
     let target = BlockRange::new(copy.at, copy.source.blocks());
     match target {
         Some(target) if target.overlaps(copy.source) => {
             if copy.at > copy.source.first() {
-                Way::Backward
+                Method::Backward
             } else {
-                Way::Forward
+                Method::Forward
             }
         }
-        _ => Way::Within,
+        _ => Method::SameVolume,
     }
 }
 
@@ -78,30 +78,34 @@ impl<V: Volume> Copy<V> {
     /// failure, each destination block holds either its old or its new data.
     ///
     /// # Errors
-    /// See [`Failed`].
-    pub async fn run(&self, issuer: Issuer, goes_on: impl Fn(u64) -> bool) -> Result<(), Failed> {
-        let (mut way, bytes) = (way(self), self.bytes());
+    /// See [`CopyError`].
+    pub async fn run(&self, issuer: Issuer, proceed: impl Fn(u64) -> bool) -> Result<(), CopyError> {
+        let (mut method, bytes) = (method(self), self.bytes());
         let mut done = 0;
         while done < bytes {
-            let step = if matches!(way, Way::Within | Way::Beside) { STEP_BYTES } else { MAX_BYTES as u64 };
+            let step = if matches!(method, Method::SameVolume | Method::CrossVolume) {
+                STEP_BYTES
+            } else {
+                MAX_BYTES as u64
+            };
             let len = step.min(bytes - done);
-            match way {
-                Way::Within => self.within(issuer, done, len).await?,
-                Way::Beside => match self.beside(issuer, done, len).await {
-                    Err(Failed::Destination(VolumeError::Unsupported)) => {
-                        way = Way::Forward;
+            match method {
+                Method::SameVolume => self.copy_same_volume(issuer, done, len).await?,
+                Method::CrossVolume => match self.copy_cross_volume(issuer, done, len).await {
+                    Err(CopyError::Destination(VolumeError::Unsupported)) => {
+                        method = Method::Forward;
                         continue;
                     }
                     copied => copied?,
                 },
-                Way::Forward => self.transfer(issuer, done, len).await?,
-                Way::Backward => self.transfer(issuer, bytes - done - len, len).await?,
+                Method::Forward => self.transfer(issuer, done, len).await?,
+                Method::Backward => self.transfer(issuer, bytes - done - len, len).await?,
             }
             done += len;
             // Yield first, so that a pending abort can cancel the copy.
             yield_now().await;
-            if !goes_on(len) {
-                return Err(Failed::Cancelled);
+            if !proceed(len) {
+                return Err(CopyError::Cancelled);
             }
         }
         Ok(())
@@ -115,36 +119,36 @@ impl<V: Volume> Copy<V> {
     }
 
     /// Returns the destination blocks for `len` bytes at byte `offset` of the copy.
-    fn write_range(&self, offset: u64, len: u64) -> Result<BlockRange, Failed> {
+    fn write_range(&self, offset: u64, len: u64) -> Result<BlockRange, CopyError> {
         let shift = self.to.info().block_size.shift();
         let first = self.at.0.checked_add(offset >> shift);
         let range = first.and_then(|first| BlockRange::new(Lba(first), len >> shift));
-        range.ok_or(Failed::Destination(VolumeError::OutOfRange))
+        range.ok_or(CopyError::Destination(VolumeError::OutOfRange))
     }
 
-    async fn within(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), Failed> {
+    async fn copy_same_volume(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), CopyError> {
         let to = self.write_range(offset, len)?.first();
         let sources = Box::from([self.read_range(offset, len)]);
         let copy = Operation::Copy { sources, to, durability: Durability::Cached };
-        self.to.execute(issuer, copy).await.map(drop).map_err(Failed::Destination)
+        self.to.execute(issuer, copy).await.map(drop).map_err(CopyError::Destination)
     }
 
-    async fn beside(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), Failed> {
+    async fn copy_cross_volume(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), CopyError> {
         let to = self.write_range(offset, len)?.first();
         let (volume, source) = (self.from.info().id, self.read_range(offset, len));
         let copy = Operation::CopyFrom { volume, source, to };
-        self.to.execute(issuer, copy).await.map(drop).map_err(Failed::Destination)
+        self.to.execute(issuer, copy).await.map(drop).map_err(CopyError::Destination)
     }
 
-    async fn transfer(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), Failed> {
+    async fn transfer(&self, issuer: Issuer, offset: u64, len: u64) -> Result<(), CopyError> {
         let range = self.write_range(offset, len)?;
         let read = Operation::Read { range: self.read_range(offset, len) };
-        let data = match self.from.execute(issuer, read).await.map_err(Failed::Source)? {
+        let data = match self.from.execute(issuer, read).await.map_err(CopyError::Source)? {
             Outcome::Data(data) => data,
             other => unreachable!("a read returned {other:?} instead of data"),
         };
         let write = Operation::Write { range, data, durability: Durability::Cached };
-        self.to.execute(issuer, write).await.map(drop).map_err(Failed::Destination)
+        self.to.execute(issuer, write).await.map(drop).map_err(CopyError::Destination)
     }
 }
 
@@ -203,18 +207,18 @@ mod tests {
     #[test]
     fn it_ends_where_nobody_wants_more_and_says_which_side_failed() {
         let (one, two) = (numbered(1, BlockSize::B512, 10_000), Store::new(2, BlockSize::B512, 10_000));
-        let told = Cell::new(0);
+        let reported = Cell::new(0);
         let stop = |bytes| {
-            told.set(told.get() + bytes);
+            reported.set(reported.get() + bytes);
             false
         };
         let ended = block_on(copy(&one, 0, 8000, &two, 0).run(issuer(1), stop));
-        assert_eq!((ended, told.get()), (Err(Failed::Cancelled), 1 << 20));
+        assert_eq!((ended, reported.get()), (Err(CopyError::Cancelled), 1 << 20));
         let ended = block_on(copy(&one, 9_999, 2, &two, 0).run(issuer(1), |_| true));
-        assert_eq!(ended, Err(Failed::Source(VolumeError::OutOfRange)));
+        assert_eq!(ended, Err(CopyError::Source(VolumeError::OutOfRange)));
         let ended = block_on(copy(&one, 0, 2, &two, 9_999).run(issuer(1), |_| true));
-        assert_eq!(ended, Err(Failed::Destination(VolumeError::OutOfRange)));
+        assert_eq!(ended, Err(CopyError::Destination(VolumeError::OutOfRange)));
         let ended = block_on(copy(&one, 0, 2, &two, u64::MAX).run(issuer(1), |_| true));
-        assert_eq!(ended, Err(Failed::Destination(VolumeError::OutOfRange)));
+        assert_eq!(ended, Err(CopyError::Destination(VolumeError::OutOfRange)));
     }
 }

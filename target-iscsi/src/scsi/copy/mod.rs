@@ -5,12 +5,12 @@
 //! nexus, so the reservations of both units apply.
 
 pub mod engine;
+pub mod env;
 pub mod list;
 pub mod registry;
 mod results;
 #[cfg(test)]
 mod tests;
-pub mod world;
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use ashlar_env::volume::Issuer;
 use super::inquiry::VENDOR;
 use super::sense::{Asc, Failure, Key, Sense};
 use super::units::{Context, MappedUnit};
-use super::{Answer, Data, Status, Step, Units, finish, reservation, vpd};
-use engine::{Copy, Failed};
+use super::{Completion, Data, Status, Step, Units, finish, reservation, vpd};
+use engine::{Copy, CopyError};
 use list::{CSCD_SELF, Cscd, List, Segment, Usage};
-use registry::{Ending, Job, ListKey, Owner, Registry};
+use registry::{Job, JobResult, ListKey, Owner, Registry};
 
 pub(super) use results::receive;
 
@@ -54,12 +54,12 @@ pub(super) fn extended<V: Volume>(
     unit: &MappedUnit<V>,
     data: &Data,
 ) -> Result<Step<V>, Failure> {
-    let said = command.request.cdb.u32(10) as usize;
-    if said == 0 {
-        return Ok(Step::Done(Answer::good(Data::None)));
+    let declared_len = command.request.cdb.u32(10) as usize;
+    if declared_len == 0 {
+        return Ok(Step::Done(Completion::good(Data::None)));
     }
     let bytes = data.gather();
-    let list = list::parse(&bytes[..said.min(bytes.len())])?;
+    let list = list::parse(&bytes[..declared_len.min(bytes.len())])?;
     let (issuer, id) = (command.issuer(), unit.volume.info().id);
     let key = (list.usage != Usage::None).then_some(ListKey {
         session: issuer.session,
@@ -81,10 +81,10 @@ pub(super) fn extended<V: Volume>(
             Ok(()) => copy_all(segments, issuer, running.job()).await,
             Err(failure) => Err(failure),
         };
-        running.end(Ending { failure: copied.err(), token: None }, list.usage == Usage::Hold);
+        running.end(JobResult { failure: copied.err(), token: None }, list.usage == Usage::Hold);
         match copied {
-            Ok(()) => Answer::good(Data::None),
-            Err(failure) => failure.answer(descriptor),
+            Ok(()) => Completion::good(Data::None),
+            Err(failure) => failure.completion(descriptor),
         }
     })))
 }
@@ -97,7 +97,7 @@ async fn copy_all<V: Volume>(
     for segment in segments {
         if let Some(segment) = segment? {
             let copied = segment.copy.run(issuer, |bytes| job.moved(bytes)).await;
-            copied.map_err(|failed| ended(&failed))?;
+            copied.map_err(|failed| failure_for(&failed))?;
         }
         job.segment_done();
     }
@@ -105,15 +105,21 @@ async fn copy_all<V: Volume>(
 }
 
 /// Maps a copy error to the status and sense data for the initiator.
-pub(super) fn ended(failed: &Failed) -> Failure {
+pub(super) fn failure_for(failed: &CopyError) -> Failure {
     match failed {
         // Report these unchanged, because hosts act on them: a thin volume that is out of space pauses a
         // guest.
-        Failed::Destination(error @ (VolumeError::NoSpace | VolumeError::ReadOnly)) => finish::failure(error),
-        Failed::Source(VolumeError::OutOfRange) | Failed::Destination(VolumeError::OutOfRange) => ABORTED,
-        Failed::Source(VolumeError::NotHere) | Failed::Destination(VolumeError::NotHere) => NOT_REACHABLE,
-        Failed::Source(_) | Failed::Destination(_) => UNIT_FAILED,
-        Failed::Cancelled => Status::TaskAborted.into(),
+        CopyError::Destination(error @ (VolumeError::NoSpace | VolumeError::ReadOnly)) => {
+            finish::failure(error)
+        }
+        CopyError::Source(VolumeError::OutOfRange) | CopyError::Destination(VolumeError::OutOfRange) => {
+            ABORTED
+        }
+        CopyError::Source(VolumeError::NotHere) | CopyError::Destination(VolumeError::NotHere) => {
+            NOT_REACHABLE
+        }
+        CopyError::Source(_) | CopyError::Destination(_) => UNIT_FAILED,
+        CopyError::Cancelled => Status::TaskAborted.into(),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::scsi::{Status, lock};
 pub const RUNNING_MAX: usize = 64;
 
 /// Maximum number of completed copies retained per nexus.
-pub const KEPT_MAX: usize = 32;
+pub const RETAINED_MAX: usize = 32;
 
 /// A list identifier with its scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,7 +46,7 @@ pub struct Owner {
 
 /// The result of a completed copy.
 #[derive(Clone, Debug, Default)]
-pub struct Ending {
+pub struct JobResult {
     /// The error, if the copy failed.
     pub failure: Option<Failure>,
     /// The token that POPULATE TOKEN created.
@@ -67,7 +67,7 @@ pub struct Job {
     cancelled: AtomicBool,
     /// The task to wake on cancellation.
     waker: Mutex<Option<Waker>>,
-    ending: Mutex<Option<Ending>>,
+    result: Mutex<Option<JobResult>>,
 }
 
 impl Job {
@@ -79,7 +79,7 @@ impl Job {
             segments: AtomicU16::new(0),
             cancelled: AtomicBool::new(false),
             waker: Mutex::new(None),
-            ending: Mutex::new(None),
+            result: Mutex::new(None),
         }
     }
 
@@ -124,8 +124,8 @@ impl Job {
 
     /// Returns the result, or `None` while the copy is in flight.
     #[must_use]
-    pub fn ending(&self) -> Option<Ending> {
-        lock(&self.ending).clone()
+    pub fn result(&self) -> Option<JobResult> {
+        lock(&self.result).clone()
     }
 }
 
@@ -171,7 +171,7 @@ impl Registry {
     ) -> Result<Running, Failure> {
         let mut lists = lock(&self.lists);
         if let Some((_, job)) = key.and_then(|key| lists.by_key.get(&key))
-            && job.ending().is_none()
+            && job.result().is_none()
         {
             return Err(Sense::parameter(0).into());
         }
@@ -184,7 +184,7 @@ impl Registry {
         lists.running.insert(number, (owner, Arc::clone(&job)));
         if let Some(key) = key {
             lists.by_key.insert(key, (number, Arc::clone(&job)));
-            lists.forget_oldest(key.session);
+            lists.evict_oldest(key.session);
         }
         Ok(Running { registry: Arc::clone(self), number, key, job })
     }
@@ -231,7 +231,7 @@ impl Registry {
     /// Discards the results under `key` if that copy has completed.
     pub fn forget(&self, key: ListKey) {
         let mut lists = lock(&self.lists);
-        if lists.by_key.get(&key).is_some_and(|(_, job)| job.ending().is_some()) {
+        if lists.by_key.get(&key).is_some_and(|(_, job)| job.result().is_some()) {
             lists.by_key.remove(&key);
         }
     }
@@ -252,13 +252,13 @@ impl Registry {
 
 impl Lists {
     /// Evicts the oldest completed copies of a session beyond [`RETAINED_MAX`].
-    fn forget_oldest(&mut self, session: u64) {
+    fn evict_oldest(&mut self, session: u64) {
         let ended = |(key, (begun, job)): (&ListKey, &(u64, Arc<Job>))| {
-            (key.session == session && job.ending().is_some()).then_some((*begun, *key))
+            (key.session == session && job.result().is_some()).then_some((*begun, *key))
         };
         let mut ended: Vec<_> = self.by_key.iter().filter_map(ended).collect();
         ended.sort_unstable();
-        let surplus = ended.len().saturating_sub(KEPT_MAX);
+        let surplus = ended.len().saturating_sub(RETAINED_MAX);
         for (_, key) in ended.into_iter().take(surplus) {
             self.by_key.remove(&key);
         }
@@ -273,8 +273,8 @@ impl Running {
     }
 
     /// Records the result of the copy. Unless `keep` is set, the list identifier is released immediately.
-    pub fn end(self, ending: Ending, keep: bool) {
-        *lock(&self.job.ending) = Some(ending);
+    pub fn end(self, result: JobResult, keep: bool) {
+        *lock(&self.job.result) = Some(result);
         if let Some(key) = self.key.filter(|_| !keep) {
             self.registry.forget_job(key, &self.job);
         }
@@ -294,7 +294,7 @@ impl Registry {
 impl Drop for Running {
     fn drop(&mut self) {
         let failure = Some(Failure::from(Status::TaskAborted));
-        lock(&self.job.ending).get_or_insert(Ending { failure, token: None });
+        lock(&self.job.result).get_or_insert(JobResult { failure, token: None });
         let mut lists = lock(&self.registry.lists);
         lists.running.remove(&self.number);
         let waiting = std::mem::take(&mut lists.waiting);
@@ -328,18 +328,18 @@ mod tests {
         let begin =
             |session, queue, background| registry.begin(None, owner(session, queue), 0, background).unwrap();
         let running = [begin(1, 5, false), begin(1, 6, false), begin(2, 5, false), begin(1, 5, true)];
-        let go_on = || running.each_ref().map(|running| running.job().moved(0));
+        let still_running = || running.each_ref().map(|running| running.job().moved(0));
         let unit = owner(1, 5).unit;
         registry.abort(VolumeId(uuid::Uuid::from_u128(2)), owner(1, 5).issuer);
-        assert_eq!(go_on(), [true; 4]);
+        assert_eq!(still_running(), [true; 4]);
         registry.abort(unit, owner(1, 5).issuer);
-        assert_eq!(go_on(), [false, true, true, true]);
+        assert_eq!(still_running(), [false, true, true, true]);
         registry.abort(unit, owner(1, Issuer::ANY_QUEUE).issuer);
-        assert_eq!(go_on(), [false, false, true, true]);
+        assert_eq!(still_running(), [false, false, true, true]);
         let mut stopped = pin!(registry.stop(|owner| owner.unit == unit));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(stopped.as_mut().poll(&mut cx).is_pending());
-        assert_eq!(go_on(), [false; 4]);
+        assert_eq!(still_running(), [false; 4]);
         let later = begin(1, 5, true);
         for running in running {
             assert!(stopped.as_mut().poll(&mut cx).is_pending());
@@ -359,14 +359,14 @@ mod tests {
         );
         let other = registry.begin(Some(key(2, 7)), owner(2, 0), 0, false).unwrap();
         assert!(first.job().moved(100));
-        first.end(Ending::default(), true);
+        first.end(JobResult::default(), true);
         let job = registry.find(key(1, 7)).unwrap();
-        assert!(job.ending().unwrap().failure.is_none());
+        assert!(job.result().unwrap().failure.is_none());
         assert_eq!(job.bytes(), 100);
-        registry.begin(Some(key(1, 7)), owner(1, 0), 0, false).unwrap().end(Ending::default(), false);
+        registry.begin(Some(key(1, 7)), owner(1, 0), 0, false).unwrap().end(JobResult::default(), false);
         assert!(registry.find(key(1, 7)).is_none());
         drop(other);
-        let aborted = registry.find(key(2, 7)).unwrap().ending().unwrap();
+        let aborted = registry.find(key(2, 7)).unwrap().result().unwrap();
         assert_eq!(aborted.failure, Some(Status::TaskAborted.into()));
         assert_eq!(registry.counts(), (0, 1));
     }
@@ -375,9 +375,9 @@ mod tests {
     fn what_is_kept_and_what_runs_is_bounded() {
         let registry = Arc::new(Registry::default());
         for id in 0..1000 {
-            registry.begin(Some(key(1, id)), owner(1, 0), 0, false).unwrap().end(Ending::default(), true);
+            registry.begin(Some(key(1, id)), owner(1, 0), 0, false).unwrap().end(JobResult::default(), true);
         }
-        assert_eq!(registry.counts(), (0, KEPT_MAX + 1));
+        assert_eq!(registry.counts(), (0, RETAINED_MAX + 1));
         assert!(registry.find(key(1, 999)).is_some() && registry.find(key(1, 900)).is_none());
         let running: Vec<_> = (0..RUNNING_MAX as u32)
             .map(|id| registry.begin(Some(key(2, id)), owner(2, 0), 0, true).unwrap())

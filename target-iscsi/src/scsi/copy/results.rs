@@ -35,7 +35,7 @@ pub(in crate::scsi) fn receive<V: Volume>(
         OPERATING_PARAMETERS => operating_parameters(info),
         COPY_STATUS => {
             let job = job()?;
-            if job.ending().is_some_and(|ending| ending.failure.is_none()) {
+            if job.result().is_some_and(|result| result.failure.is_none()) {
                 // Success is reported once. A failed copy is retained for FAILURE DETAILS.
                 copies.forget(key);
             }
@@ -91,9 +91,9 @@ fn transfer_count(bytes: u64) -> (u8, u32) {
 }
 
 fn copy_status(job: &Job) -> Vec<u8> {
-    let status = match job.ending() {
+    let status = match job.result() {
         None => 0x00,
-        Some(ending) if ending.failure.is_none() => 0x01,
+        Some(result) if result.failure.is_none() => 0x01,
         Some(_) => 0x02,
     };
     let (units, count) = transfer_count(job.bytes());
@@ -106,10 +106,10 @@ fn copy_status(job: &Job) -> Vec<u8> {
 
 /// Builds the FAILURE DETAILS data. Returns `None` unless the copy has failed.
 fn failure_details(job: &Job, descriptor: bool) -> Option<Vec<u8>> {
-    let answer = job.ending()?.failure?.answer(descriptor);
-    let sense = answer.sense.unwrap_or_default();
+    let completion = job.result()?.failure?.completion(descriptor);
+    let sense = completion.sense.unwrap_or_default();
     let mut rest = vec![0; 56];
-    rest[52] = answer.status as u8;
+    rest[52] = completion.status as u8;
     rest[54..56].copy_from_slice(&(sense.len() as u16).to_be_bytes());
     rest.extend(sense);
     Some(with_length(&rest))

@@ -14,7 +14,7 @@ use crate::scsi::{Status, Step, vpd};
 
 type Verdict = Option<(u8, u8, u8)>;
 
-const REACHES_NOT: Verdict = Some((0xA, 0x0D, 0x02));
+const NOT_REACHABLE: Verdict = Some((0xA, 0x0D, 0x02));
 const ABORTED: Verdict = Some((0xA, 0x00, 0x00));
 
 fn copy_cdb(len: usize) -> [u8; 16] {
@@ -32,8 +32,8 @@ fn extended(bench: &Bench, host: &Host, lun: u16, list: &[u8]) -> Verdict {
 /// Sends RECEIVE COPY RESULTS to LUN 1.
 fn results(bench: &Bench, host: &Host, action: u8, id: u8) -> Result<Vec<u8>, Verdict> {
     let cdb = [0x84, action, id, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
-    let answer = bench.send(host, 1, &cdb, &[]);
-    verdict(&answer).map_or_else(|| Ok(answer.data.gather().to_vec()), |why| Err(Some(why)))
+    let completion = bench.send(host, 1, &cdb, &[]);
+    verdict(&completion).map_or_else(|| Ok(completion.data.gather().to_vec()), |why| Err(Some(why)))
 }
 
 fn cscd(bench: &Bench, lun: usize) -> Vec<u8> {
@@ -72,8 +72,8 @@ fn parameter_lists_that_are_cut() {
     for len in 1..whole.len() {
         assert_eq!(extended(&bench, &host, 1, &whole[..len]), Some((5, 0x1A, 0)), "{len}");
         // The CDB specifies a longer list than is sent.
-        let answer = bench.send(&host, 1, &copy_cdb(whole.len()), &whole[..len]);
-        assert_eq!(verdict(&answer), Some((5, 0x1A, 0)), "{len}");
+        let completion = bench.send(&host, 1, &copy_cdb(whole.len()), &whole[..len]);
+        assert_eq!(verdict(&completion), Some((5, 0x1A, 0)), "{len}");
     }
     assert_eq!(verdict(&bench.send(&host, 1, &copy_cdb(0), &[])), None);
     assert_eq!(extended(&bench, &host, 1, &whole), None);
@@ -125,7 +125,7 @@ fn segments_that_lead_nowhere() {
     let before = fill(&bench, 1);
     let one = || cscd(&bench, 1);
     let send = |segment| extended(&bench, &host, 1, &list(1, 0, &[one()], &[segment]));
-    assert_eq!(send(block_segment(0, 1, 8, 0, 100)), REACHES_NOT);
+    assert_eq!(send(block_segment(0, 1, 8, 0, 100)), NOT_REACHABLE);
     assert_eq!(send(block_segment(0, 0, 8, 0, 8191)), ABORTED);
     assert_eq!(send(block_segment(0, 0, 8, 8191, 0)), ABORTED);
     assert_eq!(send(block_segment(0, 0, 8, u64::MAX, 0)), ABORTED);
@@ -146,7 +146,7 @@ fn units_of_other_targets_are_out_of_reach() {
     let host = bench.login("a");
     let by_name = naa_cscd(&vpd::naa(foreign.info().id));
     let steal = list(1, 0, &[by_name, cscd(&bench, 1)], &[block_segment(0, 1, 8, 0, 0)]);
-    assert_eq!(extended(&bench, &host, 1, &steal), REACHES_NOT);
+    assert_eq!(extended(&bench, &host, 1, &steal), NOT_REACHABLE);
     assert!(bench.stores[0].bytes().iter().all(|&byte| byte == 0));
     drop(other);
 }

@@ -50,7 +50,7 @@ fn reservation(report: &ReservationReport) -> Vec<u8> {
     let Some(kind) = report.kind else { return Vec::new() };
     // An all registrants reservation has no single holder, so its key is 0.
     let mut holders = report.registrants.iter().filter(|one| one.holder);
-    let key = if super::kind::is_of_all(kind) { None } else { holders.next() };
+    let key = if super::kind::is_all_registrants(kind) { None } else { holders.next() };
     let mut bytes = vec![0; 16];
     bytes[..8].copy_from_slice(&key.map_or(0, |one| one.key).to_be_bytes());
     bytes[13] = code_of(kind);
@@ -98,7 +98,7 @@ mod tests {
     fn report(kind: Option<Type>) -> ReservationReport {
         let nexus = Arc::new(Nexus::new("iqn.2026-01.test:a", [1; 6], 3).unwrap());
         let scsi = Registrant { host: nexus.host(), key: 0xA, holder: kind.is_some(), nexus: Some(nexus) };
-        let all = kind.is_some_and(super::super::kind::is_of_all);
+        let all = kind.is_some_and(super::super::kind::is_all_registrants);
         let nvme = Registrant { host: HostId([2; 16]), key: 0xB, holder: all, nexus: None };
         ReservationReport { generation: 9, kind, persist: true, registrants: vec![scsi, nvme], unit: None }
     }

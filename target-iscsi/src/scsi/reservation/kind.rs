@@ -31,7 +31,7 @@ pub const fn code_of(kind: Type) -> u8 {
 
 /// Returns true for the all registrants types, in which every registrant is a holder.
 #[must_use]
-pub const fn is_of_all(kind: Type) -> bool {
+pub const fn is_all_registrants(kind: Type) -> bool {
     matches!(kind, Type::WriteExclusiveAllRegistrants | Type::ExclusiveAccessAllRegistrants)
 }
 

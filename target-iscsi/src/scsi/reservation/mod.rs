@@ -22,10 +22,10 @@ use ashlar_env::volume::{Issuer, Operation, Outcome};
 use super::nexus::NexusState;
 use super::sense::{Failure, Sense};
 use super::units::{Context, MappedUnit};
-use super::{Answer, Cdb, Data, Status, Step, Units, finish};
-use output::{Action, Asker};
+use super::{Cdb, Completion, Data, Status, Step, Units, finish};
+use output::{Action, Requester};
 
-pub use notices::Elsewhere;
+pub use notices::NoticeForwarder;
 
 /// Executes PERSISTENT RESERVE IN.
 pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Step<V> {
@@ -34,22 +34,22 @@ pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUn
     let cdb = &command.request.cdb;
     let (action, allocation_bytes) = (cdb.head[1] & 0x1F, usize::from(cdb.u16(7)));
     Step::Long(Box::pin(async move {
-        let told = volume.execute(issuer, Operation::Reserve(ReservationAction::Report)).await;
-        let report = match told {
+        let outcome = volume.execute(issuer, Operation::Reserve(ReservationAction::Report)).await;
+        let report = match outcome {
             Ok(Outcome::Reservation { report: Some(report), .. }) => report,
-            Ok(_) => return Failure::from(Status::Busy).answer(descriptor),
-            Err(error) => return finish::failure(&error).answer(descriptor),
+            Ok(_) => return Failure::from(Status::Busy).completion(descriptor),
+            Err(error) => return finish::failure(&error).completion(descriptor),
         };
         if report.unit.is_some() {
             // Conflicts with any RESERVE, even that of this nexus (SPC-2, section 5.5.1).
-            return Failure::from(Status::ReservationConflict).answer(descriptor);
+            return Failure::from(Status::ReservationConflict).completion(descriptor);
         }
         match input::parameter_data(action, &report) {
             Some(mut bytes) => {
                 bytes.truncate(allocation_bytes);
-                Answer::good(Data::from_bytes(bytes))
+                Completion::good(Data::from_bytes(bytes))
             }
-            None => Failure::from(Sense::cdb_bit(1, 4)).answer(descriptor),
+            None => Failure::from(Sense::cdb_bit(1, 4)).completion(descriptor),
         }
     }))
 }
@@ -63,21 +63,21 @@ pub(super) fn persistent_out<V: Volume>(
     let cdb = &command.request.cdb;
     let action = Action::of(cdb).ok_or_else(|| Sense::cdb_bit(1, 4))?;
     let (target, portals) = (command.units.target(), command.units.portals());
-    let asker = Asker {
+    let requester = Requester {
         nexus: Arc::clone(&command.nexus.state().reservation),
         has_port: &|port| portals.iter().any(|portal| target.port_at(portal.tag) == port),
     };
-    let operation = output::operation(action, cdb, &data.gather(), &asker)?;
+    let operation = output::operation(action, cdb, &data.gather(), &requester)?;
     let (volume, issuer) = (unit.volume.clone(), command.issuer());
     let (shared, descriptor) = (Arc::clone(command.nexus.shared()), unit.state.descriptor_sense());
     Ok(Step::Long(Box::pin(async move {
         match volume.execute(issuer, operation).await {
             Ok(Outcome::Reservation { notices, .. }) => {
-                shared.tell_all(&notices);
-                Answer::good(Data::None)
+                shared.notify_and_forward(&notices);
+                Completion::good(Data::None)
             }
-            Ok(_) => Answer::good(Data::None),
-            Err(error) => action.failure(&error).answer(descriptor),
+            Ok(_) => Completion::good(Data::None),
+            Err(error) => action.failure(&error).completion(descriptor),
         }
     })))
 }
@@ -100,8 +100,8 @@ pub(super) fn of_unit<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>)
     };
     Ok(Step::Long(Box::pin(async move {
         match volume.execute(issuer, Operation::ReserveNexus(Box::new(action))).await {
-            Ok(_) => Answer::good(Data::None),
-            Err(error) => finish::failure(&error).answer(descriptor),
+            Ok(_) => Completion::good(Data::None),
+            Err(error) => finish::failure(&error).completion(descriptor),
         }
     })))
 }

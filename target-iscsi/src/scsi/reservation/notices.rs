@@ -8,13 +8,13 @@ use ashlar_env::reservation::{Notice, NoticeKind};
 use crate::scsi::Shared;
 use crate::scsi::sense::Asc;
 
-type Carrier = Box<dyn Fn(&[Notice]) + Send + Sync>;
+type Callback = Box<dyn Fn(&[Notice]) + Send + Sync>;
 
 /// The callback that forwards notices caused by iSCSI commands to hosts of other protocols.
 #[derive(Default)]
-pub struct Elsewhere(OnceLock<Carrier>);
+pub struct NoticeForwarder(OnceLock<Callback>);
 
-impl fmt::Debug for Elsewhere {
+impl fmt::Debug for NoticeForwarder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.get().is_some() { "(forwarder set)" } else { "(no forwarder)" })
     }
@@ -32,13 +32,13 @@ const fn attention(kind: NoticeKind) -> Asc {
 impl Shared {
     /// Sets the callback that forwards notices to hosts of other protocols. The callback runs on the
     /// command's reactor and must not block. Only the first call has an effect.
-    pub fn carry_notices(&self, carrier: impl Fn(&[Notice]) + Send + Sync + 'static) {
-        let _ = self.elsewhere.0.set(Box::new(carrier));
+    pub fn set_notice_forwarder(&self, callback: impl Fn(&[Notice]) + Send + Sync + 'static) {
+        let _ = self.forwarder.0.set(Box::new(callback));
     }
 
     /// Raises the unit attentions for notices caused by another protocol. Hosts without an iSCSI nexus are
     /// skipped.
-    pub fn tell(&self, notices: &[Notice]) {
+    pub fn notify(&self, notices: &[Notice]) {
         for notice in notices {
             self.raise(notice.volume, attention(notice.kind), |nexus| nexus.issuer.host == notice.host);
         }
@@ -46,10 +46,10 @@ impl Shared {
 
     /// Raises the unit attentions for notices caused by an iSCSI command, and forwards them to other
     /// protocols.
-    pub(super) fn tell_all(&self, notices: &[Notice]) {
-        self.tell(notices);
-        if let Some(carrier) = self.elsewhere.0.get().filter(|_| !notices.is_empty()) {
-            carrier(notices);
+    pub(super) fn notify_and_forward(&self, notices: &[Notice]) {
+        self.notify(notices);
+        if let Some(callback) = self.forwarder.0.get().filter(|_| !notices.is_empty()) {
+            callback(notices);
         }
     }
 }

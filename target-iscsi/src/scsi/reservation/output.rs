@@ -85,7 +85,7 @@ impl Action {
 }
 
 /// The requesting nexus and the target information needed to validate its command.
-pub struct Asker<'a> {
+pub struct Requester<'a> {
     /// The nexus.
     pub nexus: Arc<Nexus>,
     /// Returns true if a relative target port identifier belongs to this target.
@@ -101,7 +101,12 @@ fn key(list: &[u8], at: usize) -> u64 {
 ///
 /// # Errors
 /// ILLEGAL REQUEST for an invalid list length (5/1A/00), scope or type (5/24/00), or parameter (5/26/00).
-pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> Result<Operation, Failure> {
+pub fn operation(
+    action: Action,
+    cdb: &Cdb,
+    list: &[u8],
+    requester: &Requester<'_>,
+) -> Result<Operation, Failure> {
     check_length(action, cdb, list)?;
     let (own, second) = (key(list, 0), key(list, 8));
     let common = match action {
@@ -110,7 +115,7 @@ pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> R
                 return Err(Sense::parameter(FLAGS as u16).into());
             }
             let register = NexusAction::Register {
-                nexus: Arc::clone(&asker.nexus),
+                nexus: Arc::clone(&requester.nexus),
                 key: own,
                 new_key: second,
                 ignore_key: action == Action::RegisterAndIgnore,
@@ -118,7 +123,7 @@ pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> R
             };
             return Ok(Operation::ReserveNexus(Box::new(register)));
         }
-        Action::RegisterAndMove => return move_to(list, asker),
+        Action::RegisterAndMove => return move_to(list, requester),
         Action::Reserve => ReservationAction::Acquire { key: own, kind: held(cdb)? },
         Action::Release => ReservationAction::Release { key: own, kind: held(cdb)? },
         Action::Clear => ReservationAction::Clear { key: own },
@@ -132,13 +137,13 @@ pub fn operation(action: Action, cdb: &Cdb, list: &[u8], asker: &Asker<'_>) -> R
 
 /// Checks that the list has the length that the service action requires and was received in full.
 fn check_length(action: Action, cdb: &Cdb, list: &[u8]) -> Result<(), Failure> {
-    let said = cdb.u32(5) as usize;
+    let declared_len = cdb.u32(5) as usize;
     let longer = action == Action::RegisterAndMove;
     // A longer list with SPEC_I_PT passes here, so that it is rejected for that bit instead.
     let flagged = matches!(action, Action::Register | Action::RegisterAndIgnore)
         && list.get(FLAGS).is_some_and(|flags| flags & SPEC_I_PT != 0);
-    let right = said == LIST_BYTES || said > LIST_BYTES && (longer || flagged);
-    if right && list.len() >= said.min(LIST_BYTES_MAX as usize) {
+    let right = declared_len == LIST_BYTES || declared_len > LIST_BYTES && (longer || flagged);
+    if right && list.len() >= declared_len.min(LIST_BYTES_MAX as usize) {
         Ok(())
     } else {
         Err(Sense::illegal(Asc::PARAMETER_LENGTH).into())
@@ -154,13 +159,13 @@ fn held(cdb: &Cdb) -> Result<ReservationType, Failure> {
     kind::of_code(byte & 0x0F).ok_or_else(|| Sense::cdb_bit(SCOPE_AND_TYPE, 3).into())
 }
 
-fn move_to(list: &[u8], asker: &Asker<'_>) -> Result<Operation, Failure> {
+fn move_to(list: &[u8], requester: &Requester<'_>) -> Result<Operation, Failure> {
     let port = u16::from_be_bytes([list[18], list[19]]);
-    if !(asker.has_port)(port) {
+    if !(requester.has_port)(port) {
         return Err(Sense::parameter(18).into());
     }
-    let said = u32::from_be_bytes([list[20], list[21], list[22], list[23]]) as usize;
-    let Some(id) = list[LIST_BYTES..].get(..said) else {
+    let declared_len = u32::from_be_bytes([list[20], list[21], list[22], list[23]]) as usize;
+    let Some(id) = list[LIST_BYTES..].get(..declared_len) else {
         return Err(Sense::illegal(Asc::PARAMETER_LENGTH).into());
     };
     let to = transport_id::nexus(id, port).ok_or_else(|| Sense::parameter(LIST_BYTES as u16))?;
@@ -197,20 +202,20 @@ mod tests {
         list
     }
 
-    fn ask(cdb: &Cdb, list: &[u8]) -> Result<Operation, Failure> {
-        let asker = Asker { nexus: me(), has_port: &|port| port < 3 };
-        operation(Action::of(cdb).unwrap(), cdb, list, &asker)
+    fn request(cdb: &Cdb, list: &[u8]) -> Result<Operation, Failure> {
+        let requester = Requester { nexus: me(), has_port: &|port| port < 3 };
+        operation(Action::of(cdb).unwrap(), cdb, list, &requester)
     }
 
     fn common(cdb: &Cdb, list: &[u8]) -> ReservationAction {
-        match ask(cdb, list) {
+        match request(cdb, list) {
             Ok(Operation::Reserve(action)) => action,
             other => panic!("{other:?}"),
         }
     }
 
     fn own(cdb: &Cdb, list: &[u8]) -> NexusAction {
-        match ask(cdb, list) {
+        match request(cdb, list) {
             Ok(Operation::ReserveNexus(action)) => *action,
             other => panic!("{other:?}"),
         }
@@ -251,36 +256,36 @@ mod tests {
         for action in 0..=6 {
             for len in [0, 1, 8, 23, 25, 32, 1 << 16, u32::MAX] {
                 let list = list(0, 1, 0);
-                assert_eq!(sense(ask(&cdb(action, 5, len), &list)), (0x1A, 0), "{action} {len}");
+                assert_eq!(sense(request(&cdb(action, 5, len), &list)), (0x1A, 0), "{action} {len}");
             }
             // The initiator sends less data than the CDB specifies.
             for len in 0..24 {
-                assert_eq!(sense(ask(&cdb(action, 5, 24), &list(0, 1, 0)[..len])), (0x1A, 0));
+                assert_eq!(sense(request(&cdb(action, 5, 24), &list(0, 1, 0)[..len])), (0x1A, 0));
             }
         }
-        assert_eq!(sense(ask(&cdb(7, 5, 23), &[0; 23])), (0x1A, 0));
+        assert_eq!(sense(request(&cdb(7, 5, 23), &[0; 23])), (0x1A, 0));
     }
 
     #[test]
     fn other_ports_and_scopes_and_types_are_refused() {
         for flags in [SPEC_I_PT, ALL_TG_PT, SPEC_I_PT | APTPL] {
-            assert_eq!(sense(ask(&cdb(0, 0, 24), &list(0, 1, flags))), (0x26, 0));
+            assert_eq!(sense(request(&cdb(0, 0, 24), &list(0, 1, flags))), (0x26, 0));
         }
         let mut long = list(0, 1, SPEC_I_PT);
         long.resize(60, 0xFF);
-        assert_eq!(sense(ask(&cdb(0, 0, 60), &long)), (0x26, 0));
+        assert_eq!(sense(request(&cdb(0, 0, 60), &long)), (0x26, 0));
         for byte in [0x15, 0x25, 0x00, 0x02, 0x04, 0x09, 0x0F] {
             for action in [1, 2, 4, 5] {
-                assert_eq!(sense(ask(&cdb(action, byte, 24), &list(0, 1, 0))), (0x24, 0));
+                assert_eq!(sense(request(&cdb(action, byte, 24), &list(0, 1, 0))), (0x24, 0));
             }
         }
     }
 
-    fn move_list(port: u16, id: &[u8], said: u32, flags: u8) -> Vec<u8> {
+    fn move_list(port: u16, id: &[u8], declared_len: u32, flags: u8) -> Vec<u8> {
         let mut list = list(0xA, 0xB, 0);
         list[MOVE_FLAGS] = flags;
         list[18..20].copy_from_slice(&port.to_be_bytes());
-        list[20..24].copy_from_slice(&said.to_be_bytes());
+        list[20..24].copy_from_slice(&declared_len.to_be_bytes());
         list.extend(id);
         list
     }
@@ -303,7 +308,7 @@ mod tests {
             (move_list(2, &id, 0, 0), 0x26),
             (move_list(2, &[0xFF; 24], 24, 0), 0x26),
         ] {
-            assert_eq!(sense(ask(&cdb(7, 0, list.len() as u32), &list)), (want, 0));
+            assert_eq!(sense(request(&cdb(7, 0, list.len() as u32), &list)), (want, 0));
         }
     }
 

@@ -12,10 +12,11 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::{Instant, Volume};
 
 use super::{Store, block_on};
-use crate::scsi::copy::world::World;
+use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::sense::Asc;
 use crate::scsi::{
-    Answer, Attribute, Cdb, Data, Nexus, NexusName, Request, Shared, Status, Step, Units, lun, reservation,
+    Attribute, Cdb, Completion, Data, Nexus, NexusName, Request, Shared, Status, Step, Units, lun,
+    reservation,
 };
 use crate::view::{Access, Portal, Target, Targets, Unit};
 
@@ -80,7 +81,7 @@ impl Bench {
         let named = [(target.name.clone(), Target::clone(&target))];
         shared.announce(&Targets { targets: named.into(), portals: portals.into() });
         let (now_s, tasks) = (Rc::new(Cell::new(0)), Rc::new(RefCell::default()));
-        units.set_world(world(&now_s, &tasks));
+        units.set_env(copy_env(&now_s, &tasks));
         Self { shared, stores, units, target, now_s, tasks, sessions: Cell::new(0) }
     }
 
@@ -130,23 +131,23 @@ impl Bench {
     }
 
     /// Sends a command and waits for its completion.
-    pub fn send(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Answer {
-        let answer = match self.start(host, lun, cdb, data) {
-            Step::Done(answer) => answer,
+    pub fn send(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Completion {
+        let completion = match self.start(host, lun, cdb, data) {
+            Step::Done(completion) => completion,
             Step::Operate { volume, operation, finish } => {
-                finish.answer(block_on(volume.execute(host.nexus.issuer(), operation)))
+                finish.completion(block_on(volume.execute(host.nexus.issuer(), operation)))
             }
-            Step::Long(answer) => block_on(answer),
+            Step::Long(completion) => block_on(completion),
         };
-        assert_eq!(answer.sense.is_some(), answer.status == Status::CheckCondition);
-        answer
+        assert_eq!(completion.sense.is_some(), completion.status == Status::CheckCondition);
+        completion
     }
 
     /// Fetches the next unit attention with TEST UNIT READY. Returns `None` on GOOD or a reservation
     /// conflict.
     pub fn attention(&self, host: &Host, lun: u16) -> Option<Asc> {
-        let answer = self.send(host, lun, &[0; 6], &[]);
-        let sense = answer.sense?;
+        let completion = self.send(host, lun, &[0; 6], &[]);
+        let sense = completion.sense?;
         assert_eq!(sense[2], 0x06, "{sense:02x?}");
         Some(Asc(sense[12], sense[13]))
     }
@@ -160,14 +161,14 @@ impl Bench {
     }
 }
 
-fn world(now_s: &Rc<Cell<u64>>, tasks: &Rc<RefCell<VecDeque<Task>>>) -> World {
+fn copy_env(now_s: &Rc<Cell<u64>>, tasks: &Rc<RefCell<VecDeque<Task>>>) -> CopyEnv {
     let (clock, tasks) = (Rc::clone(now_s), Rc::clone(tasks));
-    let dice = Cell::new(7_u64);
+    let rng = Cell::new(7_u64);
     let random = move || {
-        dice.set(dice.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
-        dice.get()
+        rng.set(rng.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+        rng.get()
     };
-    World::new(
+    CopyEnv::new(
         move || Instant(clock.get() * 1_000_000_000),
         random,
         move |task| tasks.borrow_mut().push_back(task),
@@ -176,8 +177,8 @@ fn world(now_s: &Rc<Cell<u64>>, tasks: &Rc<RefCell<VecDeque<Task>>>) -> World {
 
 /// Summarises a completion: `None` for GOOD, else (sense key, ASC, ASCQ), or (FFh, status, 0) without sense
 /// data.
-pub fn verdict(answer: &Answer) -> Option<(u8, u8, u8)> {
-    match (&answer.sense, answer.status) {
+pub fn verdict(completion: &Completion) -> Option<(u8, u8, u8)> {
+    match (&completion.sense, completion.status) {
         (None, Status::Good) => None,
         (None, status) => Some((0xFF, status as u8, 0)),
         (Some(sense), _) => Some((sense[2] & 0x0F, sense[12], sense[13])),

@@ -101,12 +101,12 @@ impl Store {
 }
 
 impl Inner {
-    fn place(&self, range: BlockRange) -> std::ops::Range<usize> {
+    fn byte_range(&self, range: BlockRange) -> std::ops::Range<usize> {
         let shift = self.info.block_size.shift();
         (range.first().0 << shift) as usize..(range.end().0 << shift) as usize
     }
 
-    fn told(&self, effect: Effect) -> Outcome {
+    fn reservation_outcome(&self, effect: Effect) -> Outcome {
         let volume = self.info.id;
         let notices = effect.notices.into_iter().map(|(host, kind)| Notice { volume, host, kind }).collect();
         Outcome::Reservation { report: Some(Box::new(self.reservations.report())), notices }
@@ -133,44 +133,45 @@ impl Inner {
         match operation {
             Operation::Read { range } => {
                 self.counted("read");
-                return Ok(Outcome::Data(Buf::from_heap(self.bytes[self.place(range)].into())));
+                return Ok(Outcome::Data(Buf::from_heap(self.bytes[self.byte_range(range)].into())));
             }
             Operation::Write { range, data, .. } => {
                 self.counted("write");
-                let place = self.place(range);
-                self.bytes[place].copy_from_slice(&data);
+                let byte_range = self.byte_range(range);
+                self.bytes[byte_range].copy_from_slice(&data);
             }
             Operation::WriteZeroes { range, .. } => {
                 self.counted("zero");
-                let place = self.place(range);
-                self.bytes[place].fill(0);
+                let byte_range = self.byte_range(range);
+                self.bytes[byte_range].fill(0);
             }
             Operation::Unmap { ranges } => ranges.iter().for_each(|range| {
-                let place = self.place(*range);
-                self.bytes[place].fill(0);
+                let byte_range = self.byte_range(*range);
+                self.bytes[byte_range].fill(0);
             }),
             Operation::CompareAndWrite { range, expected, data, .. } => {
-                let place = self.place(range);
-                let differs = self.bytes[place.clone()].iter().zip(expected.iter()).position(|(a, b)| a != b);
+                let byte_range = self.byte_range(range);
+                let differs =
+                    self.bytes[byte_range.clone()].iter().zip(expected.iter()).position(|(a, b)| a != b);
                 if let Some(at) = differs {
                     return Err(VolumeError::Miscompare { at_bytes: at as u64 });
                 }
-                self.bytes[place].copy_from_slice(&data);
+                self.bytes[byte_range].copy_from_slice(&data);
             }
             Operation::Copy { sources, to, .. } => {
                 self.counted("copy");
                 let data: Vec<u8> =
-                    sources.iter().flat_map(|from| self.bytes[self.place(*from)].to_vec()).collect();
+                    sources.iter().flat_map(|from| self.bytes[self.byte_range(*from)].to_vec()).collect();
                 let start = (to.0 << self.info.block_size.shift()) as usize;
                 self.bytes[start..start + data.len()].copy_from_slice(&data);
             }
             Operation::Reserve(action) => {
                 let effect = self.reservations.apply(issuer.host, action)?;
-                return Ok(self.told(effect));
+                return Ok(self.reservation_outcome(effect));
             }
             Operation::ReserveNexus(action) => {
                 let effect = self.reservations.apply_nexus(issuer, &action)?;
-                return Ok(self.told(effect));
+                return Ok(self.reservation_outcome(effect));
             }
             Operation::Flush | Operation::Permit(_) => {}
             other => panic!("unexpected operation {other:?}"),

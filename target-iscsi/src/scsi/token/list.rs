@@ -97,15 +97,15 @@ pub fn write(list: &[u8], info: &VolumeInfo) -> Result<Write, Failure> {
 
 /// Parses the range descriptors after a header of `at` bytes, whose last 2 bytes give their total length.
 fn ranges(list: &[u8], at: usize, info: &VolumeInfo) -> Result<Box<[BlockRange]>, Failure> {
-    let said = number(&list[at - 2..at]) as usize;
+    let declared_len = number(&list[at - 2..at]) as usize;
     let in_all = number(&list[..2]) as usize + 2;
-    if said < RANGE_BYTES || !said.is_multiple_of(RANGE_BYTES) || in_all < at + said {
+    if declared_len < RANGE_BYTES || !declared_len.is_multiple_of(RANGE_BYTES) || in_all < at + declared_len {
         return Err(Sense::parameter(at as u16 - 2).into());
     }
-    if said > RANGES_MAX * RANGE_BYTES {
+    if declared_len > RANGES_MAX * RANGE_BYTES {
         return Err(Sense::illegal(Asc::TOO_MANY_SEGMENTS).into());
     }
-    let descriptors = list.get(at..at + said).ok_or_else(wrong_length)?;
+    let descriptors = list.get(at..at + declared_len).ok_or_else(wrong_length)?;
     let range = |bytes: &[u8]| {
         BlockRange::new(Lba(number(&bytes[..8])), number(&bytes[8..12]))
             .filter(|range| range.end().0 <= info.blocks)

@@ -18,11 +18,11 @@ use ashlar_env::Volume;
 use ashlar_env::join::join_until;
 use ashlar_env::volume::{Issuer, VolumeInfo};
 
-use super::copy::registry::{Ending, Job, ListKey, Owner, Running};
-use super::copy::world::World;
+use super::copy::env::CopyEnv;
+use super::copy::registry::{Job, JobResult, ListKey, Owner, Running};
 use super::sense::{Asc, Failure, Sense};
 use super::units::{Context, MappedUnit};
-use super::{Answer, Data, Status, Step, reservation};
+use super::{Completion, Data, Status, Step, reservation};
 use plan::Plan;
 
 /// Service action of POPULATE TOKEN.
@@ -35,14 +35,14 @@ pub const RECEIVE_INFORMATION: u8 = 0x07;
 /// TRANSFER COUNT UNITS: blocks.
 const IN_BLOCKS: u8 = 0xF1;
 /// ESTIMATED STATUS UPDATE DELAY for a copy in progress, in milliseconds.
-const ASK_AGAIN_MS: u32 = 100;
+const STATUS_DELAY_MS: u32 = 100;
 
 /// Returns the parameter list, truncated to the length in the CDB, or `None` if that length is 0.
 fn list_of<V>(command: &Context<'_, V>, data: &Data) -> Option<Vec<u8>> {
-    let said = command.request.cdb.u32(10) as usize;
+    let declared_len = command.request.cdb.u32(10) as usize;
     let mut list = data.gather().to_vec();
-    list.truncate(said);
-    (said > 0).then_some(list)
+    list.truncate(declared_len);
+    (declared_len > 0).then_some(list)
 }
 
 fn key<V>(command: &Context<'_, V>, info: &VolumeInfo) -> ListKey {
@@ -50,8 +50,8 @@ fn key<V>(command: &Context<'_, V>, info: &VolumeInfo) -> ListKey {
 }
 
 /// Returns the copy environment. Without one, token commands fail as unsupported.
-fn world<V: Volume>(command: &Context<'_, V>) -> Result<World, Failure> {
-    command.units.world().cloned().ok_or_else(|| Sense::illegal(Asc::OPERATION_CODE).into())
+fn copy_env<V: Volume>(command: &Context<'_, V>) -> Result<CopyEnv, Failure> {
+    command.units.copy_env().cloned().ok_or_else(|| Sense::illegal(Asc::OPERATION_CODE).into())
 }
 
 /// Executes POPULATE TOKEN.
@@ -61,9 +61,9 @@ pub(super) fn populate<V: Volume>(
     info: &VolumeInfo,
     data: &Data,
 ) -> Result<Step<V>, Failure> {
-    let world = world(command)?;
-    let Some(list) = list_of(command, data) else { return Ok(Step::Done(Answer::good(Data::None))) };
-    let asked = list::populate(&list, info)?;
+    let copy_env = copy_env(command)?;
+    let Some(list) = list_of(command, data) else { return Ok(Step::Done(Completion::good(Data::None))) };
+    let parameters = list::populate(&list, info)?;
     let shared = Arc::clone(command.nexus.shared());
     let issuer = command.issuer();
     let owner = Owner { unit: info.id, issuer };
@@ -75,18 +75,19 @@ pub(super) fn populate<V: Volume>(
             Some(permit) => permit.await,
             None => Ok(()),
         };
-        let blocks: u64 = asked.ranges.iter().map(|range| range.blocks()).sum();
-        let made = permitted
-            .and_then(|()| shared.tokens.make(&world, issuer.session, &info, asked.ranges, asked.timeout));
+        let blocks: u64 = parameters.ranges.iter().map(|range| range.blocks()).sum();
+        let made = permitted.and_then(|()| {
+            shared.tokens.make(&copy_env, issuer.session, &info, parameters.ranges, parameters.timeout)
+        });
         match made {
             Ok(token) => {
                 running.job().moved(blocks << info.block_size.shift());
-                running.end(Ending { failure: None, token: Some(token) }, true);
-                Answer::good(Data::None)
+                running.end(JobResult { failure: None, token: Some(token) }, true);
+                Completion::good(Data::None)
             }
             Err(failure) => {
-                running.end(Ending { failure: Some(failure), token: None }, true);
-                failure.answer(descriptor)
+                running.end(JobResult { failure: Some(failure), token: None }, true);
+                failure.completion(descriptor)
             }
         }
     })))
@@ -99,15 +100,16 @@ pub(super) fn write<V: Volume>(
     info: &VolumeInfo,
     data: &Data,
 ) -> Result<Step<V>, Failure> {
-    let world = world(command)?;
-    let Some(list) = list_of(command, data) else { return Ok(Step::Done(Answer::good(Data::None))) };
-    let asked = list::write(&list, info)?;
+    let copy_env = copy_env(command)?;
+    let Some(list) = list_of(command, data) else { return Ok(Step::Done(Completion::good(Data::None))) };
+    let parameters = list::write(&list, info)?;
     let shared = command.nexus.shared();
-    let found = shared.tokens.find(&asked.token, world.now(), asked.delete)?;
-    let plan = Plan::new(command.units, unit, &asked, &found)?;
+    let found = shared.tokens.find(&parameters.token, copy_env.now(), parameters.delete)?;
+    let plan = Plan::new(command.units, unit, &parameters, &found)?;
     let issuer = command.issuer();
     let owner = Owner { unit: info.id, issuer };
-    let running = shared.copies.begin(Some(key(command, info)), owner, WRITE_USING_TOKEN, asked.immediate)?;
+    let running =
+        shared.copies.begin(Some(key(command, info)), owner, WRITE_USING_TOKEN, parameters.immediate)?;
     let permit = reservation::permit(&command.request.cdb, &unit.volume, issuer);
     // The copy may be throttled by the I/O limits of a unit other than the addressed one.
     let volumes: Vec<V> = command.units.iter().map(|unit| unit.volume.clone()).collect();
@@ -117,43 +119,43 @@ pub(super) fn write<V: Volume>(
             Some(permit) => permit.await,
             None => Ok(()),
         };
-        if asked.immediate && permitted.is_ok() {
+        if parameters.immediate && permitted.is_ok() {
             let issuer = Issuer { queue: Issuer::BACKGROUND_QUEUE, ..issuer };
-            let of_task = world.clone();
-            world.spawn(async move {
+            let of_task = copy_env.clone();
+            copy_env.spawn(async move {
                 let job = Arc::clone(running.job());
                 // The task that cancels the copy waits for it to stop, so abort any throttled operations.
                 let cancelled = async {
                     job.cancelled().await;
                     volumes.iter().for_each(|volume| volume.give_up(issuer));
                 };
-                join_until(cancelled, [carry_out(plan, &of_task, issuer, running)]).await;
+                join_until(cancelled, [run_plan(plan, &of_task, issuer, running)]).await;
             });
-            return Answer::good(Data::None);
+            return Completion::good(Data::None);
         }
         let done = match permitted {
-            Ok(()) => carry_out(plan, &world, issuer, running).await,
+            Ok(()) => run_plan(plan, &copy_env, issuer, running).await,
             Err(failure) => {
-                running.end(Ending { failure: Some(failure), token: None }, true);
+                running.end(JobResult { failure: Some(failure), token: None }, true);
                 Err(failure)
             }
         };
         match done {
-            Ok(()) => Answer::good(Data::None),
-            Err(failure) => failure.answer(descriptor),
+            Ok(()) => Completion::good(Data::None),
+            Err(failure) => failure.completion(descriptor),
         }
     })))
 }
 
 /// Runs a plan and records its result.
-async fn carry_out<V: Volume>(
+async fn run_plan<V: Volume>(
     plan: Plan<V>,
-    world: &World,
+    copy_env: &CopyEnv,
     issuer: Issuer,
     running: Running,
 ) -> Result<(), Failure> {
-    let done = plan.run(world, issuer, running.job()).await;
-    running.end(Ending { failure: done.err(), token: None }, true);
+    let done = plan.run(copy_env, issuer, running.job()).await;
+    running.end(JobResult { failure: done.err(), token: None }, true);
     done
 }
 
@@ -174,8 +176,8 @@ pub(super) fn information<V: Volume>(
 }
 
 /// Returns the COPY OPERATION STATUS field.
-fn status_of(job: &Job, ending: Option<&Ending>) -> u8 {
-    match ending.map(|ending| ending.failure) {
+fn status_of(job: &Job, result: Option<&JobResult>) -> u8 {
+    match result.map(|result| result.failure) {
         None if job.background => 0x12,
         None => 0x11,
         Some(None) => 0x01,
@@ -185,15 +187,17 @@ fn status_of(job: &Job, ending: Option<&Ending>) -> u8 {
 }
 
 fn describe(job: &Job, info: &VolumeInfo, descriptor: bool) -> Vec<u8> {
-    let ending = job.ending();
-    let failed = ending.as_ref().and_then(|ending| ending.failure).map(|failure| failure.answer(descriptor));
-    let (status, sense) =
-        failed.map_or((0, Box::default()), |answer| (answer.status as u8, answer.sense.unwrap_or_default()));
+    let result = job.result();
+    let failed =
+        result.as_ref().and_then(|result| result.failure).map(|failure| failure.completion(descriptor));
+    let (status, sense) = failed.map_or((0, Box::default()), |completion| {
+        (completion.status as u8, completion.sense.unwrap_or_default())
+    });
     let mut out = vec![0; 32];
     out[4] = job.action;
-    out[5] = status_of(job, ending.as_ref());
+    out[5] = status_of(job, result.as_ref());
     out[6..8].copy_from_slice(&job.segments().to_be_bytes());
-    let delay_ms = if ending.is_some() { 0 } else { ASK_AGAIN_MS };
+    let delay_ms = if result.is_some() { 0 } else { STATUS_DELAY_MS };
     out[8..12].copy_from_slice(&delay_ms.to_be_bytes());
     out[12] = status;
     out[13] = sense.len() as u8;
@@ -202,7 +206,7 @@ fn describe(job: &Job, info: &VolumeInfo, descriptor: bool) -> Vec<u8> {
     out[16..24].copy_from_slice(&(job.bytes() >> info.block_size.shift()).to_be_bytes());
     out[24..26].copy_from_slice(&job.segments().to_be_bytes());
     out.extend(sense);
-    match ending.and_then(|ending| ending.token) {
+    match result.and_then(|result| result.token) {
         Some(token) => {
             out.extend((2 + token.len() as u32).to_be_bytes());
             out.extend([0, 0]);

@@ -11,9 +11,9 @@ use ashlar_env::volume::{Issuer, Operation};
 use super::list::Write;
 use super::rod::{Found, REVOKED, Rod, UNKNOWN};
 use crate::scsi::copy;
-use crate::scsi::copy::engine::{Copy, Failed};
+use crate::scsi::copy::engine::{Copy, CopyError};
+use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::copy::registry::Job;
-use crate::scsi::copy::world::World;
 use crate::scsi::sense::{Asc, Failure, Sense};
 use crate::scsi::units::MappedUnit;
 use crate::scsi::{Status, Units};
@@ -51,12 +51,12 @@ impl<V: Volume> Plan<V> {
     pub fn new(
         units: &Units<V>,
         unit: &MappedUnit<V>,
-        asked: &Write,
+        parameters: &Write,
         found: &Found,
     ) -> Result<Self, Failure> {
         let rod = match found {
             Found::Zeros => {
-                return Ok(Self::Zeros { volume: unit.volume.clone(), ranges: asked.ranges.clone() });
+                return Ok(Self::Zeros { volume: unit.volume.clone(), ranges: parameters.ranges.clone() });
             }
             Found::Blocks(rod) => rod,
         };
@@ -65,10 +65,10 @@ impl<V: Volume> Plan<V> {
         if rod.blocks.ranges().iter().any(|range| range.end().0 > blocks) {
             return Err(REVOKED);
         }
-        let copies = pair(&source.volume, rod, &unit.volume, asked)?;
+        let copies = pair(&source.volume, rod, &unit.volume, parameters)?;
         // A copy that overwrites its own source must not fail on that change. It revokes the token for later
         // use.
-        let meets = |own: &BlockRange| asked.ranges.iter().any(|range| range.overlaps(*own));
+        let meets = |own: &BlockRange| parameters.ranges.iter().any(|range| range.overlaps(*own));
         let over_itself = unit.volume.info().id == rod.volume && rod.blocks.ranges().iter().any(meets);
         Ok(Self::Copies { copies, source: (!over_itself).then(|| rod.clone()) })
     }
@@ -78,12 +78,12 @@ impl<V: Volume> Plan<V> {
     /// # Errors
     /// Returns the failure to report to the initiator. TOKEN REVOKED if the source changed during the copy,
     /// because some copied data may be newer than the token.
-    pub async fn run(self, world: &World, issuer: Issuer, job: &Arc<Job>) -> Result<(), Failure> {
+    pub async fn run(self, copy_env: &CopyEnv, issuer: Issuer, job: &Arc<Job>) -> Result<(), Failure> {
         match self {
             Self::Copies { copies, source } => {
                 let is_changed = || {
                     source.as_ref().is_some_and(|rod| {
-                        rod.keep(world.now());
+                        rod.keep(copy_env.now());
                         rod.blocks.is_changed()
                     })
                 };
@@ -92,7 +92,7 @@ impl<V: Volume> Plan<V> {
                     if is_changed() {
                         return Err(REVOKED);
                     }
-                    copied.map_err(|failed| copy::ended(&failed))?;
+                    copied.map_err(|failed| copy::failure_for(&failed))?;
                     job.segment_done();
                 }
             }
@@ -120,7 +120,7 @@ async fn zero<V: Volume>(
         let range = BlockRange::new(Lba(first), blocks).expect("a subrange of a valid range is valid");
         let zeroes = Operation::WriteZeroes { range, free: true, durability: Durability::Cached };
         let ended = volume.execute(issuer, zeroes).await;
-        ended.map_err(|error| copy::ended(&Failed::Destination(error)))?;
+        ended.map_err(|error| copy::failure_for(&CopyError::Destination(error)))?;
         yield_now().await;
         if !job.moved(blocks << shift) {
             return Err(Status::TaskAborted.into());
@@ -144,14 +144,15 @@ fn runs(ranges: &[BlockRange], size: BlockSize) -> impl Iterator<Item = Run> {
 }
 
 /// Pairs the destination ranges, in order, with the source ranges from OFFSET INTO ROD onwards.
-fn pair<V: Volume>(from: &V, rod: &Rod, to: &V, asked: &Write) -> Result<Vec<Copy<V>>, Failure> {
+fn pair<V: Volume>(from: &V, rod: &Rod, to: &V, parameters: &Write) -> Result<Vec<Copy<V>>, Failure> {
     let (source_size, target_size) = (from.info().block_size, to.info().block_size);
     let too_few = || Failure::from(Sense::parameter(OFFSET_FIELD));
-    let mut skip = asked.offset_blocks.checked_mul(u64::from(target_size.bytes())).ok_or_else(too_few)?;
+    let mut skip =
+        parameters.offset_blocks.checked_mul(u64::from(target_size.bytes())).ok_or_else(too_few)?;
     let mut sources = runs(rod.blocks.ranges(), source_size);
     let mut source = Run { start: 0, len: 0 };
     let mut copies = Vec::new();
-    for mut target in runs(&asked.ranges, target_size) {
+    for mut target in runs(&parameters.ranges, target_size) {
         while target.len > 0 {
             while source.len <= skip {
                 skip -= source.len;

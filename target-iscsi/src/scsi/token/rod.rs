@@ -14,8 +14,8 @@ use ashlar_env::volume::VolumeInfo;
 use ashlar_env::watch::{Mark, Watch};
 
 use super::list::TIMEOUT_S_MAX;
+use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::copy::list::CSCD_BY_DESIGNATOR;
-use crate::scsi::copy::world::World;
 use crate::scsi::sense::{Asc, Failure, Sense};
 use crate::scsi::{lock, vpd};
 
@@ -31,7 +31,7 @@ const LENGTH: u16 = (TOKEN_BYTES - 8) as u16;
 const SECRET: usize = 128;
 
 /// Maximum tokens per nexus. Creating another revokes the oldest.
-pub const OF_NEXUS_MAX: usize = 64;
+pub const TOKENS_PER_NEXUS_MAX: usize = 64;
 /// Maximum tokens per node.
 pub const TOKENS_MAX: usize = 1024;
 
@@ -89,22 +89,22 @@ pub enum Found {
     Zeros,
 }
 
-const fn refused(qualifier: u8) -> Failure {
+const fn invalid_token(qualifier: u8) -> Failure {
     Failure::Check(Sense::illegal(Asc(0x23, qualifier)))
 }
 
 /// INVALID TOKEN OPERATION, UNSUPPORTED TOKEN TYPE.
-const UNSUPPORTED: Failure = refused(0x01);
+const UNSUPPORTED: Failure = invalid_token(0x01);
 /// INVALID TOKEN OPERATION, TOKEN UNKNOWN.
-pub const UNKNOWN: Failure = refused(0x04);
+pub const UNKNOWN: Failure = invalid_token(0x04);
 /// INVALID TOKEN OPERATION, TOKEN CORRUPT.
-const CORRUPT: Failure = refused(0x05);
+const CORRUPT: Failure = invalid_token(0x05);
 /// INVALID TOKEN OPERATION, TOKEN REVOKED.
-pub const REVOKED: Failure = refused(0x06);
+pub const REVOKED: Failure = invalid_token(0x06);
 /// INVALID TOKEN OPERATION, TOKEN EXPIRED.
-const EXPIRED: Failure = refused(0x07);
+const EXPIRED: Failure = invalid_token(0x07);
 /// INVALID TOKEN OPERATION, INVALID TOKEN LENGTH.
-const WRONG_LENGTH: Failure = refused(0x0A);
+const WRONG_LENGTH: Failure = invalid_token(0x0A);
 
 impl Tokens {
     /// Returns the watch that every volume must notify before it modifies data. Otherwise tokens survive
@@ -120,18 +120,18 @@ impl Tokens {
     /// INSUFFICIENT RESOURCES TO CREATE ROD TOKEN.
     pub fn make(
         &self,
-        world: &World,
+        copy_env: &CopyEnv,
         session: u64,
         info: &VolumeInfo,
         ranges: Box<[BlockRange]>,
         timeout: Duration,
     ) -> Result<Box<Token>, Failure> {
-        let now = world.now();
+        let now = copy_env.now();
         let mut table = lock(&self.table);
-        table.make_room(session, now)?;
+        table.evict(session, now)?;
         table.made += 1;
         let id = table.made;
-        let token = write(world, id, info, &ranges);
+        let token = write(copy_env, id, info, &ranges);
         let blocks = self.watch.begin(info.id, ranges, now.plus(timeout + WATCH_SLACK));
         let rod = Rod { volume: info.id, blocks };
         table.by_id.insert(id, Entry { token: token.clone(), rod, session, timeout, used: now });
@@ -198,12 +198,12 @@ impl Entry {
 }
 
 impl Table {
-    fn make_room(&mut self, session: u64, now: Instant) -> Result<(), Failure> {
+    fn evict(&mut self, session: u64, now: Instant) -> Result<(), Failure> {
         let own = |table: &Self| -> Vec<u64> {
             table.by_id.iter().filter(|(_, entry)| entry.session == session).map(|(id, _)| *id).collect()
         };
         let of_session = own(self);
-        if of_session.len() >= OF_NEXUS_MAX {
+        if of_session.len() >= TOKENS_PER_NEXUS_MAX {
             self.by_id.remove(&of_session[0]);
         }
         if self.by_id.len() >= TOKENS_MAX {
@@ -221,7 +221,7 @@ fn same(one: &Token, other: &Token) -> bool {
     one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 
-fn write(world: &World, id: u64, info: &VolumeInfo, ranges: &[BlockRange]) -> Box<Token> {
+fn write(copy_env: &CopyEnv, id: u64, info: &VolumeInfo, ranges: &[BlockRange]) -> Box<Token> {
     let mut token = Box::new([0; TOKEN_BYTES]);
     token[..4].copy_from_slice(&ACCESS_UPON_REFERENCE.to_be_bytes());
     token[6..8].copy_from_slice(&LENGTH.to_be_bytes());
@@ -235,7 +235,7 @@ fn write(world: &World, id: u64, info: &VolumeInfo, ranges: &[BlockRange]) -> Bo
     token[56..64].copy_from_slice(&(blocks << info.block_size.shift()).to_be_bytes());
     // READ CAPACITY (16) parameter data without its first field.
     token[96..100].copy_from_slice(&info.block_size.bytes().to_be_bytes());
-    world.fill(&mut token[SECRET..]);
+    copy_env.fill(&mut token[SECRET..]);
     token
 }
 
@@ -260,14 +260,14 @@ mod tests {
     use crate::scsi::testing::Store;
 
     /// Creates an environment with a manually set clock.
-    fn world() -> (World, Rc<Cell<u64>>) {
+    fn copy_env() -> (CopyEnv, Rc<Cell<u64>>) {
         let now = Rc::new(Cell::new(0));
-        let (clock, dice) = (Rc::clone(&now), Cell::new(1_u64));
+        let (clock, rng) = (Rc::clone(&now), Cell::new(1_u64));
         let random = move || {
-            dice.set(dice.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
-            dice.get()
+            rng.set(rng.get().wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+            rng.get()
         };
-        (World::new(move || Instant(clock.get()), random, |_| panic!("no tasks here")), now)
+        (CopyEnv::new(move || Instant(clock.get()), random, |_| panic!("no tasks here")), now)
     }
 
     fn info() -> VolumeInfo {
@@ -279,7 +279,7 @@ mod tests {
     }
 
     /// Returns the error for a token, or `None` if it is valid and represents [`ranges`].
-    fn refusal(tokens: &Tokens, token: &Token, now: Instant, delete: bool) -> Option<Failure> {
+    fn token_error(tokens: &Tokens, token: &Token, now: Instant, delete: bool) -> Option<Failure> {
         match tokens.find(token, now, delete) {
             Ok(Found::Blocks(rod)) => {
                 assert_eq!((rod.volume, rod.blocks.ranges()), (info().id, &ranges()[..]));
@@ -292,26 +292,26 @@ mod tests {
 
     #[test]
     fn a_token_is_found_until_it_expires() {
-        let (world, now) = world();
+        let (copy_env, now) = copy_env();
         let tokens = Tokens::default();
-        let token = tokens.make(&world, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        let token = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
         for second in [0, 9, 18] {
             now.set(second * 1_000_000_000);
-            assert_eq!(refusal(&tokens, &token, world.now(), false), None);
+            assert_eq!(token_error(&tokens, &token, copy_env.now(), false), None);
         }
         now.set(29 * 1_000_000_000);
-        assert_eq!(refusal(&tokens, &token, world.now(), false), Some(EXPIRED));
-        assert_eq!(refusal(&tokens, &token, world.now(), false), Some(REVOKED));
-        let last = tokens.make(&world, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
-        assert_eq!(refusal(&tokens, &last, world.now(), true), None);
-        assert_eq!(refusal(&tokens, &last, world.now(), true), Some(REVOKED));
+        assert_eq!(token_error(&tokens, &token, copy_env.now(), false), Some(EXPIRED));
+        assert_eq!(token_error(&tokens, &token, copy_env.now(), false), Some(REVOKED));
+        let last = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        assert_eq!(token_error(&tokens, &last, copy_env.now(), true), None);
+        assert_eq!(token_error(&tokens, &last, copy_env.now(), true), Some(REVOKED));
     }
 
     #[test]
     fn every_forged_byte_is_noticed() {
-        let (world, _) = world();
+        let (copy_env, _) = copy_env();
         let tokens = Tokens::default();
-        let token = tokens.make(&world, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
+        let token = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();
         for at in 0..TOKEN_BYTES {
             let mut forged = token.clone();
             forged[at] ^= 1;
@@ -323,29 +323,29 @@ mod tests {
                 15 => UNKNOWN,
                 _ => CORRUPT,
             };
-            assert_eq!(refusal(&tokens, &forged, world.now(), false), Some(want), "{at}");
+            assert_eq!(token_error(&tokens, &forged, copy_env.now(), false), Some(want), "{at}");
         }
-        assert!(tokens.find(&token, world.now(), false).is_ok());
-        assert!(matches!(tokens.find(&zeros(), world.now(), false), Ok(Found::Zeros)));
-        assert_eq!(refusal(&tokens, &[0; TOKEN_BYTES], world.now(), false), Some(WRONG_LENGTH));
+        assert!(tokens.find(&token, copy_env.now(), false).is_ok());
+        assert!(matches!(tokens.find(&zeros(), copy_env.now(), false), Ok(Found::Zeros)));
+        assert_eq!(token_error(&tokens, &[0; TOKEN_BYTES], copy_env.now(), false), Some(WRONG_LENGTH));
     }
 
     #[test]
     fn no_two_are_alike_and_their_number_is_bounded() {
-        let (world, now) = world();
+        let (copy_env, now) = copy_env();
         let tokens = Tokens::default();
-        let make = |session| tokens.make(&world, session, &info(), ranges(), Duration::from_secs(10));
+        let make = |session| tokens.make(&copy_env, session, &info(), ranges(), Duration::from_secs(10));
         let (first, second) = (make(0).unwrap(), make(0).unwrap());
         assert!(
             first[SECRET..] != second[SECRET..] && first[SECRET..].windows(64).all(|part| part != [0; 64])
         );
-        for _ in 0..OF_NEXUS_MAX {
+        for _ in 0..TOKENS_PER_NEXUS_MAX {
             make(0).unwrap();
         }
-        assert_eq!(tokens.count(), OF_NEXUS_MAX);
-        assert_eq!(refusal(&tokens, &first, world.now(), false), Some(REVOKED));
-        for session in 1..(TOKENS_MAX / OF_NEXUS_MAX) as u64 {
-            (0..OF_NEXUS_MAX).for_each(|_| drop(make(session).unwrap()));
+        assert_eq!(tokens.count(), TOKENS_PER_NEXUS_MAX);
+        assert_eq!(token_error(&tokens, &first, copy_env.now(), false), Some(REVOKED));
+        for session in 1..(TOKENS_MAX / TOKENS_PER_NEXUS_MAX) as u64 {
+            (0..TOKENS_PER_NEXUS_MAX).for_each(|_| drop(make(session).unwrap()));
         }
         assert_eq!(tokens.count(), TOKENS_MAX);
         assert_eq!(make(99).unwrap_err(), Sense::illegal(Asc::NO_TOKEN_RESOURCES).into());

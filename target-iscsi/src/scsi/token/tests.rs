@@ -37,20 +37,20 @@ fn information(bench: &Bench, host: &Host, lun: u16, id: u32) -> Result<Vec<u8>,
     (cdb[0], cdb[1]) = (0x84, 0x07);
     cdb[2..6].copy_from_slice(&id.to_be_bytes());
     cdb[12] = 0x10;
-    let answer = bench.send(host, lun, &cdb, &[]);
-    verdict(&answer).map_or_else(|| Ok(answer.data.gather().to_vec()), |why| Err(Some(why)))
+    let completion = bench.send(host, lun, &cdb, &[]);
+    verdict(&completion).map_or_else(|| Ok(completion.data.gather().to_vec()), |why| Err(Some(why)))
 }
 
 /// Creates a token and fetches it.
 fn token(bench: &Bench, host: &Host, lun: u16, ranges: &[(u64, u32)]) -> Vec<u8> {
     assert_eq!(populate(bench, host, lun, 1, ranges), None);
-    let told = information(bench, host, lun, 1).unwrap();
-    assert_eq!(u32::from_be_bytes(told[..4].try_into().unwrap()) as usize + 4, told.len());
-    assert_eq!((told[4], told[5], told[15]), (0x10, 0x01, 0xF1));
+    let info_data = information(bench, host, lun, 1).unwrap();
+    assert_eq!(u32::from_be_bytes(info_data[..4].try_into().unwrap()) as usize + 4, info_data.len());
+    assert_eq!((info_data[4], info_data[5], info_data[15]), (0x10, 0x01, 0xF1));
     let blocks: u64 = ranges.iter().map(|range| u64::from(range.1)).sum();
-    assert_eq!(told[16..24], blocks.to_be_bytes());
-    assert_eq!(told[32..36], 514_u32.to_be_bytes());
-    told[38..].to_vec()
+    assert_eq!(info_data[16..24], blocks.to_be_bytes());
+    assert_eq!(info_data[32..36], 514_u32.to_be_bytes());
+    info_data[38..].to_vec()
 }
 
 fn fill(bench: &Bench, lun: usize) -> Vec<u8> {
@@ -75,9 +75,9 @@ fn a_file_is_copied_as_windows_does() {
     assert!(after[..40 * 512] == whole[..40 * 512]);
     assert!(after[500 * 512..560 * 512] == whole[40 * 512..100 * 512]);
     assert!(after[1000 * 512..3000 * 512] == whole[100 * 512..2100 * 512]);
-    let told = information(&bench, &host, 2, 8).unwrap();
-    assert_eq!((told[4], told[5], told.len()), (0x11, 0x01, 36));
-    assert_eq!(told[16..24], 2000_u64.to_be_bytes());
+    let info_data = information(&bench, &host, 2, 8).unwrap();
+    assert_eq!((info_data[4], info_data[5], info_data.len()), (0x11, 0x01, 36));
+    assert_eq!(info_data[16..24], 2000_u64.to_be_bytes());
 }
 
 #[test]
@@ -171,12 +171,12 @@ fn a_change_of_its_source_revokes_a_token() {
     for (cdb, data) in changes() {
         let bench = Bench::new();
         let host = bench.login("a");
-        let beside = token(&bench, &host, 1, &[(0, 70), (71, 9)]);
+        let adjacent = token(&bench, &host, 1, &[(0, 70), (71, 9)]);
         let token = token(&bench, &host, 1, &[(0, 64), (64, 64)]);
         assert_eq!(verdict(&bench.send(&bench.login("b"), 1, &cdb, &data)), None, "{cdb:02x?}");
         let list = write_list(0, 0, &token, &[(0, 64)]);
         assert_eq!(write(&bench, &host, 2, 5, &list), Some((5, 0x23, 0x06)), "{cdb:02x?}");
-        assert_eq!(write(&bench, &host, 2, 5, &write_list(0, 0, &beside, &[(0, 64)])), None);
+        assert_eq!(write(&bench, &host, 2, 5, &write_list(0, 0, &adjacent, &[(0, 64)])), None);
     }
 }
 
@@ -190,8 +190,11 @@ fn a_change_while_a_token_is_copied_ends_the_copy() {
         let (cdb, data) = &changes()[0];
         assert_eq!(verdict(&bench.send(&host, 1, cdb, data)), None);
         bench.run_tasks();
-        let told = information(&bench, &host, 2, 9).unwrap();
-        assert_eq!((told[5], told[12], told[34] & 15, told[44], told[45]), (0x02, 0x02, 5, 0x23, 0x06));
+        let info_data = information(&bench, &host, 2, 9).unwrap();
+        assert_eq!(
+            (info_data[5], info_data[12], info_data[34] & 15, info_data[44], info_data[45]),
+            (0x02, 0x02, 5, 0x23, 0x06)
+        );
     }
 }
 
@@ -253,8 +256,8 @@ fn reservations_of_source_and_destination_hold() {
     assert_eq!(populate(&bench, &host, 1, 2, &[(0, 64)]), CONFLICT);
     let list = write_list(0, 0, &made, &[(0, 64)]);
     assert_eq!(write(&bench, &host, 2, 5, &list), Some((0xA, 0x0D, 0x01)));
-    let told = information(&bench, &host, 2, 5).unwrap();
-    assert_eq!((told[5], told[12], told[13], told[34]), (0x02, 0x02, 18, 0xA));
+    let info_data = information(&bench, &host, 2, 5).unwrap();
+    assert_eq!((info_data[5], info_data[12], info_data[13], info_data[34]), (0x02, 0x02, 18, 0xA));
     reserve(2);
     assert_eq!(write(&bench, &host, 2, 5, &list), CONFLICT);
 }

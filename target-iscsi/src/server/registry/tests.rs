@@ -66,8 +66,8 @@ fn a_login_waits_for_the_session_it_replaces() {
     let second = register(&mut registry, 2);
     assert!(matches!(second[..], [(1, Reply::End)]), "{second:?}");
     let third = register(&mut registry, 3);
-    let beaten = Err(LoginStatus::ServiceUnavailable);
-    assert!(matches!(&third[..], [(2, Reply::Registered(status))] if *status == beaten), "{third:?}");
+    let superseded = Err(LoginStatus::ServiceUnavailable);
+    assert!(matches!(&third[..], [(2, Reply::Registered(status))] if *status == superseded), "{third:?}");
     registry.request(connection(1), Request::Gone, Instant(2));
     let granted = effects(&mut registry);
     let [(3, Reply::Registered(Ok(Granted { tsih: 2, session: 101, .. })))] = granted[..] else {
@@ -83,12 +83,12 @@ fn a_connection_takes_the_place_of_its_like() {
     let mut register = |number, tsih, cid, parameters| {
         let established = Established { tsih, cid, parameters, ..*established(&targets, "iqn.a", 1) };
         registry.request(connection(number), Request::Register(Box::new(established)), Instant(1));
-        let mut told = effects(&mut registry);
-        if matches!(told[..], [(_, Reply::End)]) {
+        let mut replies = effects(&mut registry);
+        if matches!(replies[..], [(_, Reply::End)]) {
             registry.request(connection(number - 1), Request::Gone, Instant(2));
-            told = effects(&mut registry);
+            replies = effects(&mut registry);
         }
-        let [(to, Reply::Registered(result))] = told[..] else { panic!("{told:?}") };
+        let [(to, Reply::Registered(result))] = replies[..] else { panic!("{replies:?}") };
         assert_eq!(to, number);
         result
     };
@@ -115,10 +115,10 @@ fn a_rule_that_changed_during_login_counts() {
     for (number, initiator, granted) in [(1, "iqn.b", false), (2, "iqn.a", true)] {
         let request = Request::Register(established(&old, initiator, 1));
         registry.request(connection(number), request, Instant(1));
-        let told = effects(&mut registry);
+        let replies = effects(&mut registry);
         assert!(
-            matches!(&told[..], [(_, Reply::Registered(result))] if result.is_ok() == granted),
-            "{told:?}"
+            matches!(&replies[..], [(_, Reply::Registered(result))] if result.is_ok() == granted),
+            "{replies:?}"
         );
     }
 }
@@ -181,13 +181,13 @@ proptest::proptest! {
                 }
                 (2, Some(number)) if live[&number].0 => {
                     asked += 1;
-                    registry.request(connection(number), Request::Quiet { tag: 1, lun: None }, Instant(next));
+                    registry.request(connection(number), Request::Quiesce { tag: 1, lun: None }, Instant(next));
                 }
                 _ => {
                     for (number, reply) in pending.drain(..) {
-                        let Reply::Quiet { job, .. } = reply else { continue };
+                        let Reply::Quiesce { job, .. } = reply else { continue };
                         if live.contains_key(&number) {
-                            registry.request(connection(number), Request::IsQuiet(job), Instant(next));
+                            registry.request(connection(number), Request::Quiesced(job), Instant(next));
                         }
                     }
                 }
@@ -204,8 +204,8 @@ proptest::proptest! {
                             }
                         }
                     }
-                    Reply::AllQuiet { .. } => answered += 1,
-                    Reply::Quiet { .. } => pending.push((number, reply)),
+                    Reply::AllQuiesced { .. } => answered += 1,
+                    Reply::Quiesce { .. } => pending.push((number, reply)),
                     Reply::End => {
                         if let Some(state) = live.get_mut(&number) {
                             state.1 = true;
@@ -221,7 +221,7 @@ proptest::proptest! {
         }
         for number in live.into_keys() {
             registry.request(connection(number), Request::Gone, Instant(next));
-            answered += effects(&mut registry).iter().filter(|(_, reply)| matches!(reply, Reply::AllQuiet { .. })).count();
+            answered += effects(&mut registry).iter().filter(|(_, reply)| matches!(reply, Reply::AllQuiesced { .. })).count();
         }
         proptest::prop_assert!(answered <= asked && registry.jobs.is_empty());
         proptest::prop_assert!(registry.report().is_empty() && registry.pending.is_empty());
@@ -242,8 +242,8 @@ fn a_session_ends_where_its_target_is_no_longer_and_its_successor_waits_for_that
     let mut after = Targets::clone(&before);
     after.targets.get_mut("iqn.t").unwrap().listen = BTreeSet::from([([10, 1, 0, 1], 3260).into()]);
     registry.set_targets(Arc::new(after));
-    let told = effects(&mut registry);
-    assert!(matches!(told[..], [(1, Reply::End)]), "{told:?}");
+    let replies = effects(&mut registry);
+    assert!(matches!(replies[..], [(1, Reply::End)]), "{replies:?}");
     // A login that reached the old portal while the target moved must retry.
     let late = register(&mut registry, 2, 1, [10, 0, 0, 1]);
     let again = Err(LoginStatus::ServiceUnavailable);

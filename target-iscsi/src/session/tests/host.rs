@@ -71,7 +71,7 @@ pub struct Host {
     pub running: Vec<TaskId>,
     /// Commands that have their data and start once they are enabled.
     ready: Vec<(TaskId, Data)>,
-    pub quiet: Vec<u64>,
+    pub quiesced: Vec<u64>,
     pub refused: Vec<Refused>,
     pub closed: Option<Closed>,
     stat_sn: Option<u32>,
@@ -108,7 +108,7 @@ impl Host {
             manual: false,
             running: Vec::new(),
             ready: Vec::new(),
-            quiet: Vec::new(),
+            quiesced: Vec::new(),
             refused: Vec::new(),
             closed: None,
             stat_sn: None,
@@ -196,7 +196,7 @@ impl Host {
                 }
                 // Commands here have already started, so there is nothing to cancel.
                 Event::Aborted(_) => {}
-                Event::Quiet(job) => self.quiet.push(job),
+                Event::Quiesced(job) => self.quiesced.push(job),
                 Event::Refused(refused) => self.refused.push(*refused),
                 Event::Closed(why) => self.closed = Some(why),
             }
@@ -206,8 +206,8 @@ impl Host {
     }
 
     fn begin_ready(&mut self) {
-        let in_turn = |session: &Session, id| session.is_in_turn(id, session.turn());
-        while let Some(at) = self.ready.iter().position(|(id, _)| in_turn(&self.session, *id)) {
+        let enabled = |session: &Session, id| session.is_enabled(id, session.task_order());
+        while let Some(at) = self.ready.iter().position(|(id, _)| enabled(&self.session, *id)) {
             let (id, data) = self.ready.remove(at);
             self.begin(id, data);
         }
@@ -237,7 +237,7 @@ impl Host {
                 let (a, b) = bytes.split_at(len / 3);
                 Data::Many(vec![ashlar_env::Buf::from_heap(a.into()), ashlar_env::Buf::from_heap(b.into())])
             };
-            self.session.complete(id, Answer { status: Status::Good, sense: None, data }, self.now);
+            self.session.complete(id, Completion { status: Status::Good, sense: None, data }, self.now);
         }
         self.work();
     }

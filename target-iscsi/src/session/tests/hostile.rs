@@ -26,8 +26,8 @@ fn i07_nothing_is_said_of_a_session_without_its_secret() {
     let mut host = Host::new(targets(1));
     host.send_login(0x87, "InitiatorName=iqn.host TargetName=iqn.other");
     assert_eq!(refused(&mut host), 0x0203);
-    let told = &host.refused[0];
-    assert_eq!((told.initiator.as_str(), told.target.as_str()), ("iqn.host", "iqn.other"));
+    let report = &host.refused[0];
+    assert_eq!((report.initiator.as_str(), report.target.as_str()), ("iqn.host", "iqn.other"));
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn i12c_more_data_than_a_pdu_may_have() {
 }
 
 /// Returns a host with an outstanding R2T for a 2048-byte write, and the target transfer tag.
-fn asked() -> (Host, u32) {
+fn with_open_r2t() -> (Host, u32) {
     let mut host = Host::logged_in(Digests::default(), "MaxBurstLength=1024");
     host.command(1, ScsiCommand::WRITE, 2048, 2048);
     let r2t: R2t = host.take(opcode::R2T).header();
@@ -152,7 +152,7 @@ fn failed(host: &mut Host, tag: u32) {
 
 #[test]
 fn i13a_data_that_were_not_asked_for() {
-    let (mut host, ttt) = asked();
+    let (mut host, ttt) = with_open_r2t();
     host.data_out(7, ttt, 0, 0, &pattern(1024), true);
     host.data_out(7, NO_TAG, 0, 0, &pattern(1024), true);
     assert!(host.try_take().is_none(), "data for an unknown task is discarded");
@@ -166,12 +166,12 @@ fn i13a_data_that_were_not_asked_for() {
         (0, 0, 512, true),
     ];
     for (other, offset, len, last) in cases {
-        let (mut host, ttt) = asked();
+        let (mut host, ttt) = with_open_r2t();
         host.data_out(1, ttt ^ other, 0, offset, &pattern(len), last);
         failed(&mut host, 1);
     }
     // Data-Out after the F bit.
-    let (mut host, ttt) = asked();
+    let (mut host, ttt) = with_open_r2t();
     host.data_out(1, ttt, 0, 0, &pattern(1024), true);
     host.take(opcode::R2T);
     host.data_out(1, ttt, 1, 1024, &pattern(1024), true);
@@ -203,7 +203,7 @@ fn i13c_unsolicited_data_where_none_may_be() {
 
 #[test]
 fn i13d_data_out_without_data() {
-    let (mut host, ttt) = asked();
+    let (mut host, ttt) = with_open_r2t();
     for number in 0..50 {
         host.data_out(1, ttt, number, 0, &[], false);
     }
@@ -214,7 +214,7 @@ fn i13d_data_out_without_data() {
 #[test]
 fn i14_numbers_of_data_that_are_not_next() {
     for numbers in [[0, 0], [27, 28], [u32::MAX, 0], [1, 0]] {
-        let (mut host, ttt) = asked();
+        let (mut host, ttt) = with_open_r2t();
         host.data_out(1, ttt, numbers[0], 0, &pattern(512), false);
         host.data_out(1, ttt, numbers[1], 512, &pattern(512), true);
         failed(&mut host, 1);
@@ -250,7 +250,7 @@ fn i17a_snack() {
 
 #[test]
 fn i18c_a_connection_that_ends_amid_its_data() {
-    let (mut host, ttt) = asked();
+    let (mut host, ttt) = with_open_r2t();
     host.data_out(1, ttt, 0, 0, &pattern(512), false);
     host.session.received(0, host.now);
     host.work();

@@ -127,19 +127,19 @@ fn i17d_a_storm_of_resets_during_writes() {
 #[test]
 fn another_session_waits_for_what_executes_and_aborts_what_waits() {
     let mut host = busy_host();
-    host.session.quiet(9, |lun| lun == 1 << 48, host.now);
+    host.session.quiesce(9, |lun| lun == 1 << 48, host.now);
     host.work();
-    assert!(host.quiet.is_empty());
+    assert!(host.quiesced.is_empty());
     let aborted: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
     assert_eq!((aborted.itt.get(), aborted.status), (3, Status::TaskAborted as u8));
     host.finish_all();
-    assert_eq!(host.quiet, [9]);
+    assert_eq!(host.quiesced, [9]);
     for tag in [1, 2] {
         assert_eq!(host.take(opcode::DATA_IN).bhs.itt.get(), tag, "started tasks complete normally");
     }
-    host.session.quiet(10, |_| true, host.now);
+    host.session.quiesce(10, |_| true, host.now);
     host.work();
-    assert_eq!(host.quiet, [9, 10]);
+    assert_eq!(host.quiesced, [9, 10]);
 }
 
 #[test]

@@ -109,7 +109,7 @@ fn unread_answers_are_few() {
     let mut host = Host::logged_in(Digests::default(), "MaxRecvDataSegmentLength=65536");
     host.feed(&ping(&host).repeat(100));
     let pending = host.session.pending_bytes();
-    assert!((ANSWERS_BYTES_MAX..ANSWERS_BYTES_MAX + (66 << 10)).contains(&pending), "{pending}");
+    assert!((TEXT_NOP_BYTES_MAX..TEXT_NOP_BYTES_MAX + (66 << 10)).contains(&pending), "{pending}");
     assert!(host.session.is_congested() && !host.session.has_events());
 
     let mut host = Host::discovery(targets(300));

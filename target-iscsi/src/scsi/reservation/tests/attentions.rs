@@ -81,23 +81,23 @@ fn what_is_refused_tells_nobody() {
 #[test]
 fn both_protocols_tell_each_other() {
     let bench = Bench::new();
-    let carried: Arc<Mutex<Vec<Notice>>> = Arc::default();
-    let carrier = Arc::clone(&carried);
-    bench.shared.carry_notices(move |notices| carrier.lock().unwrap().extend_from_slice(notices));
+    let forwarded: Arc<Mutex<Vec<Notice>>> = Arc::default();
+    let callback = Arc::clone(&forwarded);
+    bench.shared.set_notice_forwarder(move |notices| callback.lock().unwrap().extend_from_slice(notices));
     let host = bench.login("a");
     let register = ReservationAction::Register { key: 7, persist: None };
     nvme(&bench, 9, Operation::Reserve(register)).unwrap();
     bench.out(&host, REGISTER, 0, 0, 1);
     bench.out(&host, RESERVE, WE_RO, 1, 0);
     assert_eq!(bench.out(&host, RELEASE, WE_RO, 1, 0), None);
-    let seen = carried.lock().unwrap().clone();
+    let seen = forwarded.lock().unwrap().clone();
     assert_eq!(seen.len(), 1);
     assert_eq!(seen[0].host, crate::scsi::testing::issuer(9).host);
     // Conversely, notices caused by an NVMe host reach the nexus.
     let clear = Operation::Reserve(ReservationAction::Clear { key: 7 });
-    let told = block_on(bench.stores[0].execute(crate::scsi::testing::issuer(9), clear)).unwrap();
-    let ashlar_env::volume::Outcome::Reservation { notices, .. } = told else { panic!("{told:?}") };
-    bench.shared.tell(&notices);
+    let outcome = block_on(bench.stores[0].execute(crate::scsi::testing::issuer(9), clear)).unwrap();
+    let ashlar_env::volume::Outcome::Reservation { notices, .. } = outcome else { panic!("{outcome:?}") };
+    bench.shared.notify(&notices);
     assert_eq!(bench.attention(&host, 1), Some(Asc::RESERVATIONS_PREEMPTED));
 }
 

@@ -51,9 +51,9 @@ impl Bench {
     /// Sends PERSISTENT RESERVE IN to LUN 1.
     pub fn read(&self, host: &Host, action: u8, allocation: u16) -> Result<Vec<u8>, Verdict> {
         let [high, low] = allocation.to_be_bytes();
-        let answer = self.send(host, 1, &[0x5E, action, 0, 0, 0, 0, 0, high, low, 0], &[]);
-        match verdict(&answer) {
-            None => Ok(answer.data.gather().to_vec()),
+        let completion = self.send(host, 1, &[0x5E, action, 0, 0, 0, 0, 0, high, low, 0], &[]);
+        match verdict(&completion) {
+            None => Ok(completion.data.gather().to_vec()),
             why => Err(why),
         }
     }

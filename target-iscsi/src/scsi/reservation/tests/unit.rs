@@ -102,8 +102,8 @@ fn third_parties_and_extents_are_refused() {
     let bench = Bench::new();
     let host = bench.login("a");
     for (opcode, bits) in [(RESERVE_6, 0x10), (RESERVE_6, 0x01), (RESERVE_10, 0x12), (RELEASE_10, 0x10)] {
-        let answer = bench.send(&host, 1, &[opcode, bits, 0, 0, 0, 0, 0, 0, 0, 0], &[]);
-        assert_eq!(verdict(&answer), Some((5, 0x24, 0)));
+        let completion = bench.send(&host, 1, &[opcode, bits, 0, 0, 0, 0, 0, 0, 0, 0], &[]);
+        assert_eq!(verdict(&completion), Some((5, 0x24, 0)));
     }
 }
 

@@ -12,24 +12,24 @@ type Task = Pin<Box<dyn Future<Output = ()>>>;
 /// A reactor's clock, random source and task spawner, type-erased because the device server is not generic
 /// over [`Env`].
 #[derive(Clone)]
-pub struct World {
+pub struct CopyEnv {
     now: Rc<dyn Fn() -> Instant>,
     random: Rc<dyn Fn() -> u64>,
     spawn: Rc<dyn Fn(Task)>,
 }
 
-impl fmt::Debug for World {
+impl fmt::Debug for CopyEnv {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("CopyEnv")
     }
 }
 
-impl World {
+impl CopyEnv {
     /// Wraps `env`.
     #[must_use]
     pub fn of<E: Env>(env: &E) -> Self {
-        let (clock, dice, tasks) = (env.clone(), env.clone(), env.clone());
-        Self::new(move || clock.now(), move || dice.random_u64(), move |task| tasks.spawn(task))
+        let (clock, rng, tasks) = (env.clone(), env.clone(), env.clone());
+        Self::new(move || clock.now(), move || rng.random_u64(), move |task| tasks.spawn(task))
     }
 
     /// Builds an environment from a clock, a random source and a spawner.

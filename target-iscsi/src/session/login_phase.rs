@@ -18,7 +18,7 @@ use crate::wire::request;
 use crate::wire::text;
 
 /// A login in progress.
-pub(super) struct Entering {
+pub(super) struct LoginState {
     login: Login,
     failure_delay: Duration,
     begun: bool,
@@ -26,10 +26,10 @@ pub(super) struct Entering {
     held: Option<Response>,
     refused: LoginStatus,
     /// True once [`Event::Refused`] has been emitted.
-    told: bool,
+    reported: bool,
 }
 
-impl Entering {
+impl LoginState {
     pub fn new(login: Login, failure_delay: Duration) -> Self {
         Self {
             login,
@@ -37,7 +37,7 @@ impl Entering {
             begun: false,
             held: None,
             refused: LoginStatus::InitiatorError,
-            told: false,
+            reported: false,
         }
     }
 }
@@ -45,16 +45,16 @@ impl Entering {
 impl Session {
     /// Handles a complete Login Request.
     pub(super) fn login_request(&mut self, data: &[u8], now: Instant) {
-        let Some(mut entering) = self.entering.take() else { return };
+        let Some(mut login_state) = self.login_state.take() else { return };
         let header = request::Login::read_from_bytes(self.current.as_bytes()).expect("every BHS is 48 bytes");
-        if !std::mem::replace(&mut entering.begun, true) {
+        if !std::mem::replace(&mut login_state.begun, true) {
             self.window = super::Window::new(header.cmd_sn.get(), self.depth);
         }
-        let verdict = entering.login.request(&header, data);
+        let verdict = login_state.login.request(&header, data);
         match verdict {
             Verdict::Answer(response) => self.push_login(response, 0, now),
             Verdict::Done(response, established) => {
-                entering.held = Some(response);
+                login_state.held = Some(response);
                 self.phase = Phase::Held;
                 self.discovery = established.target.is_none();
                 self.cid = established.cid;
@@ -63,27 +63,27 @@ impl Session {
                 self.events.push_back(Event::LoggedIn(established));
             }
             Verdict::Refuse(status) => {
-                self.entering = Some(entering);
+                self.login_state = Some(login_state);
                 return self.refuse(status, now);
             }
             Verdict::Redirect(address) => return self.redirect(address, now),
             Verdict::RefuseLater(status) => {
-                entering.refused = status;
+                login_state.refused = status;
                 self.phase = Phase::Held;
-                self.times.refuse_at = Some(now.plus(entering.failure_delay));
-                self.entering = Some(entering);
+                self.times.refuse_at = Some(now.plus(login_state.failure_delay));
+                self.login_state = Some(login_state);
                 // Report the failure now: the initiator may disconnect before the delayed response.
-                return self.tell_refused(status);
+                return self.report_refused(status);
             }
         }
-        self.entering = Some(entering);
+        self.login_state = Some(login_state);
     }
 
-    fn tell_refused(&mut self, status: LoginStatus) {
-        if let Some(entering) = &mut self.entering
-            && !std::mem::replace(&mut entering.told, true)
+    fn report_refused(&mut self, status: LoginStatus) {
+        if let Some(login_state) = &mut self.login_state
+            && !std::mem::replace(&mut login_state.reported, true)
         {
-            self.events.push_back(Event::Refused(Box::new(entering.login.refused(status))));
+            self.events.push_back(Event::Refused(Box::new(login_state.login.refused(status))));
         }
     }
 
@@ -111,7 +111,7 @@ impl Session {
         if self.closed.is_some() {
             return;
         }
-        let response = self.entering.take().and_then(|mut entering| entering.held.take());
+        let response = self.login_state.take().and_then(|mut login_state| login_state.held.take());
         self.push_login(response.expect("establish requires a held login response"), tsih, now);
         self.sender.established(&self.parameters, self.depth.into());
         self.staging.grow(if self.discovery { STAGING_BYTES_DISCOVERY } else { STAGING_BYTES });
@@ -122,7 +122,7 @@ impl Session {
     /// Fails the login with `status` and closes the connection.
     pub fn refuse(&mut self, status: LoginStatus, now: Instant) {
         if self.closed.is_none() {
-            self.tell_refused(status);
+            self.report_refused(status);
         }
         self.end_login(status, Vec::new(), now);
     }
@@ -155,7 +155,8 @@ impl Session {
 
     /// Sends the delayed authentication failure.
     pub(super) fn refuse_now(&mut self, now: Instant) {
-        let status = self.entering.as_ref().map_or(LoginStatus::InitiatorError, |entering| entering.refused);
+        let status =
+            self.login_state.as_ref().map_or(LoginStatus::InitiatorError, |login_state| login_state.refused);
         self.refuse(status, now);
     }
 }
