@@ -66,7 +66,7 @@ const CONNECTIONS_MAX: usize = 10;
 /// Maximum bytes that one connection may hold before its login succeeds.
 const BYTES_BEFORE_LOGIN: i64 = 48 << 10;
 /// Allowance in bytes for the server's own growth as connections arrive.
-const BYTES_BESIDE: i64 = 32 << 10;
+const SERVER_OVERHEAD_BYTES: i64 = 32 << 10;
 /// Maximum data segment length in bytes of any PDU other than Data-In.
 const PLAIN_DATA_BYTES_MAX: usize = 8192;
 /// Time allowed for the server to clean up after the initiators have left.
@@ -78,15 +78,15 @@ type TestServer = Server<World, TestVolume, Message<usize>, Alone>;
 struct Host {
     pipe: Rc<Pipe>,
     digests: Digests,
-    said: Vec<u8>,
+    output: Vec<u8>,
     /// Outstanding R2Ts: initiator task tag, target transfer tag, offset, bytes.
-    asked: Vec<(u32, u32, u32, u32)>,
+    r2ts: Vec<(u32, u32, u32, u32)>,
     /// The last status: initiator task tag and SCSI status.
     ended: Option<(u32, u8)>,
     stat_sn: Option<u32>,
     cmd_sn: u32,
     sent_pdus: usize,
-    said_bytes: usize,
+    output_bytes: usize,
 }
 
 struct Bench {
@@ -234,11 +234,11 @@ impl Bench {
     fn settle(&mut self) {
         self.pass(Duration::ZERO);
         for host in &mut self.hosts {
-            host.hear();
+            host.receive();
         }
         self.fresh &= self.server.sessions().is_empty();
         if self.fresh {
-            let most = self.hosts.len() as i64 * BYTES_BEFORE_LOGIN + BYTES_BESIDE;
+            let most = self.hosts.len() as i64 * BYTES_BEFORE_LOGIN + SERVER_OVERHEAD_BYTES;
             assert!(self.grown_bytes <= most, "{} bytes before login", self.grown_bytes);
         }
     }
@@ -318,13 +318,13 @@ impl Host {
         Self {
             pipe,
             digests: Digests::default(),
-            said: Vec::new(),
-            asked: Vec::new(),
+            output: Vec::new(),
+            r2ts: Vec::new(),
             ended: None,
             stat_sn: None,
             cmd_sn: 1,
             sent_pdus: 0,
-            said_bytes: 0,
+            output_bytes: 0,
         }
     }
 
@@ -360,10 +360,10 @@ impl Host {
     }
 
     fn answer(&mut self, byte: u8) {
-        if self.asked.is_empty() {
+        if self.r2ts.is_empty() {
             return;
         }
-        let (task, tag, offset, len) = self.asked.remove(0);
+        let (task, tag, offset, len) = self.r2ts.remove(0);
         let mut header = DataOut::new_zeroed();
         (header.opcode, header.flags) = (opcode::DATA_OUT, FINAL);
         (header.itt, header.ttt, header.offset) = (U32::new(task), U32::new(tag), U32::new(offset));
@@ -372,14 +372,14 @@ impl Host {
     }
 
     /// Receives and checks the target's output.
-    fn hear(&mut self) {
-        let heard = self.pipe.take();
-        self.said_bytes += heard.len();
-        self.said.extend(heard);
+    fn receive(&mut self) {
+        let received_bytes = self.pipe.take();
+        self.output_bytes += received_bytes.len();
+        self.output.extend(received_bytes);
         // A login response carries text; a command's response carries at most the data that was requested.
         let most = 1024 + self.sent_pdus * (PLAIN_DATA_BYTES_MAX + 1024) + self.sent_pdus * DISK_BYTES * 2;
-        assert!(self.said_bytes <= most, "the target sent {} bytes", self.said_bytes);
-        while let Some(received) = bytes::take(self.digests, &mut self.said).expect("a valid PDU") {
+        assert!(self.output_bytes <= most, "the target sent {} bytes", self.output_bytes);
+        while let Some(received) = bytes::take(self.digests, &mut self.output).expect("a valid PDU") {
             self.check(&received);
         }
     }
@@ -412,7 +412,7 @@ impl Host {
             opcode::R2T => {
                 let r2t: R2t = received.header();
                 assert!(r2t.wanted_bytes.get() > 0, "a zero-length R2T");
-                self.asked.push((r2t.itt.get(), r2t.ttt.get(), r2t.offset.get(), r2t.wanted_bytes.get()));
+                self.r2ts.push((r2t.itt.get(), r2t.ttt.get(), r2t.offset.get(), r2t.wanted_bytes.get()));
                 false
             }
             opcode::LOGIN_RESPONSE => {

@@ -120,19 +120,19 @@ impl Bench {
     fn execute(&self, nexus: usize, request: &Request, data: Data) -> Completion {
         let nexus = &self.nexuses[nexus];
         let completion = Rc::new(RefCell::new(None));
-        let told = Rc::clone(&completion);
+        let slot = Rc::clone(&completion);
         match self.units.start(nexus, request, data) {
             Step::Done(completion) => return completion,
             Step::Operate { volume, operation, finish } => {
                 let execution = volume.execute(nexus.issuer(), operation);
                 self.world.spawn(async move {
                     let outcome = execution.await;
-                    *told.borrow_mut() = Some(finish.completion(outcome));
+                    *slot.borrow_mut() = Some(finish.completion(outcome));
                 });
             }
             Step::Long(long) => self.world.spawn(async move {
                 let ended = long.await;
-                *told.borrow_mut() = Some(ended);
+                *slot.borrow_mut() = Some(ended);
             }),
         }
         self.world.settle();

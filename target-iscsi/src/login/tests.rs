@@ -141,7 +141,7 @@ fn an_open_target_is_reached_in_two_requests() {
 }
 
 #[test]
-fn the_first_burst_is_answered_within_the_longest() {
+fn first_burst_length_is_capped_by_max_burst_length() {
     let (first, longest) = ("FirstBurstLength=262144", "MaxBurstLength=16384");
     for keys in [format!("{first} {longest}"), format!("{longest} {first}")] {
         let verdict = ask(&mut login(&open()), OPERATIONAL_ON, &format!("{} {keys}", names()));
@@ -156,7 +156,7 @@ fn the_first_burst_is_answered_within_the_longest() {
 }
 
 #[test]
-fn any_stage_may_come_first_where_nobody_must_authenticate() {
+fn any_stage_may_come_first_without_required_authentication() {
     for flags in [OPERATIONAL_ON, BOTH_AT_ONCE] {
         assert!(matches!(ask(&mut login(&open()), flags, &names()), Verdict::Done(..)));
         let verdict = ask(&mut login(&with_chap()), flags, &names());
@@ -183,7 +183,7 @@ fn discovery_needs_no_target() {
 }
 
 #[test]
-fn what_is_not_there_or_not_allowed() {
+fn missing_unknown_and_unauthorised_names() {
     let cases = [
         (open(), "SessionType=Normal", LoginStatus::MissingParameter),
         (open(), "InitiatorName=iqn.a", LoginStatus::MissingParameter),
@@ -224,7 +224,7 @@ fn chap_one_way_and_mutual_with_all_digests_in_both_encodings() {
 }
 
 #[test]
-fn who_is_known_may_authenticate_where_nobody_must() {
+fn a_known_host_may_use_chap_on_an_open_target() {
     let host = Host { chap: Some(credentials("a", SECRET)), mutual: Some(credentials("", MUTUAL)) };
     let targets = targets(Access::AnyHost(Arc::new(BTreeMap::from([(INITIATOR.into(), host)]))));
     for names in [names(), format!("InitiatorName={INITIATOR} SessionType=Discovery")] {
@@ -328,7 +328,7 @@ fn i04_wrong_responses() {
 
 /// The initiator gets the same status for all these failures, so the log must distinguish them.
 #[test]
-fn the_operator_hears_why_chap_failed() {
+fn the_reason_for_a_chap_failure_is_reported() {
     let report = |keys: &[&str]| {
         let mut login = login(&with_chap());
         let last = keys.iter().map(|keys| ask(&mut login, SECURITY, keys)).last().unwrap();
@@ -445,7 +445,7 @@ fn i08c_too_many_requests_and_broken_pairs() {
 
 /// libiscsi repeats the names if it has a secret that the target does not request.
 #[test]
-fn the_same_names_again_are_no_harm() {
+fn identity_keys_may_be_repeated() {
     let again = |keys: &str| {
         let mut login = login(&open());
         ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=CHAP,None", names()));
@@ -461,7 +461,7 @@ fn the_same_names_again_are_no_harm() {
 proptest::proptest! {
     /// No sequence of keys and stages logs in to a target that requires CHAP without the secret.
     #[test]
-    fn nobody_gets_in_without_the_secret(
+    fn no_login_succeeds_without_the_secret(
         requests in proptest::collection::vec((
             proptest::sample::select(vec![0x00, 0x81, 0x83, 0x87, 0x04, 0x40]),
             proptest::collection::vec(proptest::sample::select(vec![
@@ -483,7 +483,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn who_comes_to_the_wrong_portal_is_sent_to_the_right_one() {
+fn a_login_at_the_wrong_portal_is_redirected() {
     let address = |text: &str| text.parse::<SocketAddr>().unwrap();
     let portal = |tag, listen: &str| Portal { tag, listen: address(listen), advertise: None };
     let at = |access: Access, listen: &str, portals: Vec<Portal>| {

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_miscompare_tells_where() {
+    fn a_miscompare_reports_its_offset() {
         let completion = failure(&VolumeError::Miscompare { at_bytes: 0x1234 }).completion(false);
         assert_eq!(completion.sense.unwrap()[..7], [0xF0, 0, 0xE, 0, 0, 0x12, 0x34]);
     }

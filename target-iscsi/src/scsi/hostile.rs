@@ -138,7 +138,7 @@ fn i21_reservation_lists() {
 }
 
 #[test]
-fn i22_copies_from_and_to_nowhere() {
+fn i22_copies_with_unreachable_units() {
     let fixture = Fixture::new();
     let copy = |list: &[u8]| {
         let mut cdb = [0; 16];
@@ -166,7 +166,7 @@ fn i22_copies_from_and_to_nowhere() {
 }
 
 #[test]
-fn i23a_what_is_supported_of_what_there_is_not() {
+fn i23a_report_of_unsupported_operation_codes() {
     let fixture = Fixture::new();
     let request = |options: u8, opcode: u8, action: u16, len: u32| {
         let mut cdb = [0xA3, 0x0C, options, opcode, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -196,7 +196,7 @@ fn i23a_what_is_supported_of_what_there_is_not() {
 }
 
 #[test]
-fn i23b_mode_pages_that_lie_about_their_length() {
+fn i23b_mode_pages_with_a_wrong_length() {
     let fixture = Fixture::new();
     for len in [0, 1, 9, 11, 0x20, 0xFF] {
         for page in [[0x0A, len], [0x08, len], [0x3F, len]] {
@@ -209,7 +209,7 @@ fn i23b_mode_pages_that_lie_about_their_length() {
 }
 
 #[test]
-fn i23c_buffers_that_are_not_there() {
+fn i23c_buffer_commands_are_unsupported() {
     let fixture = Fixture::new();
     for opcode in [0x3B, 0x3C] {
         for mode in 0..32 {
@@ -221,7 +221,7 @@ fn i23c_buffers_that_are_not_there() {
 }
 
 #[test]
-fn i24a_compare_and_write_of_other_lengths() {
+fn i24a_compare_and_write_with_a_wrong_length() {
     let fixture = Fixture::new();
     let send = |lun, blocks, bytes| fixture.send(lun, &ranged(0x89, 0, 0, blocks), &vec![7; bytes]);
     assert_eq!(send(3, 129, 2 * 129 * 4096), BAD_CDB, "more than the limit");
@@ -233,7 +233,7 @@ fn i24a_compare_and_write_of_other_lengths() {
 }
 
 #[test]
-fn i24b_write_same_of_other_lengths() {
+fn i24b_write_same_with_a_wrong_length() {
     let fixture = Fixture::new();
     let send = |flags, blocks, bytes| fixture.send(1, &ranged(0x93, flags, 0, blocks), &vec![0; bytes]);
     assert_eq!(send(0, 0, 512), BAD_CDB, "WSNZ");
@@ -245,7 +245,7 @@ fn i24b_write_same_of_other_lengths() {
 }
 
 #[test]
-fn i24c_ranges_at_the_end_of_all_numbers() {
+fn i24c_lba_ranges_that_overflow() {
     let fixture = Fixture::new();
     assert_eq!(fixture.send(1, &ranged(0x8F, 0x04, 0, 1), &[]), BAD_CDB, "BYTCHK 2");
     // READ, WRITE, WRITE AND VERIFY, VERIFY, PRE-FETCH, SYNCHRONIZE CACHE, WRITE SAME.
@@ -293,7 +293,7 @@ fn i25b_allocation_lengths() {
 }
 
 #[test]
-fn i27_tokens_and_list_identifiers_that_are_none() {
+fn i27_invalid_tokens_and_list_identifiers() {
     let fixture = Fixture::new();
     let cdb = |action: u8, len: usize| {
         let mut cdb = [0; 16];

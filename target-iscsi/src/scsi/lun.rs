@@ -32,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_number_survives() {
+    fn every_lun_round_trips() {
         for number in 0..=0x3FFF {
             assert_eq!(decode(encode(number)), Some(number));
             assert_eq!(decode((0x4000 | u64::from(number)) << 48), Some(number));
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn other_methods_mean_nothing() {
+    fn other_addressing_methods_are_invalid() {
         for lun in [0xC101 << 48, 0x8001 << 48, 0x0101 << 48, 1 << 48 | 1, 0x4001_0001_0000_0000, u64::MAX] {
             assert_eq!(decode(lun), None, "{lun:#x}");
         }

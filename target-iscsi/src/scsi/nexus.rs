@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_stands_for_what_came_before() {
+    fn a_reset_supersedes_earlier_unit_attentions() {
         let (state, unit) = (state(), VolumeId(uuid::Uuid::from_u128(1)));
         state.raise(unit, Asc::MODE_CHANGED);
         state.raise(unit, Asc::POWER_ON);
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_no_reservation_can_carry_is_refused() {
+    fn an_invalid_initiator_name_is_rejected() {
         let name = NexusName { initiator: "iqn.2016-04.com.example:a,b".into(), ..state().name };
         assert!(NexusState::new(name, 1, 1).is_none());
     }

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_become_one_range() {
+    fn adjacent_ranges_are_merged() {
         let ranges = |pairs: &[(u64, u64)]| -> Vec<BlockRange> {
             pairs.iter().map(|&(first, blocks)| BlockRange::new(Lba(first), blocks).unwrap()).collect()
         };

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn identities_keep_what_is_random_in_an_identity() {
+    fn designators_keep_the_random_bits_of_the_volume_id() {
         let id = VolumeId(uuid::Uuid::from_u128(0x0123_4567_89AB_CDEF_0123_4567_89AB_CDEF));
         let naa = naa(id);
         assert_eq!(naa[..4], [0x60, 0x2A, 0x54, 0xC7]);

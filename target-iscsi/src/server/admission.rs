@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_hold_and_are_given_back() {
+    fn limits_are_enforced_and_tickets_released() {
         let limits = Limits { connections_max: 3, unauthenticated_per_address_max: 2, ..Limits::default() };
         let mut admission = Admission::new(&limits);
         let address = |last| IpAddr::from([127, 0, 0, last]);

@@ -78,7 +78,7 @@ mod tests {
     use ashlar_env::buf::PoolPlan;
 
     #[test]
-    fn large_stores_are_in_pieces_and_small_ones_are_taken_over() {
+    fn a_large_store_has_several_buffers_and_copies_a_small_one() {
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 0, 0, 2] });
         let mut small = Store::try_new(&pool, 5000).unwrap();
         small.from(0).fill(7);

@@ -86,7 +86,7 @@ fn several_r2ts_are_sent_at_a_time_and_answered_in_order() {
 }
 
 #[test]
-fn large_data_go_where_they_belong_and_only_headers_are_staged() {
+fn large_data_is_received_in_place_and_only_headers_are_staged() {
     let mut host = Host::logged_in(Digests::default(), "ImmediateData=Yes FirstBurstLength=262144");
     let data = pattern(128 << 10);
     host.write(1, data.len() as u32, &data, true);
@@ -119,7 +119,7 @@ fn large_data_go_where_they_belong_and_only_headers_are_staged() {
 /// Solicited data is received without a copy at any split and with any digests, even with no large PDU
 /// before.
 #[test]
-fn data_that_were_asked_for_are_not_copied() {
+fn solicited_data_is_not_copied() {
     for digests in Digests::ALL {
         for step in [1, 47, 100, 5000, 1 << 20] {
             let mut host = Host::logged_in(digests, "InitialR2T=Yes ImmediateData=No MaxBurstLength=65536");
@@ -142,7 +142,7 @@ fn data_that_were_asked_for_are_not_copied() {
 }
 
 #[test]
-fn unasked_data_beyond_the_bound_are_refused() {
+fn unsolicited_data_beyond_the_limit_gets_busy() {
     let mut host = Host::with_pool("InitialR2T=No FirstBurstLength=262144", [200, 200, 200, 200, 40]);
     let part = pattern(4096);
     let most = UNSOLICITED_BYTES_MAX as u32 / (256 << 10);
@@ -161,7 +161,7 @@ fn unasked_data_beyond_the_bound_are_refused() {
 }
 
 #[test]
-fn data_that_wait_for_their_commands_turn_take_no_more_than_their_share() {
+fn data_of_dormant_commands_stays_within_the_budget() {
     let mut host = Host::with_pool("MaxBurstLength=1048576", [200, 200, 200, 200, 40]);
     let mut header = host.command_header(1, ScsiCommand::WRITE, 512, 512);
     header.flags = header.flags & !7 | 2;
@@ -195,7 +195,7 @@ fn data_that_wait_for_their_commands_turn_take_no_more_than_their_share() {
 }
 
 #[test]
-fn data_in_is_cut_to_segments_and_bursts() {
+fn data_in_is_split_into_segments_and_bursts() {
     for keys in ["MaxRecvDataSegmentLength=1024 MaxBurstLength=2560", "MaxRecvDataSegmentLength=515"] {
         let mut host = Host::logged_in(Digests::default(), keys);
         let (segment, burst) = if keys.contains("Burst") { (1024, 2560) } else { (512, 256 << 10) };
@@ -264,7 +264,7 @@ fn residuals_are_exact() {
 }
 
 #[test]
-fn sense_data_travel_behind_their_length() {
+fn sense_data_is_prefixed_with_its_length() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.manual = true;
     host.command(1, ScsiCommand::READ, 512, 512);
@@ -279,7 +279,7 @@ fn sense_data_travel_behind_their_length() {
 }
 
 #[test]
-fn unwanted_data_are_dropped_and_the_command_ends_behind_them() {
+fn excess_data_is_drained_before_the_command_completes() {
     let mut host = Host::logged_in(Digests::default(), "InitialR2T=No");
     let data = pattern(3000);
     host.write_wanting(1, 3000, 0, &data[..1000], false);
@@ -344,7 +344,7 @@ fn without_memory_reading_stops_or_the_command_is_busy() {
 }
 
 #[test]
-fn a_silent_initiator_is_pinged_and_given_up() {
+fn a_silent_initiator_is_pinged_and_times_out() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.now = host.session.deadline();
     host.session.handle_timeout(host.now);
@@ -361,7 +361,7 @@ fn a_silent_initiator_is_pinged_and_given_up() {
 }
 
 #[test]
-fn an_initiator_that_owes_data_is_given_up() {
+fn missing_data_out_times_out() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.command(1, ScsiCommand::WRITE, 512, 512);
     host.take(opcode::R2T);
@@ -373,7 +373,7 @@ fn an_initiator_that_owes_data_is_given_up() {
 }
 
 #[test]
-fn many_large_writes_are_asked_for_in_turn() {
+fn many_large_writes_are_solicited_within_the_budget() {
     let mut host = Host::with_pool("InitialR2T=No", [200, 200, 200, 16, 40]);
     const LEN: u32 = 8 << 20;
     for tag in 0..100 {

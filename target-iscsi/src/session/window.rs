@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn i15b_numbers_go_through_zero() {
+    fn i15b_cmd_sn_wraps_around() {
         let mut window = Window::new(u32::MAX - 2, 4);
         for number in [u32::MAX - 2, u32::MAX - 1, u32::MAX, 0, 1, 2] {
             assert!(window.arrives(number));

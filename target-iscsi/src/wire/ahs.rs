@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_extended_cdb_is_taken_and_all_else_refused() {
+    fn only_one_extended_cdb_is_accepted() {
         assert_eq!(extended_cdb(&[]), Ok(&[][..]));
         let cdb = [0, 17, 1, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16];
         assert_eq!(extended_cdb(&cdb), Ok(&cdb[4..]));
@@ -61,7 +61,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn anything_is_taken_or_refused(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..1021)) {
+        fn arbitrary_segments_are_parsed_safely(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..1021)) {
             if let Ok(cdb) = extended_cdb(&bytes) {
                 assert!(cdb.len() <= 244);
             }

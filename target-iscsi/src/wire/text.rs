@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_are_taken_apart() {
+    fn pairs_are_parsed() {
         assert_eq!(all(b"a=1\0b=x=y\0c=\0"), Ok(vec![("a", "1"), ("b", "x=y"), ("c", "")]));
         assert_eq!(all(b"a=1\0\0\0"), Ok(vec![("a", "1")]));
         assert_eq!(all(b""), Ok(vec![]));
@@ -185,7 +185,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whatever_comes_is_bounded(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..600)) {
+        fn arbitrary_text_yields_bounded_values(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..600)) {
             for pair in pairs(&bytes).flatten() {
                 assert!(pair.0.len() <= KEY_BYTES_MAX && pair.1.len() <= VALUE_BYTES_MAX);
                 if let Some(decoded) = binary(pair.1, 20) {

@@ -15,7 +15,7 @@ use crate::bytes::{self, Digests};
 
 pub const TARGET: &str = "iqn.2026-11.io.ashlar:test";
 /// Maximum reactor iterations to wait for a response.
-const TURNS_MAX: usize = 10_000;
+const ITERATIONS_MAX: usize = 10_000;
 
 /// How a command's data is transferred.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ impl Host {
         header.cmd_sn = U32::new(host.cmd_sn);
         let login = bytes::pdu(host.digests, &header, &bytes::text(&keys));
         host.pipe.to_server.borrow_mut().extend(login);
-        host.await_ends(1, &mut []);
+        host.await_completions(1, &mut []);
         host.digests = digests;
         // The unit attention of a new session.
         let header = host.command(0, 0, [0; 16], 0);
@@ -98,7 +98,7 @@ impl Host {
     /// Sends a batch and waits for all its commands to complete.
     pub fn run(&mut self, batch: &mut Batch) {
         self.send(batch);
-        self.await_ends(batch.commands.len(), &mut batch.data);
+        self.await_completions(batch.commands.len(), &mut batch.data);
     }
 
     /// Returns the number of received bytes that have not been processed.
@@ -110,14 +110,14 @@ impl Host {
     pub fn send(&mut self, batch: &mut Batch) {
         for &at in &batch.commands {
             batch.bytes[at + 24..at + 28].copy_from_slice(&self.cmd_sn.to_be_bytes());
-            self.mend(&mut batch.bytes[at..]);
+            self.update_digest(&mut batch.bytes[at..]);
             self.cmd_sn += 1;
         }
         self.pipe.to_server.borrow_mut().extend_from_slice(&batch.bytes);
     }
 
     /// Recomputes the header digest.
-    fn mend(&self, pdu: &mut [u8]) {
+    fn update_digest(&self, pdu: &mut [u8]) {
         if self.digests.header {
             let digest = crc32c(&pdu[..BHS_BYTES]).to_le_bytes();
             pdu[BHS_BYTES..BHS_BYTES + 4].copy_from_slice(&digest);
@@ -125,9 +125,9 @@ impl Host {
     }
 
     /// Runs the reactor until `count` commands have completed, responding to R2Ts from `data`.
-    fn await_ends(&self, count: usize, data: &mut [Vec<u8>]) {
+    fn await_completions(&self, count: usize, data: &mut [Vec<u8>]) {
         let (mut done, mut at) = (0, 0);
-        for _ in 0..TURNS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             self.env.turn();
             let bytes = self.pipe.to_host.borrow();
             while let Some((header, len)) = self.next(&bytes[at..]) {
@@ -169,7 +169,7 @@ impl Host {
         let (header, _) = DataOut::mut_from_prefix(pdu).unwrap();
         assert_eq!((r2t.offset.get(), r2t.wanted_bytes.get()), (0, header.length.data_bytes()));
         header.ttt = r2t.ttt;
-        self.mend(pdu);
+        self.update_digest(pdu);
         self.pipe.to_server.borrow_mut().extend_from_slice(pdu);
     }
 }

@@ -6,8 +6,8 @@
 #[allow(dead_code, reason = "each test uses a part")]
 #[path = "../common/bytes.rs"]
 mod bytes;
+mod fairness;
 mod host;
-mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -121,7 +121,7 @@ fn with_digests() {
 }
 
 #[test]
-fn on_memory_that_answers_at_once_and_later() {
+fn on_memory_with_immediate_and_deferred_completion() {
     for late in [false, true] {
         assert_eq!(allocations(|env| memory(env, late), Digests::default(), MIXED), 0, "late: {late}");
     }

@@ -51,9 +51,9 @@ const REACTORS: u16 = 2;
 /// Timeout for the target's resource usage to return to the baseline.
 const SETTLE: Duration = Duration::from_secs(30);
 
-type Carried = Message<SimAccepted>;
+type MeshMessage = Message<SimAccepted>;
 type TestVolume = PassThrough<SimEnv, SimDisk, NoStore>;
-type TestServer = Server<SimEnv, TestVolume, Carried, SimMesh<Carried>>;
+type TestServer = Server<SimEnv, TestVolume, MeshMessage, SimMesh<MeshMessage>>;
 
 /// Limits small enough to be reached.
 pub fn limits() -> Limits {
@@ -67,13 +67,13 @@ pub fn limits() -> Limits {
 }
 
 /// The initiator name that the cases use.
-pub const CULPRIT: &str = "iqn.2026-11.test:culprit";
+pub const ATTACKER: &str = "iqn.2026-11.test:culprit";
 /// The witnesses: description, initiator name, LUN, and the block count of every 8th command. The last one is
 /// the attacker's own host on another session.
 const WITNESSES: [(&str, &str, u16, u16); 3] = [
     ("another host on the same volume", "iqn.2026-11.test:neighbour", 1, 256),
     ("another host on another volume", "iqn.2026-11.test:stranger", 2, 8),
-    ("the same host", CULPRIT, 1, 128),
+    ("the same host", ATTACKER, 1, 128),
 ];
 /// The last byte of a witness's ISID; cases use other values.
 const WITNESS_ISID: u8 = 0xEE;
@@ -86,10 +86,10 @@ const POOL: PoolPlan = PoolPlan { limits: [64, 32, 16, 72, 8] };
 
 /// The environment of a case.
 #[derive(Clone)]
-pub struct Arena {
+pub struct Fixture {
     pub env: SimEnv,
     /// Another host, distinct from all witnesses.
-    pub crowd: SimEnv,
+    pub other_host: SimEnv,
     pub address: SocketAddr,
     control: Control,
     target: NodeId,
@@ -97,7 +97,7 @@ pub struct Arena {
     volumes: Rc<Vec<TestVolume>>,
     disks: [DiskId; UNITS.len()],
     /// The name of the current case, for the witnesses' error messages.
-    playing: Rc<RefCell<String>>,
+    current_case: Rc<RefCell<String>>,
     /// The target's resource usage with only idle witnesses connected.
     baseline: Option<Resources>,
 }
@@ -114,14 +114,14 @@ pub struct Resources {
 /// Runs `play` against a fresh target while the witnesses do I/O.
 pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
-    play: impl FnOnce(Arena) -> F + 'static,
+    play: impl FnOnce(Fixture) -> F + 'static,
 ) {
     let profile = Profile { pool: POOL, ..Profile::calm() };
     let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-iscsi --test hostile");
     let target = sim.node("target", REACTORS);
-    let arena = Arena {
+    let fixture = Fixture {
         env: sim.env(sim.node("case", 1), 0),
-        crowd: sim.env(sim.node("crowd", 1), 0),
+        other_host: sim.env(sim.node("crowd", 1), 0),
         address: (target.ip(0), 3260).into(),
         control: sim.control(),
         target,
@@ -131,32 +131,32 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
             let geometry = DiskGeometry { volatile_cache: false, ..DiskGeometry::of_bytes(VOLUME_BYTES) };
             sim.disk(&format!("disk {unit}"), geometry)
         }),
-        playing: Rc::default(),
+        current_case: Rc::default(),
         baseline: None,
     };
-    let volumes = Rc::new(open(&sim, &arena));
-    let arena = Arena { servers: Rc::new(serve(&sim, &arena)), volumes, ..arena };
-    arena.attach(None);
+    let volumes = Rc::new(open(&sim, &fixture));
+    let fixture = Fixture { servers: Rc::new(serve(&sim, &fixture)), volumes, ..fixture };
+    fixture.attach(None);
     let ready = Rc::new(Cell::new(0));
     let over = Rc::new(Cell::new(false));
-    let case = arena.env.node();
+    let case = fixture.env.node();
     for (place, (name, host, unit, blocks)) in WITNESSES.into_iter().enumerate() {
-        let node = if host == CULPRIT { case } else { sim.node(name, 1) };
-        let (ready, over, address) = (Rc::clone(&ready), Rc::clone(&over), arena.address);
-        let playing = Rc::clone(&arena.playing);
+        let node = if host == ATTACKER { case } else { sim.node(name, 1) };
+        let (ready, over, address) = (Rc::clone(&ready), Rc::clone(&over), fixture.address);
+        let current_case = Rc::clone(&fixture.current_case);
         let range = (CASE_BLOCKS + place as u64 * WITNESS_BLOCKS, blocks);
         sim.goal_on(node, 0, move |env| async move {
             if let Err(error) = witness(&env, address, (host, unit), range, &ready, &over).await {
-                env.fail("witness", format!("{}: {name}: {error}", playing.borrow()));
+                env.fail("witness", format!("{}: {name}: {error}", current_case.borrow()));
             }
         });
     }
     sim.goal_on(case, 0, move |env| async move {
         while ready.get() < WITNESSES.len() {
-            arena.sleep(Duration::from_millis(1)).await;
+            fixture.sleep(Duration::from_millis(1)).await;
         }
-        let baseline = Some(arena.resources_at_rest().await);
-        if let Err(error) = play(Arena { baseline, ..arena }).await {
+        let baseline = Some(fixture.resources_at_rest().await);
+        if let Err(error) = play(Fixture { baseline, ..fixture }).await {
             env.fail("hostile", error);
         }
         over.set(true);
@@ -166,9 +166,9 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     }
 }
 
-fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
-    let here = sim.env(arena.target, 0);
-    (arena.disks.iter().zip(UNITS))
+fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
+    let here = sim.env(fixture.target, 0);
+    (fixture.disks.iter().zip(UNITS))
         .map(|(disk, unit)| {
             let settings = Settings {
                 id: VolumeId(uuid::Uuid::from_u128(unit.into())),
@@ -182,17 +182,17 @@ fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
         .collect()
 }
 
-fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
+fn serve(sim: &Sim, fixture: &Fixture) -> Vec<TestServer> {
     let shared = Arc::new(Shared::default());
     let mut servers = Vec::new();
-    for (reactor, mesh) in sim.mesh::<Carried>(arena.target).into_iter().enumerate() {
-        let env = sim.env(arena.target, reactor as u16);
+    for (reactor, mesh) in sim.mesh::<MeshMessage>(fixture.target).into_iter().enumerate() {
+        let env = sim.env(fixture.target, reactor as u16);
         let server = Server::new(env, mesh.clone(), limits(), ReactorId(0), Arc::clone(&shared), 1);
         if reactor == 0 {
-            server.listen(arena.address).expect("a free address");
+            server.listen(fixture.address).expect("a free address");
         }
         let receiver = server.clone();
-        sim.spawn_on(arena.target, reactor as u16, move |_| async move {
+        sim.spawn_on(fixture.target, reactor as u16, move |_| async move {
             loop {
                 let (_, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
                 receiver.deliver(message);
@@ -222,7 +222,7 @@ fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) 
     let credentials =
         |user: &str, secret| Some(Credentials { user: user.into(), secret: Secret::new(secret) });
     let known = Host { chap: credentials("culprit", SECRET), mutual: credentials("target", MUTUAL) };
-    let guarded = Access::Hosts(BTreeMap::from([(CULPRIT.to_owned(), known)]));
+    let guarded = Access::Hosts(BTreeMap::from([(ATTACKER.to_owned(), known)]));
     let targets = [(TARGET, Access::any_host()), (GUARDED, guarded)];
     Targets {
         targets: targets.map(|(name, access)| (name.to_owned(), target(name, access))).into(),
@@ -261,7 +261,7 @@ async fn witness(
     Ok(())
 }
 
-impl Arena {
+impl Fixture {
     pub async fn sleep(&self, time: Duration) {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
@@ -311,7 +311,7 @@ impl Arena {
         name: &str,
         play: F,
     ) -> Result<(), String> {
-        self.playing.replace(name.to_owned());
+        self.current_case.replace(name.to_owned());
         let (media, reservations) = (self.media(), self.reservations());
         let in_case = |error: String| format!("{name}: {error}");
         play.await.map_err(in_case)?;

@@ -50,8 +50,8 @@ fn ten(opcode: u8, action: u8, len: u16) -> Vec<u8> {
 }
 
 /// Builds an UNMAP parameter list with one descriptor and a declared descriptor length of `declared` bytes.
-fn unmap(said: u8, lba: u64, blocks: u32) -> Vec<u8> {
-    let header = [0, said + 6, 0, said, 0, 0, 0, 0];
+fn unmap(declared: u8, lba: u64, blocks: u32) -> Vec<u8> {
+    let header = [0, declared + 6, 0, declared, 0, 0, 0, 0];
     [&header[..], &lba.to_be_bytes(), &blocks.to_be_bytes(), &[0; 4]].concat()
 }
 

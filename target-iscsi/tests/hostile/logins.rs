@@ -12,8 +12,8 @@ use crate::rows::Given::{self, Challenged, Login as Begun, Tcp};
 use crate::rows::{Row, names, row};
 
 const ERROR: u16 = 0x0200;
-const NOT_PROVEN: u16 = 0x0201;
-const NOT_NOW: u16 = 0x020B;
+const AUTH_FAILED: u16 = 0x0201;
+const INVALID_DURING_LOGIN: u16 = 0x020B;
 /// Flags that request a transit from the security stage to the operational stage, and from there to full
 /// feature phase.
 const SECURITY_ON: u8 = 0x81;
@@ -61,7 +61,7 @@ pub fn texts() -> Vec<Row> {
 
 /// A modification of a header; [`ResponseChange`] modifies a CHAP response.
 type Change = fn(&mut Login);
-type Answer = fn(String) -> String;
+type ResponseChange = fn(String) -> String;
 
 /// Encodes a Login Request with a modified header.
 fn changed(c: &Ctx, change: Change, text: &[u8]) -> Vec<u8> {
@@ -97,7 +97,7 @@ pub fn headers() -> Vec<Row> {
         ("I06 the security stage is skipped", OPERATIONAL_ON),
         ("I06 AuthMethod=None when CHAP is required", SECURITY_ON),
     ] {
-        rows.push(row(id, &[Tcp], &[L(NOT_PROVEN)], move |c| {
+        rows.push(row(id, &[Tcp], &[L(AUTH_FAILED)], move |c| {
             let keys = format!("{} AuthMethod=None", names(GUARDED));
             requests::login(c, flags, &bytes::text(&keys))
         }));
@@ -115,7 +115,7 @@ pub fn headers() -> Vec<Row> {
     rows.extend(others.map(|kind| {
         let id = format!("I08b opcode {kind:02X}h before login");
         let given: &[Given] = if kind < 8 { &[Tcp, Begun, Challenged] } else { &[Tcp] };
-        row(id, given, &[L(NOT_NOW), Closed], move |c| requests::bare(c, kind, &[1; 100]))
+        row(id, given, &[L(INVALID_DURING_LOGIN), Closed], move |c| requests::bare(c, kind, &[1; 100]))
     }));
     rows
 }
@@ -130,7 +130,7 @@ fn response(c: &Ctx, change: impl Fn(String) -> String, name: &str, more: &str) 
 
 /// CHAP: I04 and I05.
 pub fn secrets() -> Vec<Row> {
-    let responses: [(&str, Answer); 9] = [
+    let responses: [(&str, ResponseChange); 9] = [
         ("longer than the digest", |right| right + "0000"),
         ("shorter than the digest", |right| format!("0x{}", &right[4..])),
         ("of 2000 bytes", |_| format!("0x{}", "00".repeat(2000))),
@@ -143,7 +143,7 @@ pub fn secrets() -> Vec<Row> {
     ];
     let mut rows: Vec<Row> = Vec::new();
     for (what, change) in responses {
-        rows.push(row(format!("I04 a response {what}"), &[Challenged], &[L(NOT_PROVEN)], move |c| {
+        rows.push(row(format!("I04 a response {what}"), &[Challenged], &[L(AUTH_FAILED)], move |c| {
             response(c, change, "CHAP_N=culprit", "")
         }));
     }
@@ -159,7 +159,9 @@ pub fn secrets() -> Vec<Row> {
         ("I05c a hex-encoded name", "CHAP_N=0x63756c70726974", ""),
     ] {
         let more = more.to_owned();
-        rows.push(row(id, &[Challenged], &[L(NOT_PROVEN)], move |c| response(c, |right| right, name, &more)));
+        rows.push(row(id, &[Challenged], &[L(AUTH_FAILED)], move |c| {
+            response(c, |right| right, name, &more)
+        }));
     }
     rows
 }

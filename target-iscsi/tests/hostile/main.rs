@@ -16,136 +16,136 @@ mod bench;
 #[path = "../common/bytes.rs"]
 mod bytes;
 mod commands;
-mod crowds;
-mod cut;
-mod life;
+mod disconnects;
+mod exhaustion;
+mod lifecycle;
 mod logins;
 mod pdus;
 mod raw;
 mod requests;
 mod rows;
-mod scenes;
+mod scenarios;
 
-use crowds::Greed;
+use exhaustion::Attack;
 
 #[test]
-fn texts_of_login() {
-    bench::run(1, |arena| rows::run(arena, logins::texts()));
+fn login_texts() {
+    bench::run(1, |fixture| rows::run(fixture, logins::texts()));
 }
 
 #[test]
-fn headers_of_login() {
-    bench::run(2, |arena| rows::run(arena, logins::headers()));
+fn login_headers() {
+    bench::run(2, |fixture| rows::run(fixture, logins::headers()));
 }
 
 #[test]
 fn secrets() {
-    bench::run(3, |arena| rows::run(arena, logins::secrets()));
+    bench::run(3, |fixture| rows::run(fixture, logins::secrets()));
 }
 
 #[test]
 fn texts_and_pings() {
-    bench::run(4, |arena| rows::run(arena, pdus::texts()));
+    bench::run(4, |fixture| rows::run(fixture, pdus::texts()));
 }
 
 #[test]
 fn lengths() {
-    bench::run(5, |arena| rows::run(arena, pdus::lengths()));
+    bench::run(5, |fixture| rows::run(fixture, pdus::lengths()));
 }
 
 #[test]
-fn data_that_nobody_asked_for() {
-    bench::run(6, |arena| rows::run(arena, pdus::data()));
+fn unexpected_data_out() {
+    bench::run(6, |fixture| rows::run(fixture, pdus::data()));
 }
 
 #[test]
 fn order_and_functions() {
-    bench::run(7, |arena| rows::run(arena, pdus::order()));
+    bench::run(7, |fixture| rows::run(fixture, pdus::order()));
 }
 
 #[test]
 fn digests() {
-    bench::run(8, |arena| rows::run(arena, pdus::digests()));
+    bench::run(8, |fixture| rows::run(fixture, pdus::digests()));
 }
 
 #[test]
 fn opcodes() {
-    bench::run(9, |arena| rows::run(arena, pdus::opcodes()));
+    bench::run(9, |fixture| rows::run(fixture, pdus::opcodes()));
 }
 
 #[test]
 fn parameter_lists() {
-    bench::run(10, |arena| rows::run(arena, commands::parameters()));
+    bench::run(10, |fixture| rows::run(fixture, commands::parameters()));
 }
 
 #[test]
 fn unsupported_commands() {
-    bench::run(11, |arena| rows::run(arena, commands::unsupported()));
+    bench::run(11, |fixture| rows::run(fixture, commands::unsupported()));
 }
 
 #[test]
 fn ranges() {
-    bench::run(12, |arena| rows::run(arena, commands::ranges()));
+    bench::run(12, |fixture| rows::run(fixture, commands::ranges()));
 }
 
 #[test]
 fn sessions() {
-    bench::run(13, scenes::sessions);
+    bench::run(13, scenarios::sessions);
 }
 
 #[test]
-fn sessions_in_a_hurry() {
-    bench::run(18, life::sessions);
+fn session_lifecycle_races() {
+    bench::run(18, lifecycle::sessions);
 }
 
 #[test]
 fn floods() {
-    bench::run(14, scenes::floods);
+    bench::run(14, scenarios::floods);
 }
 
 #[test]
-fn commands_of_several_steps() {
-    bench::run(15, scenes::commands);
+fn multi_command_cases() {
+    bench::run(15, scenarios::commands);
 }
 
 #[test]
-fn connections_cut_off() {
-    bench::run(16, cut::connections);
+fn disconnects_within_a_pdu() {
+    bench::run(16, disconnects::connections);
 }
 
 #[test]
 fn slow_hosts() {
-    bench::run(17, scenes::slow);
+    bench::run(17, scenarios::slow);
 }
 
 #[test]
-fn crowds_that_send_no_data() {
-    bench::run(19, |arena| crowds::crowds(arena, Greed::Writes { unasked: false }));
+fn exhaustion_by_writes_without_solicited_data() {
+    bench::run(19, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: false }));
 }
 
 #[test]
-fn crowds_that_send_no_data_unasked() {
-    bench::run(20, |arena| crowds::crowds(arena, Greed::Writes { unasked: true }));
+fn exhaustion_by_writes_without_unsolicited_data() {
+    bench::run(20, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: true }));
 }
 
 #[test]
-fn crowds_whose_first_write_has_no_data() {
-    bench::run(21, |arena| crowds::crowds(arena, Greed::Behind));
+fn exhaustion_by_writes_behind_a_stalled_ordered_write() {
+    bench::run(21, |fixture| exhaustion::run(fixture, Attack::BehindOrdered));
 }
 
 #[test]
-fn crowds_that_take_no_data() {
-    bench::run(22, |arena| crowds::crowds(arena, Greed::Reads));
+fn exhaustion_by_unread_reads() {
+    bench::run(22, |fixture| exhaustion::run(fixture, Attack::Reads));
 }
 
 #[test]
-fn crowds_that_discover() {
-    bench::run(24, |arena| async move {
-        arena.case("discovery under many names", crowds::discoverers(&arena)).await
+fn exhaustion_by_discovery_sessions() {
+    bench::run(24, |fixture| async move {
+        fixture.case("discovery under many names", exhaustion::discovery_flood(&fixture)).await
     });
 }
 
 #[test]
-fn crowds_that_mean_well() {
-    bench::run(23, crowds::busy);
+fn many_well_behaved_sessions() {
+    bench::run(23, exhaustion::busy);
 }

@@ -13,9 +13,9 @@ use crate::rows::{R2T_BYTES, Row, row};
 
 const SESSIONS: &[Given] = &[Discovery, Full, R2t];
 /// The number of bytes that the first R2T requests.
-const ASKED: usize = R2T_BYTES as usize / 2;
+const SOLICITED_BYTES: usize = R2T_BYTES as usize / 2;
 /// UNEXPECTED UNSOLICITED DATA
-const UNASKED: Expect = K(0xB, 0xC, 0xC);
+const UNSOLICITED: Expect = K(0xB, 0xC, 0xC);
 /// DATA PHASE ERROR
 const SEQUENCE: Expect = K(0xB, 0x4B, 0);
 
@@ -107,24 +107,24 @@ pub fn data() -> Vec<Row> {
     let ee = |len: usize| vec![0xEE; len];
     let mut rows = vec![
         row("I13a data for an unknown task", &[Full, R2t], &[Ignored], move |c| {
-            requests::data_out(&Ctx { write: 99, ..c.clone() }, 0, 0, &ee(ASKED), true)
+            requests::data_out(&Ctx { write: 99, ..c.clone() }, 0, 0, &ee(SOLICITED_BYTES), true)
         }),
         row("I13a unsolicited data for an unknown task", &[Full, R2t], &[Ignored], move |c| {
-            requests::data_out(&Ctx { write: 99, ttt: NO_TAG, ..c.clone() }, 0, 0, &ee(ASKED), true)
+            requests::data_out(&Ctx { write: 99, ttt: NO_TAG, ..c.clone() }, 0, 0, &ee(SOLICITED_BYTES), true)
         }),
-        row("I13a data after F", &[R2t], &[SEQUENCE, UNASKED], move |c| {
-            let first = requests::data_out(c, 0, 0, &ee(ASKED), true);
-            [first, requests::data_out(c, 1, ASKED as u32, &ee(ASKED), true)].concat()
+        row("I13a data after F", &[R2t], &[SEQUENCE, UNSOLICITED], move |c| {
+            let first = requests::data_out(c, 0, 0, &ee(SOLICITED_BYTES), true);
+            [first, requests::data_out(c, 1, SOLICITED_BYTES as u32, &ee(SOLICITED_BYTES), true)].concat()
         }),
         row("I13b data for a read", &[Full], &[Good], move |c| {
             let data = own_data(c, &ee(512));
             [requests::read(c, 1), data.clone(), data].concat()
         }),
-        row("I13c unsolicited data with InitialR2T=Yes", &[Full], &[UNASKED], move |c| {
+        row("I13c unsolicited data with InitialR2T=Yes", &[Full], &[UNSOLICITED], move |c| {
             [requests::write(c, 8, &[]), own_data(c, &ee(4096))].concat()
         })
         .keys("InitialR2T=Yes"),
-        row("I13c unsolicited data beyond FirstBurstLength", &[Full], &[SEQUENCE, UNASKED], move |c| {
+        row("I13c unsolicited data beyond FirstBurstLength", &[Full], &[SEQUENCE, UNSOLICITED], move |c| {
             let mut header = requests::write_header(c, 16);
             header.flags &= !FINAL;
             let command = bytes::pdu(c.digests, &header, &[]);
@@ -133,19 +133,19 @@ pub fn data() -> Vec<Row> {
         .keys("InitialR2T=No FirstBurstLength=1024"),
     ];
     for (what, tag, offset, len, last) in [
-        ("for another transfer tag", 0x10, 0, ASKED, true),
+        ("for another transfer tag", 0x10, 0, SOLICITED_BYTES, true),
         ("at a later offset", 0, 512, 512, true),
         ("whose end wraps", 0, u32::MAX - 511, 1024, true),
-        ("beyond the R2T", 0, 0, ASKED + 4, true),
+        ("beyond the R2T", 0, 0, SOLICITED_BYTES + 4, true),
         ("that ends early", 0, 0, 512, true),
     ] {
-        rows.push(row(format!("I13a data {what}"), &[R2t], &[SEQUENCE, UNASKED], move |c| {
+        rows.push(row(format!("I13a data {what}"), &[R2t], &[SEQUENCE, UNSOLICITED], move |c| {
             requests::data_out(&Ctx { ttt: c.ttt ^ tag, ..c.clone() }, 0, offset, &ee(len), last)
         }));
     }
     for numbers in [[0, 0], [27, 28], [u32::MAX, 0], [1, 0]] {
         rows.push(row(format!("I14 DataSN {numbers:?}"), &[R2t], &[SEQUENCE], move |c| {
-            let half = ASKED / 2;
+            let half = SOLICITED_BYTES / 2;
             let first = requests::data_out(c, numbers[0], 0, &ee(half), false);
             [first, requests::data_out(c, numbers[1], half as u32, &ee(half), true)].concat()
         }));
@@ -240,7 +240,7 @@ pub fn digests() -> Vec<Row> {
     };
     rows.push(row("I19b a text with a byte wrong", SESSIONS, &[Rc(2)], text).with(|d| d.data));
     let data = |c: &Ctx| {
-        let pdu = requests::data_out(c, 0, 0, &[0xEE; ASKED], true);
+        let pdu = requests::data_out(c, 0, 0, &[0xEE; SOLICITED_BYTES], true);
         let at = pdu.len() - 9;
         flip(pdu, at)
     };

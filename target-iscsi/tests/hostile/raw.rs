@@ -19,11 +19,11 @@ use crate::bytes::{self, Digests, Received};
 use crate::requests::{self, Ctx};
 
 /// The target's maximum response latency, which no other host's behaviour may cause it to exceed.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of waiting for a PDU.
 #[derive(Clone, Debug)]
-pub enum Heard {
+pub enum Incoming {
     /// A complete PDU.
     Pdu(Received),
     /// The target closed the connection, or reset it.
@@ -125,9 +125,9 @@ impl Raw {
     pub async fn login(&mut self, flags: u8, keys: &str) -> Result<(u16, String), String> {
         self.send(&requests::login(&self.ctx, flags, &bytes::text(keys))).await?;
         // An authentication failure is delayed.
-        let received = self.expect(PATIENCE * 2).await?;
+        let received = self.expect(RESPONSE_TIMEOUT * 2).await?;
         if received.bhs.kind() != opcode::LOGIN_RESPONSE {
-            return Err(said(&received));
+            return Err(describe(&received));
         }
         let response: LoginResponse = received.header();
         self.tsih = response.tsih.get();
@@ -148,12 +148,12 @@ impl Raw {
     ///
     /// # Errors
     /// Fails if the PDU is malformed or has a wrong digest or padding.
-    pub async fn hear(&mut self, wait: Duration) -> Result<Heard, String> {
+    pub async fn receive(&mut self, wait: Duration) -> Result<Incoming, String> {
         let mut timer = pin!(self.env.sleep_until(self.env.now().plus(wait)));
         loop {
             while let Some(received) = bytes::take(self.ctx.digests, &mut self.unread)? {
                 if received.bhs.kind() != opcode::NOP_IN || received.bhs.itt.get() != NO_TAG {
-                    return Ok(Heard::Pdu(received));
+                    return Ok(Incoming::Pdu(received));
                 }
             }
             let mut chunk = [0; 4096];
@@ -164,29 +164,31 @@ impl Raw {
             .await;
             match got {
                 Some(Ok(len @ 1..)) => self.unread.extend(&chunk[..len]),
-                Some(_) => return Ok(Heard::Closed),
-                None => return Ok(Heard::Nothing),
+                Some(_) => return Ok(Incoming::Closed),
+                None => return Ok(Incoming::Nothing),
             }
         }
     }
 
     /// Waits for a PDU and fails if none arrives.
     pub async fn expect(&mut self, wait: Duration) -> Result<Received, String> {
-        match self.hear(wait).await? {
-            Heard::Pdu(received) => Ok(received),
+        match self.receive(wait).await? {
+            Incoming::Pdu(received) => Ok(received),
             other => Err(format!("no PDU: {other:?}")),
         }
     }
 
     /// Waits until the target closes the connection, and returns the PDUs received before that.
     pub async fn expect_close(&mut self, wait: Duration) -> Result<Vec<Received>, String> {
-        let mut said = Vec::new();
+        let mut responses = Vec::new();
         let until = self.env.now().plus(wait);
         loop {
-            match self.hear(until.since(self.env.now())).await? {
-                Heard::Pdu(received) => said.push(received),
-                Heard::Closed => return Ok(said),
-                Heard::Nothing => return Err(format!("still open after {wait:?}; received {responses:?}")),
+            match self.receive(until.since(self.env.now())).await? {
+                Incoming::Pdu(received) => responses.push(received),
+                Incoming::Closed => return Ok(responses),
+                Incoming::Nothing => {
+                    return Err(format!("still open after {wait:?}; received {responses:?}"));
+                }
             }
         }
     }
@@ -212,7 +214,7 @@ impl Raw {
     pub async fn finish(&mut self, tag: u32, data: &[u8]) -> Result<Done, String> {
         let mut got = Vec::new();
         loop {
-            let received = self.expect(PATIENCE).await?;
+            let received = self.expect(RESPONSE_TIMEOUT).await?;
             let concerned = received.bhs.itt.get() == tag;
             match received.bhs.kind() {
                 opcode::R2T if concerned => {
@@ -241,7 +243,7 @@ impl Raw {
                     return Ok(Done { status: header.status, sense, residual, data: got });
                 }
                 opcode::R2T | opcode::DATA_IN | opcode::SCSI_RESPONSE => {}
-                _ => return Err(format!("unexpected: {}", said(&received))),
+                _ => return Err(format!("unexpected: {}", describe(&received))),
             }
         }
     }
@@ -260,7 +262,7 @@ impl Raw {
 }
 
 /// Describes a PDU for error messages.
-pub fn said(received: &Received) -> String {
+pub fn describe(received: &Received) -> String {
     let bhs = &received.bhs;
     match bhs.kind() {
         opcode::REJECT => format!("Reject, reason {:02X}h", bhs.specific[0]),

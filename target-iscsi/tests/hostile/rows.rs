@@ -7,9 +7,9 @@ use ashlar_iscsi::wire::response::{DataIn, LoginResponse, NopIn, R2t};
 use ashlar_iscsi::wire::{BHS_BYTES, NO_TAG, opcode, text};
 use zerocopy::IntoBytes;
 
-use crate::bench::{Arena, CULPRIT, GUARDED, TARGET, limits};
+use crate::bench::{ATTACKER, Fixture, GUARDED, TARGET, limits};
 use crate::bytes::{self, Digests, Received};
-use crate::raw::{Heard, PATIENCE, Raw, said, sense};
+use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe, sense};
 use crate::requests::{self, Ctx};
 
 /// The state of the connection before a row's bytes are sent.
@@ -119,13 +119,13 @@ enum After {
     Silence,
     Fin,
     /// Sends a valid request immediately, which must not be served.
-    SoundRequest,
+    ValidRequest,
     /// Resets the connection immediately, without reading the reaction.
     Reset,
 }
 
 /// The task tag of the valid follow-up request.
-const SOUND: u32 = 0x7777;
+const VALID_TAG: u32 = 0x7777;
 /// Bytes of the write of [`Given::R2t`].
 pub const R2T_BYTES: u32 = 16 << 10;
 
@@ -136,19 +136,20 @@ pub fn rounds() -> usize {
 
 /// Runs each row in each of its states, with all its digest combinations, both in one segment and byte by
 /// byte. The follow-up action rotates between runs.
-pub async fn run(arena: Arena, rows: Vec<Row>) -> Result<(), String> {
+pub async fn run(fixture: Fixture, rows: Vec<Row>) -> Result<(), String> {
     let mut turn = 0;
     for (row, _) in rows.iter().flat_map(|row| (0..rounds()).map(move |round| (row, round))) {
         for &given in row.given {
             for &digests in given.digests().iter().filter(|of| (row.with)(**of)) {
                 for bytewise in [false, true] {
-                    let after = [After::Silence, After::Fin, After::SoundRequest][turn % 3];
+                    let after = [After::Silence, After::Fin, After::ValidRequest][turn % 3];
                     turn += 1;
-                    let way = Way { given, digests, bytewise, after };
-                    arena.case(&format!("{} {way:?}", row.id), one(&arena, row, way)).await?;
+                    let variant = Variant { given, digests, bytewise, after };
+                    fixture.case(&format!("{} {variant:?}", row.id), one(&fixture, row, variant)).await?;
                 }
-                let way = Way { given, digests, bytewise: turn.is_multiple_of(2), after: After::Reset };
-                arena.case(&format!("{} {way:?}", row.id), one(&arena, row, way)).await?;
+                let variant =
+                    Variant { given, digests, bytewise: turn.is_multiple_of(2), after: After::Reset };
+                fixture.case(&format!("{} {variant:?}", row.id), one(&fixture, row, variant)).await?;
             }
         }
     }
@@ -157,7 +158,7 @@ pub async fn run(arena: Arena, rows: Vec<Row>) -> Result<(), String> {
 
 /// One variant of running a row.
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct Variant {
     given: Given,
     digests: Digests,
     bytewise: bool,
@@ -165,12 +166,12 @@ struct Way {
 }
 
 /// Sends a row's bytes and checks the reaction.
-async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
-    let Way { given, digests, bytewise, after } = way;
-    let mut raw = prepare(arena, given, digests, row.keys).await?;
+async fn one(fixture: &Fixture, row: &Row, variant: Variant) -> Result<(), String> {
+    let Variant { given, digests, bytewise, after } = variant;
+    let mut raw = prepare(fixture, given, digests, row.keys).await?;
     let mut payload = (row.bytes)(&raw.ctx);
-    if row.is_fatal() && after == After::SoundRequest {
-        payload.extend(sound(given, &raw.ctx));
+    if row.is_fatal() && after == After::ValidRequest {
+        payload.extend(valid_request(given, &raw.ctx));
     }
     raw.bytewise = bytewise;
     // The target may close before it has read all of it.
@@ -178,7 +179,7 @@ async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
     raw.bytewise = false;
     if after == After::Reset {
         raw.stream.reset();
-        return raw.expect_close(PATIENCE).await.map(drop);
+        return raw.expect_close(RESPONSE_TIMEOUT).await.map(drop);
     }
     if row.is_fatal() && after == After::Fin {
         raw.stream.finish_sending();
@@ -190,19 +191,19 @@ async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
 }
 
 /// Opens a connection and brings it into state `given`.
-pub async fn prepare(arena: &Arena, given: Given, digests: Digests, keys: &str) -> Result<Raw, String> {
-    let Arena { env, address, .. } = arena;
+pub async fn prepare(fixture: &Fixture, given: Given, digests: Digests, keys: &str) -> Result<Raw, String> {
+    let Fixture { env, address, .. } = fixture;
     let mut raw = match given {
         Given::Tcp | Given::Login | Given::Challenged => Raw::dial(env, *address).await?,
         Given::Discovery => {
             let mut raw = Raw::dial(env, *address).await?;
-            raw.enter(digests, &format!("InitiatorName={CULPRIT} SessionType=Discovery")).await?;
+            raw.enter(digests, &format!("InitiatorName={ATTACKER} SessionType=Discovery")).await?;
             raw
         }
-        Given::Full => Raw::log_in(env, *address, (CULPRIT, 1), digests, keys).await?,
+        Given::Full => Raw::log_in(env, *address, (ATTACKER, 1), digests, keys).await?,
         Given::R2t => {
             let keys = format!("MaxBurstLength={} {keys}", R2T_BYTES / 2);
-            Raw::log_in(env, *address, (CULPRIT, 1), digests, &keys).await?
+            Raw::log_in(env, *address, (ATTACKER, 1), digests, &keys).await?
         }
     };
     match given {
@@ -217,9 +218,9 @@ pub async fn prepare(arena: &Arena, given: Given, digests: Digests, keys: &str) 
             let ctx = Ctx { tag: raw.ctx.write, ..raw.ctx.clone() };
             raw.send(&requests::write(&ctx, R2T_BYTES / 512, &[])).await?;
             raw.ctx.cmd_sn += 1;
-            let r2t = raw.expect(PATIENCE).await?;
+            let r2t = raw.expect(RESPONSE_TIMEOUT).await?;
             if r2t.bhs.kind() != opcode::R2T {
-                return Err(said(&r2t));
+                return Err(describe(&r2t));
             }
             raw.ctx.ttt = r2t.header::<R2t>().ttt.get();
         }
@@ -230,7 +231,7 @@ pub async fn prepare(arena: &Arena, given: Given, digests: Digests, keys: &str) 
 
 /// Returns the login keys that name the attacker and `target`.
 pub fn names(target: &str) -> String {
-    format!("InitiatorName={CULPRIT} TargetName={target}")
+    format!("InitiatorName={ATTACKER} TargetName={target}")
 }
 
 /// Requests CHAP with SHA-256 and returns the identifier and the challenge.
@@ -243,8 +244,8 @@ pub async fn challenge(raw: &mut Raw) -> Result<(u8, Vec<u8>), String> {
 }
 
 /// Encodes a request that is valid in state `given`.
-fn sound(given: Given, ctx: &Ctx) -> Vec<u8> {
-    let ctx = Ctx { tag: SOUND, ..ctx.clone() };
+fn valid_request(given: Given, ctx: &Ctx) -> Vec<u8> {
+    let ctx = Ctx { tag: VALID_TAG, ..ctx.clone() };
     match given {
         Given::Tcp | Given::Login | Given::Challenged => {
             requests::login(&ctx, 0x87, &bytes::text(&names(TARGET)))
@@ -272,15 +273,15 @@ enum Left {
 /// Waits for a reaction and checks it.
 async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, String> {
     let expected = |got: String| format!("{got}, not {:?}", row.expect);
-    let wait = if row.is_fatal() { Duration::from_secs(30) } else { PATIENCE };
+    let wait = if row.is_fatal() { Duration::from_secs(30) } else { RESPONSE_TIMEOUT };
     loop {
-        let received = match raw.hear(wait).await? {
-            Heard::Pdu(received) => received,
-            Heard::Closed if row.expect.contains(&Expect::Closed) => return Ok(Left::Nothing),
-            Heard::Nothing if row.expect.contains(&Expect::Ignored) => return Ok(Left::All),
+        let received = match raw.receive(wait).await? {
+            Incoming::Pdu(received) => received,
+            Incoming::Closed if row.expect.contains(&Expect::Closed) => return Ok(Left::Nothing),
+            Incoming::Nothing if row.expect.contains(&Expect::Ignored) => return Ok(Left::All),
             other => return Err(expected(format!("{other:?}"))),
         };
-        if received.bhs.itt.get() == SOUND && !is_refused_login(&received) {
+        if received.bhs.itt.get() == VALID_TAG && !is_refused_login(&received) {
             return Err("a request is served after a fatal error".into());
         }
         if received.bhs.kind() == opcode::REJECT
@@ -288,9 +289,9 @@ async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, Stri
         {
             return Err("the Reject carries a header that was not sent".into());
         }
-        let Some(done) = meaning(&received, &raw.ctx, row) else { continue };
+        let Some(done) = classify(&received, &raw.ctx, row) else { continue };
         if !row.expect.contains(&done) {
-            return Err(expected(said(&received)));
+            return Err(expected(describe(&received)));
         }
         if !done.is_fatal() {
             let ended = received.bhs.itt.get() == raw.ctx.write;
@@ -311,7 +312,7 @@ fn is_refused_login(received: &Received) -> bool {
 
 /// Classifies a PDU as a reaction to the case's request or the write. Returns `None` for intermediate PDUs
 /// and for responses to earlier, valid requests.
-fn meaning(received: &Received, ctx: &Ctx, row: &Row) -> Option<Expect> {
+fn classify(received: &Received, ctx: &Ctx, row: &Row) -> Option<Expect> {
     let bhs = &received.bhs;
     let of_request = [ctx.tag, ctx.write].contains(&bhs.itt.get());
     match bhs.kind() {
@@ -341,10 +342,10 @@ fn meaning(received: &Received, ctx: &Ctx, row: &Row) -> Option<Expect> {
 /// open.
 async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), String> {
     if given == Given::Discovery {
-        raw.send(&sound(given, &raw.ctx)).await?;
-        let answer = raw.expect(PATIENCE).await?;
-        let told = answer.bhs.itt.get() == SOUND && answer.text().contains(TARGET);
-        return if told { Ok(()) } else { Err(format!("no discovery afterwards: {}", said(&answer))) };
+        raw.send(&valid_request(given, &raw.ctx)).await?;
+        let answer = raw.expect(RESPONSE_TIMEOUT).await?;
+        let listed = answer.bhs.itt.get() == VALID_TAG && answer.text().contains(TARGET);
+        return if listed { Ok(()) } else { Err(format!("no discovery afterwards: {}", describe(&answer))) };
     }
     if given == Given::R2t && left == Left::All {
         // Complete the write in flight. It writes zeros over zeros, so the medium is unchanged.
@@ -352,11 +353,11 @@ async fn still_works(raw: &mut Raw, given: Given, left: Left) -> Result<(), Stri
         raw.send(&requests::data_out(&raw.ctx, 0, 0, &half, true)).await?;
         raw.finish(raw.ctx.write, &[0; R2T_BYTES as usize]).await?.ok()?;
     }
-    let ping = requests::ping(&Ctx { tag: SOUND, ..raw.ctx.clone() });
+    let ping = requests::ping(&Ctx { tag: VALID_TAG, ..raw.ctx.clone() });
     raw.send(&bytes::pdu(raw.ctx.digests, &ping, &[])).await?;
-    let pong = raw.expect(PATIENCE).await?;
-    if pong.bhs.itt.get() != SOUND || pong.bhs.kind() != opcode::NOP_IN {
-        return Err(format!("no response to a ping afterwards: {}", said(&pong)));
+    let pong = raw.expect(RESPONSE_TIMEOUT).await?;
+    if pong.bhs.itt.get() != VALID_TAG || pong.bhs.kind() != opcode::NOP_IN {
+        return Err(format!("no response to a ping afterwards: {}", describe(&pong)));
     }
     let numbers = pong.header::<NopIn>().numbers;
     let window = numbers.max_cmd_sn.get().wrapping_sub(numbers.exp_cmd_sn.get()).wrapping_add(1);

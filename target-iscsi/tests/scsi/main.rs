@@ -2,9 +2,9 @@
 
 mod attentions;
 mod blocks;
+mod fixture;
 mod model;
 mod modes;
 mod properties;
+mod provisioning;
 mod reports;
-mod same;
-mod world;

@@ -4,7 +4,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_iscsi::scsi::Status;
 use proptest::prelude::*;
 
-use crate::world::{World, cdb_16, info};
+use crate::fixture::{Fixture, cdb_16, info};
 
 const BLOCKS: u64 = 64;
 
@@ -89,7 +89,7 @@ impl Model {
     }
 }
 
-fn perform(world: &World, size: usize, act: &Act) -> (Ending, Vec<u8>) {
+fn perform(fixture: &Fixture, size: usize, act: &Act) -> (Ending, Vec<u8>) {
     let fill = |blocks: u32, byte: u8| vec![byte; blocks as usize * size];
     let (cdb, out) = match *act {
         Act::Read(lba, blocks) => (cdb_16(0x88, lba, blocks).to_vec(), vec![]),
@@ -118,7 +118,7 @@ fn perform(world: &World, size: usize, act: &Act) -> (Ending, Vec<u8>) {
             (vec![0x42, 0, 0, 0, 0, 0, 0, high, low, 0], list)
         }
     };
-    let completion = world.run(&cdb, &out);
+    let completion = fixture.run(&cdb, &out);
     let ending = if completion.status == Status::Good { 0 } else { completion.sense.as_ref().unwrap()[2] };
     (ending, completion.data.gather().to_vec())
 }
@@ -127,19 +127,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_unit_is_what_the_commands_made_it(acts in proptest::collection::vec(acts(), 1..40), large in any::<bool>()) {
+    fn the_unit_matches_the_model(acts in proptest::collection::vec(acts(), 1..40), large in any::<bool>()) {
         let size = if large { BlockSize::B4096 } else { BlockSize::B512 };
-        let world = World::new(info(size, BLOCKS));
-        let mut model = Model { bytes: world.memory.bytes(), size: size.bytes() as usize };
+        let fixture = Fixture::new(info(size, BLOCKS));
+        let mut model = Model { bytes: fixture.memory.bytes(), size: size.bytes() as usize };
         for act in &acts {
             let want = model.apply(act);
-            let (ending, data) = perform(&world, model.size, act);
+            let (ending, data) = perform(&fixture, model.size, act);
             prop_assert_eq!(ending, want, "{:?}", act);
             if let (Act::Read(lba, blocks), 0) = (act, ending) {
                 let range = model.range(*lba, (*blocks).into()).unwrap();
                 prop_assert_eq!(&data[..], &model.bytes[range]);
             }
-            prop_assert!(world.memory.bytes() == model.bytes, "{:?}", act);
+            prop_assert!(fixture.memory.bytes() == model.bytes, "{:?}", act);
         }
     }
 }

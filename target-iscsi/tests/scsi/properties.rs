@@ -8,7 +8,7 @@ use ashlar_iscsi::scsi::{Attribute, Cdb, Request, Status, lun};
 use ashlar_volume::check::check;
 use proptest::prelude::*;
 
-use crate::world::{World, info};
+use crate::fixture::{Fixture, info};
 
 /// Generates arbitrary CDBs, mostly with a supported operation code and an LBA near either extreme.
 fn cdbs() -> impl Strategy<Value = Vec<u8>> {
@@ -44,8 +44,8 @@ proptest! {
         descriptor in any::<bool>(),
         attribute in prop_oneof![9 => Just(Attribute::Simple), 1 => Just(Attribute::Aca)],
     ) {
-        let world = World::new(info(if descriptor { BlockSize::B4096 } else { BlockSize::B512 }, 200));
-        let volume = world.memory.clone();
+        let fixture = Fixture::new(info(if descriptor { BlockSize::B4096 } else { BlockSize::B512 }, 200));
+        let volume = fixture.memory.clone();
         let request = Request {
             lun,
             cdb: Cdb::new(&cdb),
@@ -54,9 +54,9 @@ proptest! {
             out_bytes: out.len() as u32,
             in_bytes: u32::MAX,
         };
-        let wanted = world.units.wanted_bytes(&request);
+        let wanted = fixture.units.wanted_bytes(&request);
         prop_assert!(u64::from(wanted) <= TRANSFER_BYTES_MAX);
-        let completion = world.give(&world.nexus, &request, &out);
+        let completion = fixture.submit(&fixture.nexus, &request, &out);
         prop_assert_eq!(completion.status == Status::CheckCondition, completion.sense.is_some());
         prop_assert!(completion.status == Status::Good || completion.data.is_empty());
         for operation in volume.seen() {
@@ -68,14 +68,14 @@ proptest! {
     }
 
     #[test]
-    fn what_reads_never_writes(mut cdb in cdbs(), opcode in proptest::sample::select(READS)) {
-        let world = World::new(info(BlockSize::B512, 200));
+    fn read_commands_never_write(mut cdb in cdbs(), opcode in proptest::sample::select(READS)) {
+        let fixture = Fixture::new(info(BlockSize::B512, 200));
         cdb[0] = opcode;
-        world.run(&cdb, &[0xA5; 1024]);
+        fixture.run(&cdb, &[0xA5; 1024]);
         let changes = |operation: &Operation| !matches!(
             operation,
             Operation::Read { .. } | Operation::Compare { .. } | Operation::Verify { .. } | Operation::Allocation { .. }
         );
-        prop_assert!(!world.memory.seen().iter().any(changes));
+        prop_assert!(!fixture.memory.seen().iter().any(changes));
     }
 }

@@ -30,19 +30,19 @@ use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, DiskFaults, DiskGeometry, NodeId, Profile, Sim, SimEnv};
 use ashlar_volume::qos::{self, Account, Rates, Scale};
 
-use node::{Life, PORT, Service, TARGET, VOLUME};
+use node::{Instance, PORT, Service, TARGET, VOLUME};
 use raw::Raw;
 
 /// The environment of a test.
-struct Arena {
+struct Fixture {
     env: SimEnv,
     control: Control,
     service: Service,
-    life: Life,
+    instance: Instance,
     address: SocketAddr,
 }
 
-impl Arena {
+impl Fixture {
     async fn log_in(&self, name: &str, isid: u8) -> Raw {
         Raw::log_in(&self.env, self.address, name, isid).await
     }
@@ -56,11 +56,11 @@ impl Arena {
     }
 
     fn sessions(&self) -> usize {
-        self.life.servers[0].sessions().len()
+        self.instance.servers[0].sessions().len()
     }
 
     fn connections(&self) -> usize {
-        self.life.servers.iter().map(|server| server.connections()).sum()
+        self.instance.servers.iter().map(|server| server.connections()).sum()
     }
 
     fn buffers_held(&self) -> usize {
@@ -79,41 +79,41 @@ impl Arena {
         let account = Account::follow(rates, None, self.env.now());
         let limits = qos::Limits { volumes: [(VOLUME, account)].into(), ..qos::Limits::default() };
         let limits = Arc::new(limits);
-        self.life.throttles.iter().for_each(|throttle| throttle.set(Arc::clone(&limits)));
+        self.instance.throttles.iter().for_each(|throttle| throttle.set(Arc::clone(&limits)));
     }
 
     /// Removes the target's logical unit.
     async fn detach(&self) {
-        let mut targets = self.service.targets(&self.life);
+        let mut targets = self.service.targets(&self.instance);
         targets.targets.get_mut(TARGET).expect("the target").units.clear();
-        self.life.set_targets(&Arc::new(targets));
+        self.instance.set_targets(&Arc::new(targets));
         self.pause(1).await;
     }
 
     fn set_access(&self, access: Option<Access>) {
-        let mut targets: Targets = self.service.targets(&self.life);
+        let mut targets: Targets = self.service.targets(&self.instance);
         match access {
             Some(access) => targets.targets.get_mut(TARGET).expect("the target").access = access,
             None => targets.targets.clear(),
         }
-        self.life.set_targets(&Arc::new(targets));
+        self.instance.set_targets(&Arc::new(targets));
     }
 }
 
-fn run<F: Future<Output = ()> + 'static>(access: Access, test: impl FnOnce(Arena) -> F + 'static) {
+fn run<F: Future<Output = ()> + 'static>(access: Access, test: impl FnOnce(Fixture) -> F + 'static) {
     let sim = Sim::new(1, Profile::calm());
     let disk = sim.disk("disk", DiskGeometry::of_bytes(1 << 20));
     let node: NodeId = sim.node("node", 2);
     let limits = Limits { unauthenticated_per_address_max: 40, sessions_max: 8, ..Limits::default() };
     let service = Service { node, disk, block: BlockSize::B512, home: 1, limits, access };
     let host = sim.node("host", 1);
-    let life = service.start(&sim, 0);
+    let instance = service.start(&sim, 0);
     let control = sim.control();
     let ended = Rc::new(Cell::new(false));
     let seen = Rc::clone(&ended);
     sim.goal_on(host, 0, move |env| async move {
         let address = SocketAddr::new(node.ip(0), PORT);
-        test(Arena { env, control, service, life, address }).await;
+        test(Fixture { env, control, service, instance, address }).await;
         seen.set(true);
     });
     sim.run().expect("a test without faults");
@@ -139,24 +139,24 @@ async fn authenticate(raw: &mut Raw, tsih: u16, secret: &[u8]) -> u16 {
 
 #[test]
 fn i07_a_victims_session_without_its_secret() {
-    run(with_chap(), |arena| async move {
-        let mut victim = arena.connect().await;
+    run(with_chap(), |fixture| async move {
+        let mut victim = fixture.connect().await;
         assert_eq!(authenticate(&mut victim, 0, b"secret-of-host-a").await, 0);
         while victim.test_unit_ready().await != (0, 0) {}
-        let mut thief = arena.connect().await;
-        let before = arena.env.now();
+        let mut thief = fixture.connect().await;
+        let before = fixture.env.now();
         assert_eq!(authenticate(&mut thief, 0, b"secret-of-host-b").await, 0x0201);
         assert!(
-            arena.env.now().since(before) >= Duration::from_secs(1),
+            fixture.env.now().since(before) >= Duration::from_secs(1),
             "authentication failures are delayed"
         );
-        let mut thief = arena.connect().await;
+        let mut thief = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         assert_eq!(thief.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);
         assert_eq!(victim.test_unit_ready().await, (0, 0));
-        assert_eq!(arena.sessions(), 1);
+        assert_eq!(fixture.sessions(), 1);
         // 3 requests per CHAP attempt, 1 without CHAP, and 3 TEST UNIT READY; each has one response.
-        let counts = arena.life.servers.iter().map(|server| server.stats().snapshot());
+        let counts = fixture.instance.servers.iter().map(|server| server.stats().snapshot());
         let counts = counts
             .map(|counts| [counts.logins, counts.refused_logins, counts.received_pdus, counts.sent_pdus]);
         let sums = counts.reduce(|a, b| std::array::from_fn(|at| a[at] + b[at]));
@@ -165,53 +165,53 @@ fn i07_a_victims_session_without_its_secret() {
 }
 
 #[test]
-fn a_login_of_the_same_name_takes_the_sessions_place() {
-    run(Access::any_host(), |arena| async move {
-        let mut old = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.a", 2).await;
+fn a_login_with_the_same_name_reinstates_the_session() {
+    run(Access::any_host(), |fixture| async move {
+        let mut old = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.a", 2).await;
         let r2t = old.begin_write(5).await;
         old.data(&r2t, &[7; 256], false).await;
-        let mut new = arena.log_in("iqn.a", 1).await;
+        let mut new = fixture.log_in("iqn.a", 1).await;
         let message: Async = old.take(opcode::ASYNC).await.header();
         assert_eq!(message.event, 3);
         assert!(old.receive().await.is_none());
         assert_eq!(new.read().await, [0; 512], "the old session's write was aborted");
         assert_eq!(other.test_unit_ready().await, (0, 0), "another ISID is another session");
-        assert_eq!(arena.sessions(), 2);
-        arena.pause(10).await;
-        assert_eq!((arena.connections(), arena.buffers_held()), (2, 0));
+        assert_eq!(fixture.sessions(), 2);
+        fixture.pause(10).await;
+        assert_eq!((fixture.connections(), fixture.buffers_held()), (2, 0));
     });
 }
 
 #[test]
-fn a_connection_takes_the_place_of_one_that_hangs() {
-    run(with_chap(), |arena| async move {
-        let mut old = arena.connect().await;
+fn a_hung_connection_is_reinstated() {
+    run(with_chap(), |fixture| async move {
+        let mut old = fixture.connect().await;
         assert_eq!(authenticate(&mut old, 0, b"secret-of-host-a").await, 0);
         while old.test_unit_ready().await != (0, 0) {}
         let r2t = old.begin_write(5).await;
         // Reinstatement requires the secret.
-        let mut thief = arena.connect().await;
+        let mut thief = fixture.connect().await;
         assert_eq!(authenticate(&mut thief, 1, b"secret-of-host-b").await, 0x0201);
         old.data(&r2t, &[7; 256], false).await;
-        let mut new = arena.connect().await;
+        let mut new = fixture.connect().await;
         new.cmd_sn = old.cmd_sn;
         assert_eq!(authenticate(&mut new, 1, b"secret-of-host-a").await, 0);
         old.take(opcode::ASYNC).await;
         assert!(old.receive().await.is_none());
         while new.test_unit_ready().await != (0, 0) {}
         assert_eq!(new.read().await, [0; 512], "the old connection's write was aborted");
-        assert_eq!(arena.life.servers[0].sessions().iter().map(|of| of.tsih).collect::<Vec<_>>(), [1]);
+        assert_eq!(fixture.instance.servers[0].sessions().iter().map(|of| of.tsih).collect::<Vec<_>>(), [1]);
     });
 }
 
 #[test]
-fn i26_half_open_logins_and_more_connections_than_there_may_be() {
-    run(Access::any_host(), |arena| async move {
-        let mut witness = arena.log_in("iqn.a", 1).await;
+fn i26_half_open_logins_and_connection_limits() {
+    run(Access::any_host(), |fixture| async move {
+        let mut witness = fixture.log_in("iqn.a", 1).await;
         let mut open = Vec::new();
         for n in 0..1000 {
-            let mut raw = arena.connect().await;
+            let mut raw = fixture.connect().await;
             if n % 2 == 0 {
                 raw.send(&[0x43_u8; 20], &[]).await;
             }
@@ -220,35 +220,35 @@ fn i26_half_open_logins_and_more_connections_than_there_may_be() {
                 assert_eq!(witness.test_unit_ready().await, (0, 0));
             }
         }
-        arena.pause(1).await;
-        assert!(arena.connections() <= 41, "no more than the limit: {}", arena.connections());
-        arena.pause(21).await;
-        assert_eq!(arena.connections(), 1, "the login timeout closed the others");
+        fixture.pause(1).await;
+        assert!(fixture.connections() <= 41, "no more than the limit: {}", fixture.connections());
+        fixture.pause(21).await;
+        assert_eq!(fixture.connections(), 1, "the login timeout closed the others");
         assert_eq!(witness.test_unit_ready().await, (0, 0));
         // A second connection for an existing session, and one for an unknown session.
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         for (tsih, expected) in [(1, 0x0206), (77, 0x020A)] {
-            let mut more = arena.connect().await;
+            let mut more = fixture.connect().await;
             (more.isid[5], more.cid) = (1, 2);
             assert_eq!(more.login(0x87, tsih, &keys).await.expect("a response").0, expected);
         }
         assert_eq!(witness.test_unit_ready().await, (0, 0));
         let mut all = Vec::new();
         for isid in 2..=8 {
-            all.push(arena.log_in("iqn.b", isid).await);
+            all.push(fixture.log_in("iqn.b", isid).await);
         }
-        let mut more = arena.connect().await;
+        let mut more = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.c TargetName={TARGET}");
         assert_eq!(more.login(0x87, 0, &keys).await.expect("a response").0, 0x0302);
     });
 }
 
 #[test]
-fn i17d_a_reset_ends_what_others_have_begun() {
+fn i17d_a_reset_aborts_commands_of_other_sessions() {
     for (which, asc) in [(function::LOGICAL_UNIT_RESET, 0x2903), (function::TARGET_WARM_RESET, 0x2900)] {
-        run(Access::any_host(), move |arena| async move {
-            let mut one = arena.log_in("iqn.a", 1).await;
-            let mut other = arena.log_in("iqn.b", 1).await;
+        run(Access::any_host(), move |fixture| async move {
+            let mut one = fixture.log_in("iqn.a", 1).await;
+            let mut other = fixture.log_in("iqn.b", 1).await;
             let r2t = other.begin_write(5).await;
             let own = one.begin_write(6).await;
             assert_eq!(one.manage(which).await, 0);
@@ -260,23 +260,23 @@ fn i17d_a_reset_ends_what_others_have_begun() {
             }
             assert_eq!(one.read().await, [0; 512]);
             assert_eq!(other.read().await, [0; 512]);
-            assert_eq!(arena.buffers_held(), 0);
+            assert_eq!(fixture.buffers_held(), 0);
         });
     }
 }
 
 #[test]
-fn a_reset_ends_what_came_by_another_target() {
+fn a_reset_aborts_commands_sent_through_another_target() {
     for which in [function::LOGICAL_UNIT_RESET, function::CLEAR_TASK_SET, function::TARGET_WARM_RESET] {
-        run(Access::any_host(), move |arena| async move {
-            let mut targets = arena.service.targets(&arena.life);
+        run(Access::any_host(), move |fixture| async move {
+            let mut targets = fixture.service.targets(&fixture.instance);
             let mut second = targets.targets[TARGET].clone();
             let unit = second.units.remove(&1).expect("the unit");
             (second.name, second.units) = ("iqn.second".into(), [(5, unit)].into());
             targets.targets.insert("iqn.second".into(), second);
-            arena.life.set_targets(&Arc::new(targets));
-            let mut one = arena.log_in("iqn.a", 1).await;
-            let mut other = arena.connect().await;
+            fixture.instance.set_targets(&Arc::new(targets));
+            let mut one = fixture.log_in("iqn.a", 1).await;
+            let mut other = fixture.connect().await;
             other.lun = 5 << 48;
             let keys = "InitiatorName=iqn.b TargetName=iqn.second InitialR2T=Yes";
             assert_eq!(other.login(0x87, 0, keys).await.expect("a response").0, 0);
@@ -294,17 +294,17 @@ fn a_reset_ends_what_came_by_another_target() {
 }
 
 #[test]
-fn a_reset_does_not_wait_for_one_that_takes_nothing() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut slow = arena.log_in("iqn.b", 1).await;
+fn a_reset_does_not_wait_for_an_initiator_that_never_reads() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut slow = fixture.log_in("iqn.b", 1).await;
         for tag in 10..60 {
             slow.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 8, 0, 0], 1 << 20).await;
         }
-        arena.pause(1).await;
-        let before = arena.env.now();
+        fixture.pause(1).await;
+        let before = fixture.env.now();
         assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 0);
-        assert!(arena.env.now().since(before) < Duration::from_secs(1));
+        assert!(fixture.env.now().since(before) < Duration::from_secs(1));
         // Reads that had started complete in full; the others are aborted.
         let (mut read, mut aborted) = (0, 0);
         while read + aborted < 50 {
@@ -322,17 +322,17 @@ fn a_reset_does_not_wait_for_one_that_takes_nothing() {
 }
 
 #[test]
-fn a_reset_is_answered_when_the_others_operation_has_ended() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.b", 1).await;
-        arena.slow_down(Duration::from_millis(50));
+fn a_reset_completes_after_operations_of_other_sessions() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
+        fixture.slow_down(Duration::from_millis(50));
         for delay_ms in 1..20 {
             other.command(10, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
-            sleep(&arena.env, Duration::from_millis(delay_ms)).await;
-            let before = arena.env.now();
+            sleep(&fixture.env, Duration::from_millis(delay_ms)).await;
+            let before = fixture.env.now();
             assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 0);
-            assert!(arena.env.now().since(before) < Duration::from_secs(1), "after {delay_ms} ms");
+            assert!(fixture.env.now().since(before) < Duration::from_secs(1), "after {delay_ms} ms");
             other.take(opcode::DATA_IN).await;
             for nexus in [&mut one, &mut other] {
                 while nexus.test_unit_ready().await != (0, 0) {}
@@ -342,21 +342,21 @@ fn a_reset_is_answered_when_the_others_operation_has_ended() {
 }
 
 #[test]
-fn an_aborted_command_does_not_wait_for_a_limit() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.b", 1).await;
+fn an_abort_does_not_wait_for_the_throttle() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
         // One operation a second.
-        arena.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
+        fixture.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
         one.read().await;
         let read = [0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0];
         for tag in 10..14 {
             one.command(tag, ScsiCommand::READ, &read, 512).await;
             other.command(tag, ScsiCommand::READ, &read, 512).await;
         }
-        let before = arena.env.now();
+        let before = fixture.env.now();
         assert_eq!(one.manage_task(function::ABORT_TASK, 11).await, 0);
-        assert!(arena.env.now().since(before) < Duration::from_millis(100));
+        assert!(fixture.env.now().since(before) < Duration::from_millis(100));
         // All reads except the aborted one complete.
         for tag in [10, 12, 13] {
             assert_eq!(one.take(opcode::DATA_IN).await.bhs.itt.get(), tag);
@@ -371,24 +371,24 @@ fn an_aborted_command_does_not_wait_for_a_limit() {
 /// A write is throttled for 7 s. If its initiator has been silent meanwhile, it may have retried the write on
 /// another path and then overwritten the same block, so the stale write must not start.
 #[test]
-fn a_write_that_waits_for_a_limit_does_not_begin_while_its_initiator_is_silent() {
-    run(Access::any_host(), |arena| async move {
-        let cut = |cut| arena.control.set_partition(arena.env.node(), arena.service.node, cut);
+fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
+    run(Access::any_host(), |fixture| async move {
+        let cut = |cut| fixture.control.set_partition(fixture.env.node(), fixture.service.node, cut);
         for (silent, value) in [(false, 7), (true, 8)] {
-            let mut one = arena.log_in("iqn.a", value).await;
+            let mut one = fixture.log_in("iqn.a", value).await;
             // Use FUA, so that the write is visible on the medium.
             one.command(10, ScsiCommand::WRITE, &[0x2A, 8, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
             let r2t = one.take(opcode::R2T).await.header();
-            arena.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
+            fixture.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
             for tag in 11..17 {
                 one.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
             }
             one.data(&r2t, &[value; 512], true).await;
-            arena.pause(1).await;
-            let written = || arena.control.image(arena.service.disk).read(0, 512) == [value; 512];
+            fixture.pause(1).await;
+            let written = || fixture.control.image(fixture.service.disk).read(0, 512) == [value; 512];
             cut(silent);
             for _ in 0..15 {
-                arena.pause(1).await;
+                fixture.pause(1).await;
                 if !silent {
                     one.command(20, 0, &[0; 6], 0).await;
                 }
@@ -397,7 +397,7 @@ fn a_write_that_waits_for_a_limit_does_not_begin_while_its_initiator_is_silent()
             // The initiator becomes responsive again.
             cut(false);
             one.command(20, 0, &[0; 6], 0).await;
-            arena.pause(5).await;
+            fixture.pause(5).await;
             assert!(written());
         }
     });
@@ -405,110 +405,110 @@ fn a_write_that_waits_for_a_limit_does_not_begin_while_its_initiator_is_silent()
 
 #[test]
 fn a_cold_reset_ends_all_sessions() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.b", 1).await;
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
         assert_eq!(one.manage(function::TARGET_COLD_RESET).await, 0);
         for raw in [&mut one, &mut other] {
             raw.take(opcode::ASYNC).await;
             assert!(raw.receive().await.is_none());
         }
-        arena.pause(6).await;
-        assert_eq!((arena.sessions(), arena.connections()), (0, 0));
+        fixture.pause(6).await;
+        assert_eq!((fixture.sessions(), fixture.connections()), (0, 0));
     });
 }
 
 #[test]
-fn functions_for_units_that_are_not_there() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        arena.detach().await;
+fn functions_for_unmapped_luns() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        fixture.detach().await;
         assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 2);
         assert_eq!(one.manage(function::ABORT_TASK_SET).await, 2);
     });
 }
 
 #[test]
-fn sessions_end_with_their_right_to_be_there() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.b", 1).await;
+fn sessions_end_when_access_is_revoked() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
         let hosts = BTreeMap::from([("iqn.b".to_owned(), Host::default())]);
-        arena.set_access(Some(Access::Hosts(hosts)));
+        fixture.set_access(Some(Access::Hosts(hosts)));
         one.take(opcode::ASYNC).await;
         assert!(one.receive().await.is_none());
         assert_eq!(other.test_unit_ready().await, (0, 0));
-        let mut again = arena.connect().await;
+        let mut again = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
         assert_eq!(again.login(0x87, 0, &keys).await.expect("a response").0, 0x0202);
-        arena.set_access(None);
+        fixture.set_access(None);
         other.take(opcode::ASYNC).await;
         assert!(other.receive().await.is_none());
-        arena.pause(6).await;
-        assert_eq!((arena.sessions(), arena.connections()), (0, 0));
+        fixture.pause(6).await;
+        assert_eq!((fixture.sessions(), fixture.connections()), (0, 0));
     });
 }
 
 #[test]
-fn a_node_that_stops_says_so() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        arena.life.servers.iter().for_each(|server| server.drain());
+fn a_draining_node_requests_logout() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        fixture.instance.servers.iter().for_each(|server| server.drain());
         let message: Async = one.take(opcode::ASYNC).await.header();
         assert_eq!((message.event, message.parameter3.get()), (1, 2));
         assert_eq!(one.test_unit_ready().await, (0, 0), "the session is served until logout");
         one.take(opcode::ASYNC).await;
         assert!(one.receive().await.is_none());
-        arena.pause(6).await;
-        assert_eq!(arena.connections(), 0);
+        fixture.pause(6).await;
+        assert_eq!(fixture.connections(), 0);
     });
 }
 
 #[test]
-fn i18c_connections_that_break_amid_data() {
-    run(Access::any_host(), |arena| async move {
-        let mut witness = arena.log_in("iqn.w", 1).await;
+fn i18c_connections_that_break_during_data_out() {
+    run(Access::any_host(), |fixture| async move {
+        let mut witness = fixture.log_in("iqn.w", 1).await;
         for n in 0..50 {
-            let mut raw = arena.log_in("iqn.a", 1).await;
+            let mut raw = fixture.log_in("iqn.a", 1).await;
             let r2t = raw.begin_write(5).await;
             raw.data(&r2t, &vec![9; n * 10], false).await;
             raw.stream.shutdown();
         }
-        arena.pause(31).await;
-        assert_eq!((arena.connections(), arena.sessions(), arena.buffers_held()), (1, 1, 0));
+        fixture.pause(31).await;
+        assert_eq!((fixture.connections(), fixture.sessions(), fixture.buffers_held()), (1, 1, 0));
         assert_eq!(witness.read().await, [0; 512]);
     });
 }
 
 #[test]
-fn what_reserve_reserved_is_free_when_the_session_ends() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
-        let mut other = arena.log_in("iqn.b", 1).await;
+fn reserve_is_released_when_the_session_ends() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
         one.command(3, 0, &[0x16, 0, 0, 0, 0, 0], 0).await;
         assert_eq!(one.status().await.0, 0);
         other.command(3, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
         assert_eq!(other.status().await.0, 0x18);
         one.stream.shutdown();
-        arena.pause(6).await;
+        fixture.pause(6).await;
         assert_eq!(other.read().await.len(), 512);
     });
 }
 
 #[test]
-fn what_reserve_reserved_is_free_when_the_unit_has_left_the_target() {
+fn reserve_is_released_when_the_unit_is_unmapped() {
     for ends in [true, false] {
-        run(Access::any_host(), move |arena| async move {
-            let mut one = arena.log_in("iqn.a", 1).await;
-            let mut other = arena.log_in("iqn.b", 1).await;
+        run(Access::any_host(), move |fixture| async move {
+            let mut one = fixture.log_in("iqn.a", 1).await;
+            let mut other = fixture.log_in("iqn.b", 1).await;
             one.command(3, 0, &[0x16, 0, 0, 0, 0, 0], 0).await;
             assert_eq!(one.status().await.0, 0);
-            arena.detach().await;
+            fixture.detach().await;
             if ends {
                 one.stream.shutdown();
-                arena.pause(6).await;
+                fixture.pause(6).await;
             }
-            arena.set_access(Some(Access::any_host()));
+            fixture.set_access(Some(Access::any_host()));
             // Clear the unit attentions for the remapped unit.
             while other.test_unit_ready().await.0 == 2 {}
             assert_eq!(other.read().await.len(), 512);
@@ -517,20 +517,24 @@ fn what_reserve_reserved_is_free_when_the_unit_has_left_the_target() {
 }
 
 #[test]
-fn an_initiator_that_takes_nothing_holds_no_more_than_its_share() {
-    run(Access::any_host(), |arena| async move {
-        let mut witness = arena.log_in("iqn.w", 1).await;
-        let mut slow = arena.log_in("iqn.a", 1).await;
+fn an_initiator_that_never_reads_stays_within_its_share() {
+    run(Access::any_host(), |fixture| async move {
+        let mut witness = fixture.log_in("iqn.w", 1).await;
+        let mut slow = fixture.log_in("iqn.a", 1).await;
         for tag in 0..100 {
             // 1 MiB each.
             slow.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 8, 0, 0], 1 << 20).await;
         }
         for _ in 0..10 {
-            arena.pause(1).await;
-            assert!(arena.buffers_held() <= 8, "{}", arena.buffers_held());
+            fixture.pause(1).await;
+            assert!(fixture.buffers_held() <= 8, "{}", fixture.buffers_held());
             assert_eq!(witness.test_unit_ready().await, (0, 0));
         }
-        arena.pause(60).await;
-        assert_eq!((arena.connections(), arena.buffers_held()), (1, 0), "the slow initiator is disconnected");
+        fixture.pause(60).await;
+        assert_eq!(
+            (fixture.connections(), fixture.buffers_held()),
+            (1, 0),
+            "the slow initiator is disconnected"
+        );
     });
 }

@@ -70,14 +70,14 @@ pub struct Service {
 }
 
 /// One run of the node, from startup on.
-pub struct Life {
+pub struct Instance {
     pub servers: Vec<TargetServer>,
     /// The I/O throttle of each reactor.
     pub throttles: Vec<Throttle<SimEnv>>,
     volumes: Vec<Served>,
 }
 
-impl Life {
+impl Instance {
     /// Applies a configuration on every reactor.
     pub fn set_targets(&self, targets: &Arc<Targets>) {
         for (server, volume) in self.servers.iter().zip(&self.volumes) {
@@ -88,7 +88,7 @@ impl Life {
 
 impl Service {
     /// Starts the node's tasks. `incarnation` counts the node's startups.
-    pub fn start(&self, control: &Control, life: u64) -> Life {
+    pub fn start(&self, control: &Control, incarnation: u64) -> Instance {
         let ends = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
             ends.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
@@ -102,7 +102,7 @@ impl Service {
         let mut servers = Vec::new();
         for (reactor, end) in ends.into_iter().enumerate() {
             let (env, limits) = (envs[reactor].clone(), self.limits.clone());
-            let first = life << 32 | 1;
+            let first = incarnation << 32 | 1;
             let server = TargetServer::new(env.clone(), end, limits, REGISTRY, Arc::clone(&shared), first);
             let deliver = server.clone();
             env.spawn(exchanges[reactor].clone().run(move |event| {
@@ -112,12 +112,12 @@ impl Service {
             }));
             servers.push(server);
         }
-        let life = Life { servers, throttles, volumes };
-        life.set_targets(&Arc::new(self.targets(&life)));
-        life.servers[0]
+        let instance = Instance { servers, throttles, volumes };
+        instance.set_targets(&Arc::new(self.targets(&instance)));
+        instance.servers[0]
             .listen(([0, 0, 0, 0], PORT).into())
             .expect("a node that just started has its ports free");
-        life
+        instance
     }
 
     fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<Mailbox, NodeMessage, AnyVol>]) -> Vec<AnyVol> {
@@ -144,9 +144,9 @@ impl Service {
     }
 
     /// Returns the configuration: one target with one unit.
-    pub fn targets(&self, life: &Life) -> Targets {
+    pub fn targets(&self, instance: &Instance) -> Targets {
         let unit = Unit {
-            volume: life.volumes[0].info(),
+            volume: instance.volumes[0].info(),
             name: "simulated".into(),
             port_group: 1,
             shares_space: false,

@@ -20,9 +20,9 @@ async fn begin_write(raw: &mut Raw, tag: u32, attribute: u8, blocks: u16) -> R2t
 }
 
 #[test]
-fn ordered_commands_wait_for_those_before_and_hold_those_behind() {
-    run(Access::any_host(), |arena| async move {
-        let mut raw = arena.log_in("iqn.a", 1).await;
+fn ordered_commands_wait_for_earlier_and_block_later_commands() {
+    run(Access::any_host(), |fixture| async move {
+        let mut raw = fixture.log_in("iqn.a", 1).await;
         // Attributes: 1 SIMPLE, 2 ORDERED, 3 HEAD OF QUEUE. The tags are in the expected completion order.
         for round in 0..20 {
             for (tag, attribute) in [(10, 1), (11, 2), (12, 1), (13, 2), (14, 3)] {
@@ -41,11 +41,11 @@ fn ordered_commands_wait_for_those_before_and_hold_those_behind() {
 #[test]
 fn a_read_waits_for_a_write_that_waits_for_its_data() {
     for (first, second) in [(SIMPLE, ORDERED), (ORDERED, SIMPLE), (ORDERED, ORDERED)] {
-        run(Access::any_host(), move |arena| async move {
-            let mut raw = arena.log_in("iqn.a", 1).await;
+        run(Access::any_host(), move |fixture| async move {
+            let mut raw = fixture.log_in("iqn.a", 1).await;
             let r2t = begin_write(&mut raw, 10, first, 1).await;
             raw.command_with(11, ScsiCommand::READ | second, &READ_FIRST, 512).await;
-            arena.pause(1).await;
+            fixture.pause(1).await;
             raw.data(&r2t, &[7; 512], true).await;
             assert_eq!(raw.status().await.0, 0);
             assert_eq!(raw.take(opcode::DATA_IN).await.data, [7; 512]);
@@ -54,9 +54,9 @@ fn a_read_waits_for_a_write_that_waits_for_its_data() {
 }
 
 #[test]
-fn what_holds_others_up_does_so_no_longer_than_it_is_there() {
-    run(Access::any_host(), |arena| async move {
-        let mut raw = arena.log_in("iqn.a", 1).await;
+fn aborting_an_ordered_command_unblocks_later_commands() {
+    run(Access::any_host(), |fixture| async move {
+        let mut raw = fixture.log_in("iqn.a", 1).await;
         begin_write(&mut raw, 10, ORDERED, 1).await;
         raw.command_with(11, ScsiCommand::READ | SIMPLE, &READ_FIRST, 512).await;
         assert_eq!(raw.manage_task(function::ABORT_TASK, 10).await, 0);
@@ -65,9 +65,9 @@ fn what_holds_others_up_does_so_no_longer_than_it_is_there() {
 }
 
 #[test]
-fn data_come_while_their_commands_wait() {
-    run(Access::any_host(), |arena| async move {
-        let mut raw = arena.log_in("iqn.a", 1).await;
+fn dormant_commands_receive_their_data() {
+    run(Access::any_host(), |fixture| async move {
+        let mut raw = fixture.log_in("iqn.a", 1).await;
         let first = begin_write(&mut raw, 1, ORDERED, 1).await;
         // 1 MiB each, in four sequences.
         for tag in 10..50 {
@@ -79,7 +79,7 @@ fn data_come_while_their_commands_wait() {
             let r2t: R2t = raw.take(opcode::R2T).await.header();
             raw.data(&r2t, &[r2t.itt.get() as u8; 256 << 10], true).await;
         }
-        arena.pause(1).await;
+        fixture.pause(1).await;
         let mut ended = Vec::new();
         raw.data(&first, &[7; 512], true).await;
         while ended.len() < 41 {
@@ -93,6 +93,6 @@ fn data_come_while_their_commands_wait() {
             }
         }
         assert_eq!(ended[0], 1);
-        assert_eq!(arena.buffers_held(), 0);
+        assert_eq!(fixture.buffers_held(), 0);
     });
 }

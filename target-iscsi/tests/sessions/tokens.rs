@@ -37,9 +37,9 @@ async fn populate(raw: &mut Raw, range: [u8; 16]) -> Vec<u8> {
     assert_eq!(send(raw, 0x10, &list).await, (0, 0));
     let information = [0x84, 7, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
     raw.command(21, ScsiCommand::READ, &information, 1024).await;
-    let told = raw.take(opcode::DATA_IN).await.data;
+    let info_data = raw.take(opcode::DATA_IN).await.data;
     raw.status().await;
-    told[told.len() - TOKEN_BYTES..].to_vec()
+    info_data[info_data.len() - TOKEN_BYTES..].to_vec()
 }
 
 /// Sends WRITE USING TOKEN, which waits for the copy unless `flags` has IMMED. Returns the status, and the
@@ -57,10 +57,10 @@ async fn write(raw: &mut Raw, flags: u8, token: &[u8], range: [u8; 16]) -> (u8, 
 
 #[test]
 fn a_write_of_another_host_revokes_a_token() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
         // This session runs on another reactor.
-        let mut other = arena.log_in("iqn.b", 1).await;
+        let mut other = fixture.log_in("iqn.b", 1).await;
         for changed in [false, true] {
             let token = populate(&mut one, range(0, 8)).await;
             if changed {
@@ -75,19 +75,19 @@ fn a_write_of_another_host_revokes_a_token() {
 }
 
 #[test]
-fn a_copy_in_the_background_keeps_no_reset_waiting_for_a_limit() {
-    run(Access::any_host(), |arena| async move {
-        let mut one = arena.log_in("iqn.a", 1).await;
+fn a_throttled_background_copy_does_not_delay_a_reset() {
+    run(Access::any_host(), |fixture| async move {
+        let mut one = fixture.log_in("iqn.a", 1).await;
         let token = populate(&mut one, range(0, 100)).await;
-        arena.limit(Rates { ios: None, bytes: Some(Scale { rate: 1000, burst: 1000 }) });
+        fixture.limit(Rates { ios: None, bytes: Some(Scale { rate: 1000, burst: 1000 }) });
         // The first copy uses up about a minute of the rate limit, so the second is throttled for that long.
         for first in [100, 200] {
             assert_eq!(write(&mut one, 1, &token, range(first, 50)).await, (0, 0));
-            arena.pause(1).await;
+            fixture.pause(1).await;
         }
-        let before = arena.env.now();
+        let before = fixture.env.now();
         assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 0);
-        assert!(arena.env.now().since(before) < Duration::from_secs(1));
+        assert!(fixture.env.now().since(before) < Duration::from_secs(1));
     });
 }
 
@@ -96,16 +96,16 @@ fn a_copy_in_the_background_keeps_no_reset_waiting_for_a_limit() {
 #[test]
 fn a_copy_in_the_background_ends_before_a_reset_or_a_login_is_answered() {
     for logs_in_again in [false, true] {
-        run(Access::any_host(), move |arena| async move {
-            let mut one = arena.log_in("iqn.a", 1).await;
-            arena.slow_down(Duration::from_millis(50));
+        run(Access::any_host(), move |fixture| async move {
+            let mut one = fixture.log_in("iqn.a", 1).await;
+            fixture.slow_down(Duration::from_millis(50));
             for round in 1..20 {
                 // The ranges overlap, so the copy reads and then writes.
                 let token = populate(&mut one, range(1, 200)).await;
                 assert_eq!(write(&mut one, 1, &token, range(0, 200)).await, (0, 0));
-                sleep(&arena.env, Duration::from_millis(5 * u64::from(round))).await;
+                sleep(&fixture.env, Duration::from_millis(5 * u64::from(round))).await;
                 if logs_in_again {
-                    one = arena.log_in("iqn.a", 1).await;
+                    one = fixture.log_in("iqn.a", 1).await;
                 } else {
                     assert_eq!(one.manage(function::LOGICAL_UNIT_RESET).await, 0);
                     while one.test_unit_ready().await != (0, 0) {}
@@ -113,7 +113,7 @@ fn a_copy_in_the_background_ends_before_a_reset_or_a_login_is_answered() {
                 let r2t = one.begin_write(5).await;
                 one.data(&r2t, &[round; 512], true).await;
                 assert_eq!(one.status().await.0, 0);
-                arena.pause(5).await;
+                fixture.pause(5).await;
                 assert!(one.read().await == [round; 512], "stale data in round {round}");
             }
         });

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_where_nobody_wants_more_and_says_which_side_failed() {
+    fn a_copy_can_be_cancelled_and_reports_which_side_failed() {
         let (one, two) = (numbered(1, BlockSize::B512, 10_000), Store::new(2, BlockSize::B512, 10_000));
         let reported = Cell::new(0);
         let stop = |bytes| {

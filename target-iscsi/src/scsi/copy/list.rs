@@ -220,7 +220,7 @@ pub(in crate::scsi) mod tests {
     }
 
     #[test]
-    fn a_list_is_read() {
+    fn a_valid_list_is_parsed() {
         let read = parse(&sample(1, 2)).unwrap();
         let segment = Segment {
             source: 0,
@@ -237,7 +237,7 @@ pub(in crate::scsi) mod tests {
     }
 
     #[test]
-    fn limits_are_told_apart() {
+    fn each_limit_has_its_own_sense_code() {
         assert_eq!(asc(&sample(CSCDS_MAX + 1, 1)), Some((0x26, 0x06)));
         assert_eq!(asc(&sample(1, SEGMENTS_MAX + 1)), Some((0x26, 0x08)));
         assert_eq!(asc(&sample(CSCDS_MAX + 1, SEGMENTS_MAX + 1)), Some((0x1A, 0x00)));
@@ -283,7 +283,7 @@ pub(in crate::scsi) mod tests {
         #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn no_bytes_are_too_bad(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), small in any::<bool>()) {
+        fn arbitrary_bytes_are_parsed_safely(mut bytes in proptest::collection::vec(any::<u8>(), 0..600), small in any::<bool>()) {
             if small && bytes.len() >= HEADER_BYTES {
                 // Make the length fields valid some of the time.
                 bytes[2] = 0;

@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aborted_command_is_cut_short_and_no_other() {
+    fn an_abort_cancels_only_the_matching_copies() {
         let registry = Arc::new(Registry::default());
         let begin =
             |session, queue, background| registry.begin(None, owner(session, queue), 0, background).unwrap();
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_and_what_runs_is_bounded() {
+    fn retained_and_running_copies_are_bounded() {
         let registry = Arc::new(Registry::default());
         for id in 0..1000 {
             registry.begin(Some(key(1, id)), owner(1, 0), 0, false).unwrap().end(JobResult::default(), true);

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_counts_are_told_in_larger_units() {
+    fn large_counts_use_larger_units() {
         assert_eq!(transfer_count(0), (0, 0));
         assert_eq!(transfer_count(u64::from(u32::MAX)), (0, u32::MAX));
         assert_eq!(transfer_count(1 << 32), (1, 1 << 22));

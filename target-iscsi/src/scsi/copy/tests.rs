@@ -65,7 +65,7 @@ fn from_the_start_to_the_end_of_the_unit() {
 }
 
 #[test]
-fn parameter_lists_that_are_cut() {
+fn truncated_parameter_lists() {
     let bench = Bench::new();
     let host = bench.login("a");
     let whole = within(&bench, 1, 0, 8, 0, 100);
@@ -119,7 +119,7 @@ fn unsupported_descriptors() {
 }
 
 #[test]
-fn segments_that_lead_nowhere() {
+fn segments_with_invalid_units_or_ranges() {
     let bench = Bench::new();
     let host = bench.login("a");
     let before = fill(&bench, 1);
@@ -207,7 +207,7 @@ fn reservations_of_both_units_hold() {
 }
 
 #[test]
-fn out_of_space_and_read_only_are_told_as_such() {
+fn out_of_space_and_read_only_keep_their_sense_codes() {
     let bench = Bench::new();
     let host = bench.login("a");
     let to_two = list(0, 3, &[cscd(&bench, 1), cscd(&bench, 2)], &[block_segment(0, 1, 8, 0, 0)]);
@@ -225,7 +225,7 @@ fn out_of_space_and_read_only_are_told_as_such() {
 }
 
 #[test]
-fn copy_status_is_told_once_and_failures_in_detail() {
+fn copy_status_is_reported_once_and_failures_in_detail() {
     let bench = Bench::new();
     let (host, other) = (bench.login("a"), bench.login("b"));
     let unknown = Err(Some((5, 0x24, 0)));
@@ -251,7 +251,7 @@ fn copy_status_is_told_once_and_failures_in_detail() {
 }
 
 #[test]
-fn an_aborted_copy_ends_after_the_step_at_hand() {
+fn an_aborted_copy_stops_after_the_current_step() {
     let bench = Bench::new();
     let host = bench.login("a");
     let list = list(1, 0, &[cscd(&bench, 1), cscd(&bench, 2)], &[block_segment(0, 1, 8192, 0, 0)]);

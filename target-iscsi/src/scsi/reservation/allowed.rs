@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_every_command_there_is() {
+    fn the_table_covers_every_supported_command() {
         for entry in COMMANDS {
             let action = entry.action.unwrap_or(0);
             let found = TABLE.iter().any(|row| (row.0, row.1) == (entry.opcode, action));
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn the_volumes_state_says_the_same() {
+    fn the_volume_enforces_the_same_rules() {
         for &(opcode, action, byte4, _) in TABLE {
             let cdb = cdb(opcode, action, byte4);
             for (held, registered) in COLUMNS {

@@ -122,14 +122,14 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_say_all_types() {
+    fn capabilities_list_all_types() {
         let bytes = parameter_data(REPORT_CAPABILITIES, &report(None)).unwrap();
         assert_eq!(bytes, [0, 8, 0x11, 0x81, 0xEA, 0x01, 0, 0]);
         assert_eq!(parameter_data(4, &report(None)), None);
     }
 
     #[test]
-    fn full_status_tells_who() {
+    fn full_status_identifies_the_registrants() {
         let bytes = parameter_data(READ_FULL_STATUS, &report(Some(Type::WriteExclusive))).unwrap();
         assert_eq!(u32::from_be_bytes(bytes[4..8].try_into().unwrap()) as usize, bytes.len() - 8);
         let first = &bytes[8..];

@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn every_service_action_is_read() {
+    fn every_service_action_is_parsed() {
         let list = list(0xA, 0xB, APTPL);
         let register = |ignore_key| NexusAction::Register {
             nexus: me(),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_another_length_are_refused() {
+    fn lists_with_a_wrong_length_are_rejected() {
         for action in 0..=6 {
             for len in [0, 1, 8, 23, 25, 32, 1 << 16, u32::MAX] {
                 let list = list(0, 1, 0);

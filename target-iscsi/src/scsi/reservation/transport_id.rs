@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn a_transport_id_round_trips() {
         let bytes = of_nexus(&sample());
         assert_eq!(&bytes[..4], &[0x45, 0, 0, 36]);
         assert_eq!(&bytes[4..40], b"iqn.2026-01.test:a,i,0x00023dabcdef\0");
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_of_nvme_has_its_name() {
+    fn an_nvme_host_is_named_by_its_nqn() {
         let bytes = of_nvme_host(HostId(*uuid::Uuid::from_u128(0x1234_5678).as_bytes()));
         let name = "nqn.2014-08.org.nvmexpress:uuid:00000000-0000-0000-0000-000012345678";
         assert_eq!(bytes[0], 0x05);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_lie_about_the_length_is_refused() {
+    fn truncated_and_malformed_ids_are_rejected() {
         let whole = of_nexus(&sample());
         for len in 0..whole.len() {
             assert_eq!(nexus(&whole[..len], 7), None, "{len}");

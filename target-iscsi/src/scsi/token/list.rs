@@ -174,7 +174,7 @@ pub(in crate::scsi) mod tests {
     }
 
     #[test]
-    fn lists_are_read() {
+    fn valid_lists_are_parsed() {
         let range = |first, blocks| BlockRange::new(Lba(first), blocks).unwrap();
         let read = populate(&populate_list(0, &[(7, 2), (100, 0), (0, 7)]), &info()).unwrap();
         let ranges: Box<[_]> = Box::from([range(7, 2), range(0, 7)]);
@@ -223,7 +223,7 @@ pub(in crate::scsi) mod tests {
         #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn no_bytes_are_too_bad(mut bytes in proptest::collection::vec(any::<u8>(), 0..700), small in 0..3_u8) {
+        fn arbitrary_bytes_are_parsed_safely(mut bytes in proptest::collection::vec(any::<u8>(), 0..700), small in 0..3_u8) {
             if bytes.len() >= WRITE_BYTES && small > 0 {
                 bytes[14..16].copy_from_slice(&[0, 32]);
                 bytes[WRITE_BYTES - 2..WRITE_BYTES].copy_from_slice(&[0, 16]);

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_are_alike_and_their_number_is_bounded() {
+    fn tokens_are_unique_and_bounded_in_number() {
         let (copy_env, now) = copy_env();
         let tokens = Tokens::default();
         let make = |session| tokens.make(&copy_env, session, &info(), ranges(), Duration::from_secs(10));

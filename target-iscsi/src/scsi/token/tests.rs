@@ -93,7 +93,7 @@ fn within_a_unit_the_volume_copies_and_block_sizes_may_differ() {
 }
 
 #[test]
-fn zeros_need_no_token_of_ours() {
+fn the_zero_token_needs_no_populate_token() {
     let bench = Bench::new();
     let host = bench.login("a");
     let before = fill(&bench, 1);
@@ -105,7 +105,7 @@ fn zeros_need_no_token_of_ours() {
 }
 
 #[test]
-fn what_is_immediate_goes_on_by_itself() {
+fn an_immediate_copy_continues_in_the_background() {
     let bench = Bench::new();
     let host = bench.login("a");
     let before = fill(&bench, 1);
@@ -126,7 +126,7 @@ fn what_is_immediate_goes_on_by_itself() {
 }
 
 #[test]
-fn tokens_that_are_none() {
+fn invalid_tokens_are_rejected() {
     let bench = Bench::new();
     let host = bench.login("a");
     let good = token(&bench, &host, 1, &[(0, 64)]);
@@ -211,7 +211,7 @@ fn a_token_may_be_copied_over_its_source_once() {
 }
 
 #[test]
-fn a_token_is_worth_nothing_to_who_does_not_reach_its_source() {
+fn a_token_requires_access_to_its_source() {
     let bench = Bench::new();
     let tenant = Bench::of(Arc::clone(&bench.shared), vec![Store::new(77, BlockSize::B512, 8192)]);
     let (owner, stranger) = (bench.login("a"), tenant.login("b"));
@@ -263,7 +263,7 @@ fn reservations_of_source_and_destination_hold() {
 }
 
 #[test]
-fn list_identifiers_are_the_nexus_own() {
+fn list_identifiers_are_scoped_to_the_nexus() {
     let bench = Bench::new();
     let (host, other) = (bench.login("a"), bench.login("b"));
     assert_eq!(populate(&bench, &host, 1, 0xFFFF_FFFF, &[(0, 1)]), None);
@@ -278,7 +278,7 @@ fn list_identifiers_are_the_nexus_own() {
 }
 
 #[test]
-fn the_page_says_what_is_enforced() {
+fn the_vpd_page_reports_the_enforced_limits() {
     let bench = Bench::new();
     let host = bench.login("a");
     let page = bench.send(&host, 1, &[0x12, 1, 0x8F, 4, 0, 0], &[]).data.gather().to_vec();

@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_are_ascending_and_of_their_length() {
+    fn descriptors_are_ascending_and_have_the_right_length() {
         let info = Store::new(1, BlockSize::B512, 8).info();
         let page = page(&info, true);
         assert!(page.len() >= 0x24);

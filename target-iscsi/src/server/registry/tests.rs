@@ -77,7 +77,7 @@ fn a_login_waits_for_the_session_it_replaces() {
 }
 
 #[test]
-fn a_connection_takes_the_place_of_its_like() {
+fn connection_reinstatement() {
     let targets = targets(Access::any_host());
     let mut registry = registry(10, &targets);
     let mut register = |number, tsih, cid, parameters| {
@@ -229,7 +229,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_session_ends_where_its_target_is_no_longer_and_its_successor_waits_for_that() {
+fn a_moved_target_ends_its_sessions_before_new_logins_succeed() {
     let before = targets(Access::any_host());
     let mut registry = registry(10, &before);
     let register = |registry: &mut Registry, number, portal_tag, local: [u8; 4]| {

@@ -20,7 +20,7 @@ fn refused(host: &mut Host) -> u16 {
 }
 
 #[test]
-fn i07_nothing_is_said_of_a_session_without_its_secret() {
+fn i07_a_failed_login_registers_no_session() {
     // The login tests check that authentication precedes registration. This checks that a failed login never
     // requests registration.
     let mut host = Host::new(targets(1));
@@ -57,7 +57,7 @@ fn i08b_other_pdus_before_login() {
 }
 
 #[test]
-fn i11_additional_headers_that_lie() {
+fn i11_malformed_additional_headers() {
     let cases: [(&[u8], &[u8]); 5] = [
         (&[0, 0, 1, 0], &[9]),
         (&[0xFF, 0xFF, 1, 0], &[9]),
@@ -123,7 +123,7 @@ fn i12b_immediate_data_beyond_what_is_allowed() {
 }
 
 #[test]
-fn i12c_more_data_than_a_pdu_may_have() {
+fn i12c_oversized_data_segments() {
     for len in [(256 << 10) + 1, 0xFF_FFFF_u32] {
         let mut host = Host::logged_in(Digests::default(), "");
         let mut header = host.command_header(1, ScsiCommand::WRITE, u32::MAX, 512).as_bytes().to_vec();
@@ -151,7 +151,7 @@ fn failed(host: &mut Host, tag: u32) {
 }
 
 #[test]
-fn i13a_data_that_were_not_asked_for() {
+fn i13a_unexpected_data_out() {
     let (mut host, ttt) = with_open_r2t();
     host.data_out(7, ttt, 0, 0, &pattern(1024), true);
     host.data_out(7, NO_TAG, 0, 0, &pattern(1024), true);
@@ -191,7 +191,7 @@ fn i13b_data_for_a_read_or_a_finished_task() {
 }
 
 #[test]
-fn i13c_unsolicited_data_where_none_may_be() {
+fn i13c_unsolicited_data_with_initial_r2t() {
     let mut host = Host::logged_in(Digests::default(), "InitialR2T=Yes");
     host.write(1, 2048, &[], false);
     host.take(opcode::R2T);
@@ -212,7 +212,7 @@ fn i13d_data_out_without_data() {
 }
 
 #[test]
-fn i14_numbers_of_data_that_are_not_next() {
+fn i14_out_of_order_data_sn() {
     for numbers in [[0, 0], [27, 28], [u32::MAX, 0], [1, 0]] {
         let (mut host, ttt) = with_open_r2t();
         host.data_out(1, ttt, numbers[0], 0, &pattern(512), false);
@@ -249,7 +249,7 @@ fn i17a_snack() {
 }
 
 #[test]
-fn i18c_a_connection_that_ends_amid_its_data() {
+fn i18c_a_connection_that_ends_during_data_out() {
     let (mut host, ttt) = with_open_r2t();
     host.data_out(1, ttt, 0, 0, &pattern(512), false);
     host.session.received(0, host.now);
@@ -390,24 +390,24 @@ impl Bhs {
 
 /// The results must not depend on how the network splits the stream.
 #[test]
-fn all_of_it_byte_by_byte_and_across_headers() {
+fn all_cases_byte_by_byte_and_split_across_headers() {
     let cases = [
-        i07_nothing_is_said_of_a_session_without_its_secret,
+        i07_a_failed_login_registers_no_session,
         i08a_long_data_and_additional_headers_in_login,
         i08b_other_pdus_before_login,
-        i11_additional_headers_that_lie,
+        i11_malformed_additional_headers,
         an_extended_cdb_arrives_whole,
         i12a_no_direction_or_both,
         i12b_immediate_data_beyond_what_is_allowed,
-        i12c_more_data_than_a_pdu_may_have,
-        i13a_data_that_were_not_asked_for,
+        i12c_oversized_data_segments,
+        i13a_unexpected_data_out,
         i13b_data_for_a_read_or_a_finished_task,
-        i13c_unsolicited_data_where_none_may_be,
+        i13c_unsolicited_data_with_initial_r2t,
         i13d_data_out_without_data,
-        i14_numbers_of_data_that_are_not_next,
+        i14_out_of_order_data_sn,
         i15c_ten_thousand_immediate_commands,
         i17a_snack,
-        i18c_a_connection_that_ends_amid_its_data,
+        i18c_a_connection_that_ends_during_data_out,
         i19a_wrong_header_digests,
         i19b_wrong_data_digests,
         i28_opcodes_that_are_not_requests,

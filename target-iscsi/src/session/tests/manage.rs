@@ -21,7 +21,7 @@ fn busy_host() -> Host {
 }
 
 #[test]
-fn a_function_is_answered_when_what_it_aborted_has_ended() {
+fn a_function_completes_after_its_aborted_tasks() {
     for (which, left) in [
         (function::ABORT_TASK, 1),
         (function::ABORT_TASK_SET, 0),
@@ -49,7 +49,7 @@ fn a_function_is_answered_when_what_it_aborted_has_ended() {
 }
 
 #[test]
-fn a_unit_has_two_names_and_one_task_set() {
+fn both_lun_formats_address_one_task_set() {
     for (task, unit) in [(0x4001_u64, 1_u64), (1, 0x4001)] {
         let mut host = Host::logged_in(Digests::default(), "");
         host.manual = true;
@@ -65,7 +65,7 @@ fn a_unit_has_two_names_and_one_task_set() {
 }
 
 #[test]
-fn tasks_that_are_gone_or_never_were() {
+fn abort_of_a_completed_task_and_clear_aca() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.read(1, 512, 512);
     host.manage(50, function::ABORT_TASK, 1);
@@ -75,7 +75,7 @@ fn tasks_that_are_gone_or_never_were() {
 }
 
 #[test]
-fn i17b_functions_that_are_not_there() {
+fn i17b_unsupported_functions() {
     let mut host = Host::logged_in(Digests::default(), "");
     host.manage(50, function::TASK_REASSIGN, 1);
     assert_eq!(response(&mut host, 50), 4);
@@ -84,7 +84,7 @@ fn i17b_functions_that_are_not_there() {
 }
 
 #[test]
-fn i17c_abort_of_itself_and_of_strangers() {
+fn i17c_abort_of_itself_and_of_unknown_tasks() {
     let mut host = busy_host();
     host.manage(50, function::ABORT_TASK, 50);
     assert!(matches!(response(&mut host, 50), 0 | 1));
@@ -125,7 +125,7 @@ fn i17d_a_storm_of_resets_during_writes() {
 }
 
 #[test]
-fn another_session_waits_for_what_executes_and_aborts_what_waits() {
+fn quiesce_waits_for_started_tasks_and_aborts_the_others() {
     let mut host = busy_host();
     host.session.quiesce(9, |lun| lun == 1 << 48, host.now);
     host.work();
@@ -154,7 +154,7 @@ fn i18a_logouts_that_are_refused() {
 }
 
 #[test]
-fn i18b_a_logout_amid_io() {
+fn i18b_a_logout_during_io() {
     for reason in [0, 1] {
         let mut host = busy_host();
         host.log_out(7, reason, 3);

@@ -26,7 +26,7 @@ fn discovery_lists_targets_and_portals() {
 }
 
 #[test]
-fn long_answers_come_in_parts() {
+fn long_responses_span_several_pdus() {
     let mut host = Host::discovery(targets(300));
     host.text(1, NO_TAG, FINAL, &bytes::text("SendTargets=All"));
     let mut all = Vec::new();
@@ -47,7 +47,7 @@ fn long_answers_come_in_parts() {
 }
 
 #[test]
-fn questions_may_come_in_parts() {
+fn requests_may_span_several_pdus() {
     let mut host = Host::discovery(targets(1));
     host.text(1, NO_TAG, CONTINUE, b"SendTar");
     let pdu: TextResponse = host.take(opcode::TEXT_RESPONSE).header();
@@ -57,7 +57,7 @@ fn questions_may_come_in_parts() {
 }
 
 #[test]
-fn i09_a_text_that_goes_on_with_nothing() {
+fn i09_continue_bit_with_empty_text() {
     let mut host = Host::discovery(targets(1));
     host.text(1, NO_TAG, CONTINUE, &[]);
     assert_eq!(rejected(&mut host), 4);
@@ -104,7 +104,7 @@ fn pings_are_answered_with_their_data() {
 
 /// An initiator that does not read its responses is paused. The session resumes once it has read them.
 #[test]
-fn unread_answers_are_few() {
+fn unread_responses_are_bounded() {
     let ping = |host: &Host| bytes::pdu(host.digests, &host.nop_header(9), &[7; 64 << 10]);
     let mut host = Host::logged_in(Digests::default(), "MaxRecvDataSegmentLength=65536");
     host.feed(&ping(&host).repeat(100));

@@ -27,7 +27,7 @@ fn all(bench: &Bench, hosts: &[Host; 3]) -> [Option<Asc>; 3] {
 }
 
 #[test]
-fn each_change_tells_those_concerned() {
+fn each_change_notifies_the_affected_nexuses() {
     let (released, preempted, removed) = (
         Some(Asc::RESERVATIONS_RELEASED),
         Some(Asc::RESERVATIONS_PREEMPTED),
@@ -63,7 +63,7 @@ fn each_change_tells_those_concerned() {
 }
 
 #[test]
-fn what_is_refused_tells_nobody() {
+fn a_failed_command_raises_no_unit_attention() {
     let bench = Bench::new();
     let hosts = three(&bench, 5);
     for (by, action, kind, key, second) in [
@@ -79,7 +79,7 @@ fn what_is_refused_tells_nobody() {
 }
 
 #[test]
-fn both_protocols_tell_each_other() {
+fn notices_cross_between_protocols() {
     let bench = Bench::new();
     let forwarded: Arc<Mutex<Vec<Notice>>> = Arc::default();
     let callback = Arc::clone(&forwarded);

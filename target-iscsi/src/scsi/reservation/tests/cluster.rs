@@ -49,7 +49,7 @@ fn a_failover_cluster_validates_its_disk() {
 }
 
 #[test]
-fn all_paths_of_a_node_go_with_their_key() {
+fn preempting_a_key_removes_all_its_paths() {
     let bench = Bench::new();
     let paths = [bench.login_at("node1", 1), bench.login_at("node1", 2)];
     let other = bench.login("node2");
@@ -70,7 +70,7 @@ fn all_paths_of_a_node_go_with_their_key() {
 /// An initiator may use one ISID for all targets (conservative reuse, RFC 7143), and a portal has the same
 /// tag in every target.
 #[test]
-fn paths_by_two_targets_are_registered_each_by_itself() {
+fn paths_through_two_targets_register_separately() {
     let bench = Bench::new();
     let mut beside = Bench::of(Arc::clone(&bench.shared), bench.stores.clone());
     beside.target = Arc::new(Target { ports: [(1, 5), (2, 6)].into(), ..Target::clone(&beside.target) });

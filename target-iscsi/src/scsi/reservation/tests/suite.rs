@@ -15,7 +15,7 @@ fn register_and_read_it_back() {
 }
 
 #[test]
-fn data_are_cut_to_the_allocation_length_and_the_length_is_whole() {
+fn truncated_data_reports_its_full_length() {
     let bench = Bench::new();
     let host = bench.login("a");
     bench.out(&host, REGISTER, 0, 0, 1);
@@ -55,7 +55,7 @@ fn every_type_in_the_mask_can_be_reserved_and_released() {
 }
 
 #[test]
-fn who_may_do_what_with_each_type() {
+fn access_rights_per_reservation_type() {
     // Per type, for a non-holder: read and write while registered, then read and write while unregistered.
     for (kind, allowed) in [
         (1, [true, false, true, false]),
@@ -91,7 +91,7 @@ fn who_may_do_what_with_each_type() {
 }
 
 #[test]
-fn who_holds_when_the_one_that_reserved_leaves() {
+fn holder_after_the_reserving_nexus_unregisters() {
     for kind in TYPES {
         let bench = Bench::new();
         let (one, two) = (bench.login("a"), bench.login("b"));
@@ -114,7 +114,7 @@ fn who_holds_when_the_one_that_reserved_leaves() {
 }
 
 #[test]
-fn clear_counts_once() {
+fn clear_increments_the_generation_once() {
     let bench = Bench::new();
     let host = bench.login("a");
     bench.out(&host, REGISTER_AND_IGNORE, 0, 0, 9);
@@ -140,7 +140,7 @@ fn preempt_without_a_reservation_removes_registrations() {
 }
 
 #[test]
-fn a_release_of_another_type_is_told_apart() {
+fn a_release_with_the_wrong_type_is_invalid() {
     let bench = Bench::new();
     let (one, two) = (bench.login("a"), bench.login("b"));
     bench.out(&one, REGISTER, 0, 0, 1);
@@ -155,7 +155,7 @@ fn a_release_of_another_type_is_told_apart() {
 }
 
 #[test]
-fn a_thousand_keys_are_capped() {
+fn registrations_are_limited() {
     let bench = Bench::new();
     let hosts: Vec<Host> = (0..300).map(|n| bench.login(&format!("h{n}"))).collect();
     let full = hosts.iter().filter(|host| bench.out(host, REGISTER, 0, 0, 5).is_some()).count();

@@ -37,7 +37,7 @@ fn two_initiators() {
 }
 
 #[test]
-fn it_ends_with_the_session() {
+fn reserve_is_released_when_the_session_ends() {
     let bench = Bench::new();
     let (one, two) = (bench.login("a"), bench.login("b"));
     unit(&bench, &one, RESERVE_6);
@@ -65,7 +65,7 @@ fn the_same_initiator_comes_back_before_its_old_session_ends() {
 }
 
 #[test]
-fn it_ends_with_a_reset() {
+fn reserve_is_released_by_a_reset() {
     let bench = Bench::new();
     let (one, two) = (bench.login("a"), bench.login("b"));
     unit(&bench, &one, RESERVE_10);
@@ -76,7 +76,7 @@ fn it_ends_with_a_reset() {
 }
 
 #[test]
-fn persistent_reservations_and_those_of_the_unit_keep_out_of_each_others_way() {
+fn persistent_reservations_and_reserve_exclude_each_other() {
     let bench = Bench::new();
     let (one, two) = (bench.login("a"), bench.login("b"));
     unit(&bench, &one, RESERVE_6);

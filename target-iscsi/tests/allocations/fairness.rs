@@ -14,22 +14,22 @@ const BEFORE_OTHERS: usize = 16;
 const BYTES: usize = 4096;
 
 #[test]
-fn a_flood_is_served_a_part_at_a_time() {
+fn a_flood_is_served_in_time_slices() {
     let env = StillEnv::new();
     serve(&env, &null(&env));
-    let [mut quiet, mut flood] =
+    let [mut light, mut flood] =
         ["iqn.quiet", "iqn.flood"].map(|name| Host::log_in(&env, name, Digests::default()));
-    let mut one = quiet.batch([(Kind::Read, 8)].into_iter(), BLOCKS);
+    let mut one = light.batch([(Kind::Read, 8)].into_iter(), BLOCKS);
     // Establish this connection as one with queue depth 1.
-    (0..100).for_each(|_| quiet.run(&mut one));
+    (0..100).for_each(|_| light.run(&mut one));
     let mut batch = flood.batch((0..FLOOD).map(|_| (Kind::Read, 8)), BLOCKS);
     flood.send(&mut batch);
     let mut served = 0;
     while served < FLOOD {
-        let before = quiet.received_bytes();
-        quiet.send(&mut one);
+        let before = light.received_bytes();
+        light.send(&mut one);
         env.turn();
-        assert!(quiet.received_bytes() >= before + BYTES, "the other connection is served during the flood");
+        assert!(light.received_bytes() >= before + BYTES, "the other connection is served during the flood");
         let now = flood.received_bytes() / BYTES;
         assert!(now - served <= BEFORE_OTHERS, "{} commands in one time slice", now - served);
         served = now;

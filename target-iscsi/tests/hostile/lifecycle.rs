@@ -8,13 +8,13 @@ use ashlar_iscsi::wire::request::function;
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::join_all;
 
-use crate::bench::{ATTACHED_UNIT, Arena, CULPRIT, RESET_UNIT, TARGET};
+use crate::bench::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
 use crate::bytes::{self, Digests};
-use crate::cut::End;
-use crate::raw::{Heard, PATIENCE, Raw, said};
+use crate::disconnects::End;
+use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
 use crate::requests::{self, Ctx};
 use crate::rows::{Given, names, prepare, rounds};
-use crate::scenes::Outcome;
+use crate::scenarios::Outcome;
 
 /// The number of concurrent logins for one session; below the per-address limit on unauthenticated
 /// connections.
@@ -22,46 +22,46 @@ const RIVALS: u64 = 6;
 /// The number of hosts that disconnect in each round.
 const VANISHING_HOSTS: u64 = 200;
 
-pub async fn sessions(arena: Arena) -> Outcome {
+pub async fn sessions(fixture: Fixture) -> Outcome {
     for _ in 0..rounds() {
         for apart_us in [0, 5, 20, 50, 100, 200, 500] {
             let name = format!("logins for one session, {apart_us} us apart");
-            arena.case(&name, rivals(&arena, apart_us)).await?;
+            fixture.case(&name, rivals(&fixture, apart_us)).await?;
         }
-        arena.case("disconnect after a login request", logged_in_and_gone(&arena)).await?;
-        arena.case("disconnect after a reset request", reset_and_gone(&arena)).await?;
+        fixture.case("disconnect after a login request", login_then_disconnect(&fixture)).await?;
+        fixture.case("disconnect after a reset request", reset_then_disconnect(&fixture)).await?;
     }
-    arena.case("the LUN is remapped during a write", renumbered(&arena)).await
+    fixture.case("the LUN is remapped during a write", renumbered(&fixture)).await
 }
 
 /// Sends a write's Data-Out after its LUN has been remapped to another volume.
-async fn renumbered(arena: &Arena) -> Outcome {
+async fn renumbered(fixture: &Fixture) -> Outcome {
     const BLOCKS: u32 = 32;
-    arena.attach(Some(0));
-    let mut raw = prepare(arena, Given::Full, Digests::default(), "").await?;
+    fixture.attach(Some(0));
+    let mut raw = prepare(fixture, Given::Full, Digests::default(), "").await?;
     while raw.command(ATTACHED_UNIT, 0, &[0; 6], &[], 0).await?.status != 0 {}
     let mut write = requests::write_header(&raw.ctx, BLOCKS);
     write.lun = (u64::from(ATTACHED_UNIT) << 48).into();
     raw.ctx.cmd_sn += 1;
     raw.send(&bytes::pdu(raw.ctx.digests, &write, &[])).await?;
-    let r2t = raw.expect(PATIENCE).await?;
+    let r2t = raw.expect(RESPONSE_TIMEOUT).await?;
     if r2t.bhs.kind() != opcode::R2T {
-        return Err(said(&r2t));
+        return Err(describe(&r2t));
     }
-    arena.attach(Some(1));
+    fixture.attach(Some(1));
     let ctx = Ctx { write: raw.ctx.tag, ttt: r2t.header::<R2t>().ttt.get(), ..raw.ctx.clone() };
     raw.send(&requests::data_out(&ctx, 0, 0, &[0xEE; BLOCKS as usize * 512], true)).await?;
     let ended = raw.finish(raw.ctx.tag, &[]).await?;
-    arena.attach(None);
+    fixture.attach(None);
     if ended.sense == (5, 0x25, 0) { Ok(()) } else { Err(format!("{ended:?}")) }
 }
 
 /// Logins with the same name and ISID reinstate each other's session. Each gets a response, and one session
 /// remains.
-async fn rivals(arena: &Arena, apart_us: u64) -> Outcome {
+async fn rivals(fixture: &Fixture, apart_us: u64) -> Outcome {
     let one = async |place: u64| -> Result<Option<Raw>, String> {
-        arena.sleep(Duration::from_micros(apart_us * place)).await;
-        let mut raw = Raw::dial(&arena.env, arena.address).await?;
+        fixture.sleep(Duration::from_micros(apart_us * place)).await;
+        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
         match raw.login(0x87, &names(TARGET)).await?.0 {
             0 => Ok(Some(raw)),
             // Another login for the same session superseded this one.
@@ -73,30 +73,30 @@ async fn rivals(arena: &Arena, apart_us: u64) -> Outcome {
     for raw in join_all((0..RIVALS).map(one)).await {
         let Some(mut raw) = raw? else { continue };
         // A replaced session gets an Asynchronous Message and closes.
-        match raw.hear(PATIENCE).await? {
-            Heard::Nothing => {
+        match raw.receive(RESPONSE_TIMEOUT).await? {
+            Incoming::Nothing => {
                 while raw.command(1, 0, &[0; 6], &[], 0).await?.status != 0 {}
                 left += 1;
             }
-            Heard::Pdu(told) if told.bhs.kind() == opcode::ASYNC => {}
-            Heard::Pdu(other) => return Err(said(&other)),
-            Heard::Closed => return Err("a session closed without an Asynchronous Message".into()),
+            Incoming::Pdu(pdu) if pdu.bhs.kind() == opcode::ASYNC => {}
+            Incoming::Pdu(other) => return Err(describe(&other)),
+            Incoming::Closed => return Err("a session closed without an Asynchronous Message".into()),
         }
     }
     if left == 1 { Ok(()) } else { Err(format!("{left} sessions are left")) }
 }
 
 /// Sends a complete login request and disconnects without waiting for the response.
-async fn logged_in_and_gone(arena: &Arena) -> Outcome {
+async fn login_then_disconnect(fixture: &Fixture) -> Outcome {
     for round in 0..VANISHING_HOSTS {
-        let mut raw = Raw::dial(&arena.env, arena.address).await?;
+        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
         // Some logins share an ISID and some do not.
         raw.ctx.isid[5] = (round % 4) as u8;
         raw.send(&requests::login(&raw.ctx, 0x87, &bytes::text(&names(TARGET)))).await?;
-        arena.sleep(Duration::from_micros(round % 9 * 25)).await;
+        fixture.sleep(Duration::from_micros(round % 9 * 25)).await;
         End::BOTH[(round % 2) as usize].leave(&raw);
         if round % 4 == 3 {
-            arena.settle().await.map_err(|error| format!("after {round} hosts: {error}"))?;
+            fixture.settle().await.map_err(|error| format!("after {round} hosts: {error}"))?;
         }
     }
     Ok(())
@@ -104,17 +104,17 @@ async fn logged_in_and_gone(arena: &Arena) -> Outcome {
 
 /// One host resets the unit and disconnects. Another session's in-flight command and next reset must
 /// complete.
-async fn reset_and_gone(arena: &Arena) -> Outcome {
-    let who = (CULPRIT, 2);
-    let mut other = Raw::log_in(&arena.env, arena.address, who, Digests::default(), "").await?;
+async fn reset_then_disconnect(fixture: &Fixture) -> Outcome {
+    let who = (ATTACKER, 2);
+    let mut other = Raw::log_in(&fixture.env, fixture.address, who, Digests::default(), "").await?;
     for round in 0..VANISHING_HOSTS / 4 {
         let mut header = requests::write_header(&Ctx { tag: 100, ..other.ctx.clone() }, 8);
         header.lun = (u64::from(RESET_UNIT) << 48).into();
         other.ctx.cmd_sn += 1;
         other.send(&bytes::pdu(other.ctx.digests, &header, &[])).await?;
-        let raw = &mut prepare(arena, Given::Full, Digests::default(), "").await?;
+        let raw = &mut prepare(fixture, Given::Full, Digests::default(), "").await?;
         raw.send(&requests::manage(&raw.ctx, function::LOGICAL_UNIT_RESET, RESET_UNIT, 0)).await?;
-        arena.sleep(Duration::from_micros(round % 9 * 25)).await;
+        fixture.sleep(Duration::from_micros(round % 9 * 25)).await;
         End::BOTH[(round % 2) as usize].leave(raw);
         // The write is either aborted or completes normally, because the reset may never have arrived.
         let ended = other.finish(100, &[0; 4096]).await?;
@@ -122,9 +122,9 @@ async fn reset_and_gone(arena: &Arena) -> Outcome {
             return Err(format!("round {round}: status {:02X}h", ended.status));
         }
         other.send(&requests::manage(&other.ctx, function::LOGICAL_UNIT_RESET, RESET_UNIT, 0)).await?;
-        let answer = other.expect(PATIENCE).await?;
+        let answer = other.expect(RESPONSE_TIMEOUT).await?;
         if (answer.bhs.kind(), answer.bhs.specific[0]) != (opcode::TASK_MANAGEMENT_RESPONSE, 0) {
-            return Err(format!("round {round}: {}", said(&answer)));
+            return Err(format!("round {round}: {}", describe(&answer)));
         }
         while other.command(RESET_UNIT, 0, &[0; 6], &[], 0).await?.status != 0 {}
     }

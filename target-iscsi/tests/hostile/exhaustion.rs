@@ -10,32 +10,32 @@ use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::within;
 
-use crate::bench::{Arena, CULPRIT, limits};
+use crate::bench::{ATTACKER, Fixture, limits};
 use crate::bytes::{self, Digests};
-use crate::raw::{PATIENCE, Raw, said};
+use crate::raw::{RESPONSE_TIMEOUT, Raw, describe};
 use crate::requests::{self, Ctx, blocks};
-use crate::scenes::Outcome;
+use crate::scenarios::Outcome;
 
 /// The number of sessions that the host opens; half of them land on each reactor.
 const SESSIONS: u8 = 8;
 /// How long the host holds the sessions: longer than the target's timeout for missing data.
-const STAY: Duration = Duration::from_secs(35);
+const HOLD_TIME: Duration = Duration::from_secs(35);
 
 /// The requests with which each session fills its queue.
 #[derive(Clone, Copy, Debug)]
-pub enum Greed {
+pub enum Attack {
     /// Writes whose Data-Out, solicited or unsolicited, is never sent.
-    Writes { unasked: bool },
+    Writes { unsolicited: bool },
     /// Writes with all their data, queued after an ORDERED write whose data is never sent.
-    Behind,
+    BehindOrdered,
     /// Reads whose Data-In is never read.
     Reads,
 }
 
-impl Greed {
+impl Attack {
     const fn keys(self) -> &'static str {
         match self {
-            Self::Writes { unasked: false } => "InitialR2T=Yes",
+            Self::Writes { unsolicited: false } => "InitialR2T=Yes",
             _ => "InitialR2T=No FirstBurstLength=262144",
         }
     }
@@ -43,7 +43,7 @@ impl Greed {
     /// Returns the request sizes to test, in blocks.
     const fn counts(self) -> &'static [u32] {
         // FirstBurstLength limits unsolicited data to 512 blocks.
-        if matches!(self, Self::Behind) { &[8, 128, 512] } else { &[8, 128, 512, 2048] }
+        if matches!(self, Self::BehindOrdered) { &[8, 128, 512] } else { &[8, 128, 512, 2048] }
     }
 
     /// Encodes request number `n`, for `count` blocks.
@@ -51,15 +51,15 @@ impl Greed {
         const ORDERED: u8 = 2;
         let mut write = requests::write_header(c, count);
         match self {
-            Self::Writes { unasked } => {
-                write.flags &= if unasked { !FINAL } else { u8::MAX };
+            Self::Writes { unsolicited } => {
+                write.flags &= if unsolicited { !FINAL } else { u8::MAX };
                 bytes::pdu(c.digests, &write, &[])
             }
-            Self::Behind if n == 0 => {
+            Self::BehindOrdered if n == 0 => {
                 write.flags = write.flags & !7 | ORDERED;
                 bytes::pdu(c.digests, &write, &[])
             }
-            Self::Behind => requests::write(c, count, &vec![0; count as usize * 512]),
+            Self::BehindOrdered => requests::write(c, count, &vec![0; count as usize * 512]),
             Self::Reads => {
                 let header = requests::command(c, ScsiCommand::READ, &blocks(0x88, 0, count), count * 512);
                 bytes::pdu(c.digests, &header, &[])
@@ -69,55 +69,56 @@ impl Greed {
 }
 
 /// Runs the attack with each request size, once under one initiator name and once with a name per session.
-pub async fn crowds(arena: Arena, greed: Greed) -> Outcome {
-    for count in greed.counts() {
-        for liar in [false, true] {
+pub async fn run(fixture: Fixture, attack: Attack) -> Outcome {
+    for count in attack.counts() {
+        for distinct_names in [false, true] {
             let name = format!("{attack:?} of {count} blocks, distinct names: {distinct_names}");
-            arena.case(&name, crowd(&arena, greed, *count, liar)).await?;
+            fixture.case(&name, exhaust(&fixture, attack, *count, distinct_names)).await?;
         }
     }
     Ok(())
 }
 
-async fn crowd(arena: &Arena, greed: Greed, count: u32, liar: bool) -> Outcome {
+async fn exhaust(fixture: &Fixture, attack: Attack, count: u32, distinct_names: bool) -> Outcome {
     let mut sessions = Vec::new();
     for isid in 1..=SESSIONS {
-        let name = format!("iqn.2026-11.test:crowd-{}", if liar { isid } else { 0 });
+        let name = format!("iqn.2026-11.test:crowd-{}", if distinct_names { isid } else { 0 });
         let digests = Digests::default();
-        let raw = Raw::log_in(&arena.crowd, arena.address, (&name, isid), digests, greed.keys()).await;
+        let raw =
+            Raw::log_in(&fixture.other_host, fixture.address, (&name, isid), digests, attack.keys()).await;
         // The target may have reached its session limit.
         let Ok(mut raw) = raw else { break };
         for n in 0..limits().queue_depth.into() {
             let ctx = Ctx { tag: 100 + n, cmd_sn: raw.ctx.cmd_sn + n, ..raw.ctx.clone() };
-            let request = greed.request(&ctx, n, count);
+            let request = attack.request(&ctx, n, count);
             // The target may stop reading.
-            let sent = within(&arena.crowd, Duration::from_millis(10), raw.send(&request)).await;
+            let sent = within(&fixture.other_host, Duration::from_millis(10), raw.send(&request)).await;
             if !matches!(sent, Some(Ok(()))) {
                 break;
             }
         }
         sessions.push(raw);
     }
-    arena.sleep(STAY).await;
+    fixture.sleep(HOLD_TIME).await;
     if sessions.len() < 2 { Err("fewer than 2 sessions were opened".into()) } else { Ok(()) }
 }
 
 /// Opens discovery sessions under many names that send pings and never read. Other hosts must still log in.
-pub async fn discoverers(arena: &Arena) -> Outcome {
+pub async fn discovery_flood(fixture: &Fixture) -> Outcome {
     let mut sessions = Vec::new();
     loop {
-        let mut raw = Raw::dial(&arena.crowd, arena.address).await?;
+        let mut raw = Raw::dial(&fixture.other_host, fixture.address).await?;
         let keys = format!("InitiatorName=iqn.2026-11.test:crowd-{} SessionType=Discovery", sessions.len());
         if raw.enter(Digests::default(), &keys).await.is_err() {
             break;
         }
         let ping = bytes::pdu(raw.ctx.digests, &requests::ping(&raw.ctx), &[0; 64 << 10]);
         let endless = async { while raw.send(&ping).await.is_ok() {} };
-        within(&arena.crowd, Duration::from_millis(10), endless).await;
+        within(&fixture.other_host, Duration::from_millis(10), endless).await;
         sessions.push(raw);
     }
-    let who = (CULPRIT, 1);
-    let mut host = Raw::log_in(&arena.env, arena.address, who, Digests::default(), "").await?;
+    let who = (ATTACKER, 1);
+    let mut host = Raw::log_in(&fixture.env, fixture.address, who, Digests::default(), "").await?;
     host.read(1, 0, 8).await?;
     if sessions.len() < 2 { Err("fewer than 2 sessions were opened".into()) } else { Ok(()) }
 }
@@ -127,27 +128,28 @@ const BUSY_BYTES: u32 = 8 << 20;
 
 /// Runs as many sessions of a well-behaved host that sends its immediate or solicited data promptly. All
 /// writes must succeed, although there are not enough buffers for all at once.
-pub async fn busy(arena: Arena) -> Outcome {
-    for (unasked, count) in [(true, 8), (true, 128), (true, 512), (false, 8), (false, 128), (false, 2048)] {
-        let sessions = (1..=SESSIONS).map(|isid| well_meant(&arena, isid, unasked, count));
+pub async fn busy(fixture: Fixture) -> Outcome {
+    for (unsolicited, count) in [(true, 8), (true, 128), (true, 512), (false, 8), (false, 128), (false, 2048)]
+    {
+        let sessions = (1..=SESSIONS).map(|isid| well_behaved(&fixture, isid, unsolicited, count));
         let all = async { join(sessions).await.into_iter().collect() };
-        arena.case(&format!("many writes of {count} blocks, immediate data: {unsolicited}"), all).await?;
+        fixture.case(&format!("many writes of {count} blocks, immediate data: {unsolicited}"), all).await?;
     }
     Ok(())
 }
 
-async fn well_meant(arena: &Arena, isid: u8, unasked: bool, count: u32) -> Outcome {
-    let (who, keys) = (("iqn.2026-11.test:busy", isid), Greed::Behind.keys());
-    let mut raw = Raw::log_in(&arena.crowd, arena.address, who, Digests::default(), keys).await?;
+async fn well_behaved(fixture: &Fixture, isid: u8, unsolicited: bool, count: u32) -> Outcome {
+    let (who, keys) = (("iqn.2026-11.test:busy", isid), Attack::BehindOrdered.keys());
+    let mut raw = Raw::log_in(&fixture.other_host, fixture.address, who, Digests::default(), keys).await?;
     let data = vec![0; count as usize * 512];
     let writes = u32::from(limits().queue_depth).min(BUSY_BYTES / (count * 512));
     for n in 0..writes {
         let ctx = Ctx { tag: 100 + n, cmd_sn: raw.ctx.cmd_sn + n, ..raw.ctx.clone() };
-        raw.send(&requests::write(&ctx, count, if unasked { &data } else { &[] })).await?;
+        raw.send(&requests::write(&ctx, count, if unsolicited { &data } else { &[] })).await?;
     }
     let mut done = 0;
     while done < writes {
-        let received = raw.expect(PATIENCE).await?;
+        let received = raw.expect(RESPONSE_TIMEOUT).await?;
         match (received.bhs.kind(), received.bhs.specific[1]) {
             (opcode::R2T, _) => {
                 let r2t: R2t = received.header();
@@ -156,7 +158,7 @@ async fn well_meant(arena: &Arena, isid: u8, unasked: bool, count: u32) -> Outco
                 raw.send(&requests::data_out(&ctx, 0, r2t.offset.get(), part, true)).await?;
             }
             (opcode::SCSI_RESPONSE, 0) => done += 1,
-            _ => return Err(format!("session {isid}, after {done} writes: {}", said(&received))),
+            _ => return Err(format!("session {isid}, after {done} writes: {}", describe(&received))),
         }
     }
     Ok(())

@@ -6,12 +6,12 @@ use std::time::Duration;
 use ashlar_iscsi::wire::NO_TAG;
 use ashlar_iscsi::wire::bhs::FINAL;
 
-use crate::bench::{Arena, TARGET};
+use crate::bench::{Fixture, TARGET};
 use crate::bytes::{self, Digests};
-use crate::raw::{PATIENCE, Raw};
+use crate::raw::{RESPONSE_TIMEOUT, Raw};
 use crate::requests::{self, Ctx};
 use crate::rows::{Given, R2T_BYTES, names, prepare};
-use crate::scenes::Outcome;
+use crate::scenarios::Outcome;
 
 /// How the host disconnects.
 #[derive(Clone, Copy, Debug)]
@@ -35,13 +35,13 @@ impl End {
 const STATES: [Given; 5] = [Given::Tcp, Given::Login, Given::Discovery, Given::Full, Given::R2t];
 
 /// Disconnects in every state, at and next to every boundary within a PDU.
-pub async fn connections(arena: Arena) -> Outcome {
+pub async fn connections(fixture: Fixture) -> Outcome {
     for given in STATES {
         for &digests in given.digests() {
             for end in End::BOTH {
-                for at in places(payload(given, &Ctx { digests, ..Ctx::default() }).len()) {
+                for at in offsets(payload(given, &Ctx { digests, ..Ctx::default() }).len()) {
                     let name = format!("{given:?} {digests:?}, {end:?} after {at} bytes");
-                    arena.case(&name, cut(&arena, given, digests, end, at)).await?;
+                    fixture.case(&name, cut(&fixture, given, digests, end, at)).await?;
                 }
             }
         }
@@ -49,10 +49,10 @@ pub async fn connections(arena: Arena) -> Outcome {
     for end in End::BOTH {
         for wait_us in [0, 20, 100, 300, 1000, 3000] {
             let name = format!("reads, {end:?} after {wait_us} us");
-            arena.case(&name, amid_commands(&arena, end, wait_us, |c| requests::read(c, 256))).await?;
+            fixture.case(&name, during_commands(&fixture, end, wait_us, |c| requests::read(c, 256))).await?;
             let name = format!("R2Ts in flight, {end:?} after {wait_us} us");
             let write = |c: &Ctx| requests::write(c, 64, &[]);
-            arena.case(&name, amid_commands(&arena, end, wait_us, write)).await?;
+            fixture.case(&name, during_commands(&fixture, end, wait_us, write)).await?;
         }
     }
     Ok(())
@@ -60,13 +60,13 @@ pub async fn connections(arena: Arena) -> Outcome {
 
 /// Returns the offsets at which to truncate `len` bytes: around the end of the header with and without a
 /// digest, in the middle, and in the last digest. Never `len` itself, which would complete the request.
-fn places(len: usize) -> Vec<usize> {
+fn offsets(len: usize) -> Vec<usize> {
     let edges = [0, 1, 7, 8, 47, 48, 49, 51, 52, 53];
     let ends = [len / 2, len - 5, len - 4, len - 1];
-    let mut places: Vec<usize> = edges.into_iter().chain(ends).filter(|at| *at < len).collect();
-    places.sort_unstable();
-    places.dedup();
-    places
+    let mut offsets: Vec<usize> = edges.into_iter().chain(ends).filter(|at| *at < len).collect();
+    offsets.sort_unstable();
+    offsets.dedup();
+    offsets
 }
 
 /// Returns a request that would have a visible effect if it were executed.
@@ -86,23 +86,28 @@ fn payload(given: Given, ctx: &Ctx) -> Vec<u8> {
     }
 }
 
-async fn cut(arena: &Arena, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
-    let mut raw = prepare(arena, given, digests, "").await?;
+async fn cut(fixture: &Fixture, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
+    let mut raw = prepare(fixture, given, digests, "").await?;
     raw.send(&payload(given, &raw.ctx)[..at]).await?;
     end.leave(&raw);
-    let said = raw.expect_close(PATIENCE).await?;
-    if said.is_empty() { Ok(()) } else { Err(format!("a partial PDU got a response: {responses:?}")) }
+    let responses = raw.expect_close(RESPONSE_TIMEOUT).await?;
+    if responses.is_empty() { Ok(()) } else { Err(format!("a partial PDU got a response: {responses:?}")) }
 }
 
 /// Disconnects while commands are in flight.
-async fn amid_commands(arena: &Arena, end: End, wait_us: u64, one: impl Fn(&Ctx) -> Vec<u8>) -> Outcome {
-    let mut raw = prepare(arena, Given::Full, Digests::ALL[3], "").await?;
+async fn during_commands(
+    fixture: &Fixture,
+    end: End,
+    wait_us: u64,
+    one: impl Fn(&Ctx) -> Vec<u8>,
+) -> Outcome {
+    let mut raw = prepare(fixture, Given::Full, Digests::ALL[3], "").await?;
     for n in 0..32 {
         let ctx = Ctx { tag: 100 + n, cmd_sn: raw.ctx.cmd_sn + n, ..raw.ctx.clone() };
         raw.send(&one(&ctx)).await?;
     }
-    arena.sleep(Duration::from_micros(wait_us)).await;
+    fixture.sleep(Duration::from_micros(wait_us)).await;
     // Responses to commands sent before a FIN may or may not arrive; then the target closes.
     end.leave(&raw);
-    raw.expect_close(PATIENCE).await.map(drop)
+    raw.expect_close(RESPONSE_TIMEOUT).await.map(drop)
 }

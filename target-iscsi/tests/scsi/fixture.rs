@@ -163,7 +163,7 @@ pub fn info(block_size: BlockSize, blocks: u64) -> VolumeInfo {
     }
 }
 
-pub struct World {
+pub struct Fixture {
     pub shared: Arc<Shared>,
     pub units: Units<Memory>,
     pub nexus: Nexus,
@@ -187,7 +187,7 @@ pub fn targets(volume: VolumeInfo) -> Targets {
     Targets { targets: BTreeMap::from([(TARGET.to_owned(), target)]), portals: vec![portal(1), portal(2)] }
 }
 
-impl World {
+impl Fixture {
     pub fn new(volume: VolumeInfo) -> Self {
         let shared = Arc::new(Shared::default());
         let memory = Memory::new(volume);
@@ -197,11 +197,11 @@ impl World {
         let units =
             Units::new(Arc::clone(&shared), target, targets.portals.clone().into(), |_| Some(memory.clone()));
         let nexus = nexus(&shared, &targets, 1);
-        let world = Self { shared, units, nexus, memory, targets };
+        let fixture = Self { shared, units, nexus, memory, targets };
         // Clear the initial unit attentions, as every initiator does.
-        while world.run(&[0; 6], &[]).status != Status::Good {}
-        world.memory.seen();
-        world
+        while fixture.run(&[0; 6], &[]).status != Status::Good {}
+        fixture.memory.seen();
+        fixture
     }
 
     /// Creates a target with 1024 blocks of 512 bytes.
@@ -236,15 +236,15 @@ impl World {
 
     /// Runs a command on LUN 1 with `out` as Data-Out.
     pub fn run(&self, cdb: &[u8], out: &[u8]) -> Completion {
-        self.give(&self.nexus, &self.request(cdb, out.len()), out)
+        self.submit(&self.nexus, &self.request(cdb, out.len()), out)
     }
 
     pub fn run_as(&self, nexus: &Nexus, cdb: &[u8], out: &[u8]) -> Completion {
-        self.give(nexus, &self.request(cdb, out.len()), out)
+        self.submit(nexus, &self.request(cdb, out.len()), out)
     }
 
     /// Runs `request` with as much of `out` as the device server requests.
-    pub fn give(&self, nexus: &Nexus, request: &Request, out: &[u8]) -> Completion {
+    pub fn submit(&self, nexus: &Nexus, request: &Request, out: &[u8]) -> Completion {
         let wanted = (self.units.wanted_bytes(request) as usize).min(out.len());
         let pieces = out[..wanted].chunks(MAX_BYTES).map(|piece| Buf::from_heap(piece.into())).collect();
         match self.units.start(nexus, request, Data::Many(pieces)) {
