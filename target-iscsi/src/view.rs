@@ -10,7 +10,7 @@ use ashlar_env::volume::VolumeInfo;
 /// All iSCSI targets of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Targets {
-    /// The targets, by iSCSI name in lower case (names compare without regard to case: RFC 7143, section 4.2.7).
+    /// The targets by lower-case iSCSI name. Names are case-insensitive (RFC 7143, section 4.2.7).
     pub targets: BTreeMap<String, Target>,
     /// The portals on which this node listens.
     pub portals: Vec<Portal>,

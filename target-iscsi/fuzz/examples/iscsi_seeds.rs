@@ -58,7 +58,7 @@ fn logins() {
         (0x81, format!("CHAP_N={}\nCHAP_R=0b{}=\n", login::INITIATOR, "A".repeat(43))),
     ];
     login("chap-wrong", &wrong.each_ref().map(|(flags, text)| (*flags, text.as_str())));
-    login("nobody", &[(0x87, "SessionType=Normal\n")]);
+    login("no-initiator-name", &[(0x87, "SessionType=Normal\n")]);
     login("not-text", &[(0x87, "InitiatorName\n=\n\n\n")]);
 }
 

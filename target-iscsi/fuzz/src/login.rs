@@ -61,7 +61,7 @@ fn targets() -> Targets {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let challenge = Challenge::draw(&World::new());
+    let challenge = Challenge::generate(&World::new());
     let mut login = Login::new(Arc::new(targets()), ADDRESS, challenge.clone());
     let mut proved = false;
     while !script.is_over() {

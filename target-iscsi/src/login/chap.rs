@@ -76,7 +76,7 @@ pub struct Challenge {
 impl Challenge {
     /// Generates an unpredictable challenge.
     #[must_use]
-    pub fn draw(rng: &impl Rng) -> Self {
+    pub fn generate(rng: &impl Rng) -> Self {
         let mut bytes = [0; DIGEST_BYTES_MAX];
         for chunk in bytes.as_chunks_mut::<8>().0 {
             *chunk = rng.random_u64().to_be_bytes();

@@ -62,7 +62,7 @@ fn header(flags: u8) -> request::Login {
 
 fn login(targets: &Arc<Targets>) -> Login {
     let local = ([10, 0, 0, 1], 3260).into();
-    Login::new(Arc::clone(targets), local, Challenge::draw(&Fixed))
+    Login::new(Arc::clone(targets), local, Challenge::generate(&Fixed))
 }
 
 /// Sends one request; `keys` are separated by spaces.

@@ -223,7 +223,7 @@ impl Session {
         now: Instant,
     ) -> Self {
         let depth = limits.queue_depth.clamp(1, QUEUE_DEPTH_MAX);
-        let login = Login::new(Arc::clone(&targets), local, Challenge::draw(rng));
+        let login = Login::new(Arc::clone(&targets), local, Challenge::generate(rng));
         Self {
             phase: Phase::Login,
             unsolicited_buffers: buffers.for_holder(buffers.holder().pressing()),

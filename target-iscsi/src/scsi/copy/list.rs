@@ -90,8 +90,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 /// Parses a parameter list. Checks lengths first, then descriptor counts, then descriptor types.
 ///
 /// # Errors
-/// PARAMETER LIST LENGTH ERROR, TOO MANY TARGET or SEGMENT DESCRIPTORS, UNSUPPORTED TARGET or SEGMENT DESCRIPTOR TYPE
-/// CODE, INVALID FIELD IN PARAMETER LIST.
+/// PARAMETER LIST LENGTH ERROR, TOO MANY TARGET or SEGMENT DESCRIPTORS, UNSUPPORTED TARGET or SEGMENT
+/// DESCRIPTOR TYPE CODE, INVALID FIELD IN PARAMETER LIST.
 pub fn parse(bytes: &[u8]) -> Result<List, Failure> {
     let wrong_length = || Failure::from(Sense::illegal(Asc::PARAMETER_LENGTH));
     let header = bytes.get(..HEADER_BYTES).ok_or_else(wrong_length)?;

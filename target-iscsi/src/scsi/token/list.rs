@@ -60,8 +60,8 @@ fn wrong_length() -> Failure {
 /// Parses the parameter list of POPULATE TOKEN.
 ///
 /// # Errors
-/// PARAMETER LIST LENGTH ERROR, TOO MANY SEGMENT DESCRIPTORS, INVALID FIELD IN PARAMETER LIST, LOGICAL BLOCK ADDRESS OUT
-/// OF RANGE.
+/// PARAMETER LIST LENGTH ERROR, TOO MANY SEGMENT DESCRIPTORS, INVALID FIELD IN PARAMETER LIST, LOGICAL BLOCK
+/// ADDRESS OUT OF RANGE.
 pub fn populate(list: &[u8], info: &VolumeInfo) -> Result<Populate, Failure> {
     let header = list.get(..POPULATE_BYTES).ok_or_else(wrong_length)?;
     let timeout_s = number(&header[4..8]) as u32;

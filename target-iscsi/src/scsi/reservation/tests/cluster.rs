@@ -72,11 +72,12 @@ fn preempting_a_key_removes_all_its_paths() {
 #[test]
 fn paths_through_two_targets_register_separately() {
     let bench = Bench::new();
-    let mut beside = Bench::of(Arc::clone(&bench.shared), bench.stores.clone());
-    beside.target = Arc::new(Target { ports: [(1, 5), (2, 6)].into(), ..Target::clone(&beside.target) });
-    let (one, other) = (bench.login("node1"), beside.login("node1"));
+    let mut second_target = Bench::of(Arc::clone(&bench.shared), bench.stores.clone());
+    second_target.target =
+        Arc::new(Target { ports: [(1, 5), (2, 6)].into(), ..Target::clone(&second_target.target) });
+    let (one, other) = (bench.login("node1"), second_target.login("node1"));
     assert_eq!(bench.out(&one, REGISTER, 0, 0, 1), None);
-    assert_eq!(beside.out(&other, REGISTER, 0, 0, 1), None);
+    assert_eq!(second_target.out(&other, REGISTER, 0, 0, 1), None);
     assert_eq!(bench.keys(&one).1, [1, 1]);
     assert_eq!(bench.out(&one, REGISTER, 0, 1, 0), None);
     assert_eq!(bench.keys(&one).1, [1], "the other path stays registered");
