@@ -185,10 +185,10 @@ fn the_log_says_who_was_turned_away_and_why() {
     let log = node.log();
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("a host was turned away: ")).collect();
     let expected: [&[&str]; 5] = [
-        &["does not let this host in", STRANGER, &iqn("vm"), "protocol=iSCSI from=127.0.0.1:", &node.iscsi],
+        &["not allowed to access", STRANGER, &iqn("vm"), "protocol=iSCSI from=127.0.0.1:", &node.iscsi],
         &["no such target", WIN1, &iqn("none")],
-        &["its secret is not the one", WIN1, &iqn("vm")],
-        &["the rules of login", r#"host="iqn.a\nforged \"line\"""#],
+        &["wrong secret", WIN1, &iqn("vm")],
+        &["violated the login protocol", r#"host="iqn.a\nforged \"line\"""#],
         &["does not let this host in", &options.hostnqn, &options.subnqn, "protocol=NVMe/TCP", &node.nvme],
     ];
     assert_eq!(lines.len(), expected.len(), "{log}");

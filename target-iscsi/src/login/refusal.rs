@@ -16,21 +16,21 @@ pub struct Refused {
 /// Describes a login status for the log.
 pub(super) fn why(status: LoginStatus) -> &'static str {
     match status {
-        LoginStatus::Success | LoginStatus::MovedTemporarily => "it was not",
-        LoginStatus::InitiatorError => "it does not keep to the rules of login",
-        LoginStatus::AuthenticationFailed => "it has not shown who it is",
-        LoginStatus::NotAuthorized => "the target does not let this host in",
-        LoginStatus::TargetNotFound => "there is no such target at this address",
-        LoginStatus::TargetRemoved => "the target was deleted meanwhile",
-        LoginStatus::UnsupportedVersion => "it speaks another version of iSCSI",
-        LoginStatus::TooManyConnections => "it asks for a second connection in one session",
-        LoginStatus::MissingParameter => "it did not name itself, or no target",
-        LoginStatus::SessionTypeNotSupported => "it asks for an unknown type of session",
-        LoginStatus::NoSuchSession => "the session that it wants to go on with is gone",
-        LoginStatus::InvalidDuringLogin => "it sent something else before it had logged in",
+        LoginStatus::Success | LoginStatus::MovedTemporarily => "no error",
+        LoginStatus::InitiatorError => "the initiator violated the login protocol",
+        LoginStatus::AuthenticationFailed => "authentication failed",
+        LoginStatus::NotAuthorized => "the initiator is not allowed to access this target",
+        LoginStatus::TargetNotFound => "no such target at this address",
+        LoginStatus::TargetRemoved => "the target was deleted during the login",
+        LoginStatus::UnsupportedVersion => "unsupported iSCSI version",
+        LoginStatus::TooManyConnections => "only one connection per session is supported",
+        LoginStatus::MissingParameter => "InitiatorName or TargetName is missing",
+        LoginStatus::SessionTypeNotSupported => "unsupported SessionType",
+        LoginStatus::NoSuchSession => "the session named by the TSIH does not exist",
+        LoginStatus::InvalidDuringLogin => "the initiator sent a PDU other than a Login Request during login",
         LoginStatus::ServiceUnavailable => {
-            "another login took its place, or the target has moved: it may try again"
+            "a newer login superseded this one, or the target has moved; the initiator may retry"
         }
-        LoginStatus::OutOfResources => "it, or the node, has as many sessions as the limits allow",
+        LoginStatus::OutOfResources => "the session limit of the initiator or the node has been reached",
     }
 }

@@ -20,15 +20,15 @@ enum Progress {
 }
 
 /// Reasons for an authentication failure, for the operator's log.
-pub(super) const CHAP_REQUIRED: &str = "it did not authenticate, and the target asks for CHAP";
+pub(super) const CHAP_REQUIRED: &str = "the target requires CHAP, but the initiator did not authenticate";
 const NO_COMMON_METHOD: &str =
-    "it offers neither to go without authentication nor CHAP with a secret that is known here";
-const NO_HASH: &str = "CHAP: it offers no hash that is known here";
-const MALFORMED: &str = "CHAP: its answer is not well formed";
-const WRONG_NAME: &str = "CHAP: its user name is another than its IQN";
-const WRONG_SECRET: &str = "CHAP: its secret is not the one that is known here";
-const REFLECTED: &str = "CHAP: it gave the target's own challenge back";
-const NOT_MUTUAL: &str = "CHAP: it wants the target to authenticate, too, and there is no secret for that";
+    "no common AuthMethod: the initiator offers neither None nor CHAP with a configured secret";
+const NO_HASH: &str = "CHAP: no hash algorithm in CHAP_A is supported";
+const MALFORMED: &str = "CHAP: the response is malformed";
+const WRONG_NAME: &str = "CHAP: the user name differs from the initiator's IQN";
+const WRONG_SECRET: &str = "CHAP: wrong secret";
+const REFLECTED: &str = "CHAP: the initiator reflected the target's challenge";
+const NOT_MUTUAL: &str = "CHAP: the initiator requests mutual CHAP, but no target secret is configured";
 
 pub(super) struct Security {
     challenge: Challenge,

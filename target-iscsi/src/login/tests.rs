@@ -340,8 +340,8 @@ fn the_reason_for_a_chap_failure_is_reported() {
     assert_eq!(report(&[&offer("None")]), security::CHAP_REQUIRED);
     let chap = offer("CHAP");
     let with = |user| format!("CHAP_N={user} CHAP_R=0x{}", "00".repeat(16));
-    assert!(report(&[&chap, "CHAP_A=5", &with("a")]).contains("its secret"));
-    assert!(report(&[&chap, "CHAP_A=5", &with("b")]).contains("its user name"));
+    assert!(report(&[&chap, "CHAP_A=5", &with("a")]).contains("wrong secret"));
+    assert!(report(&[&chap, "CHAP_A=5", &with("b")]).contains("user name"));
     assert!(report(&[&chap, "CHAP_A=99"]).contains("no hash"));
 }
 
