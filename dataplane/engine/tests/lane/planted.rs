@@ -12,7 +12,7 @@ const BUGS: [(&str, Planted, Range<u64>); 5] = [
     ("chunks deleted before the checkpoint", Planted { delete_early: true, ..NONE }, 0..20),
     ("snapshots forgotten by compaction", Planted { forget_snapshots: true, ..NONE }, 0..20),
     ("copies forgotten by compaction", Planted { forget_copies: true, ..NONE }, 0..40),
-    ("places given up too early", Planted { leave_early: true, ..NONE }, 0..60),
+    ("places given up too early", Planted { leave_early: true, ..NONE }, 0..400),
     ("a checkpoint that has not seen all it says", Planted { position_ahead: true, ..NONE }, 0..20),
 ];
 
