@@ -163,6 +163,15 @@ impl Disk for NodeDisk {
         pass!(self, disk => disk.allocation(range))
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        match self.now() {
+            Now::Device(device) => device.allocated_bytes(),
+            Now::Image(_) => None,
+            Now::Log(disk) => disk.allocated_bytes(),
+            Now::Unwritten(_) => Some(0),
+        }
+    }
+
     fn copy(&self, from: ByteRange, to: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         pass!(self, disk => disk.copy(from, to))
     }

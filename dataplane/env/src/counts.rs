@@ -66,6 +66,7 @@ impl VolumeCounter {
             Operation::Flush => counts.flushes += 1,
             Operation::WriteZeroes { .. } | Operation::Unmap { .. } => counts.deallocates += 1,
             Operation::Allocation { .. }
+            | Operation::Usage
             | Operation::Reserve(_)
             | Operation::ReserveNexus(_)
             | Operation::Permit(_)

@@ -176,6 +176,12 @@ pub trait Disk: 'static {
         ready(Ok(Box::from([DiskExtent { range, allocated: true }])))
     }
 
+    /// Returns the allocated bytes of the whole disk if the disk can count them without I/O. With `None` the
+    /// caller has to add up the extents of [`Self::allocation`].
+    fn allocated_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Copies the range to `to` without moving its data, where the device can; durable when it completes. The two do not
     /// overlap, and nobody writes either meanwhile.
     ///

@@ -196,6 +196,9 @@ pub enum Operation {
         /// which blocks, as many as one likes
         range: BlockRange,
     },
+    /// Count the allocated blocks of the whole volume; answered by [`Outcome::Usage`]. The work is bounded
+    /// whatever the volume's size, and reservations do not restrict it.
+    Usage,
     /// Change or report the reservation state; answered by [`Outcome::Reservation`].
     Reserve(ReservationAction),
     /// Change the reservation state as SCSI has it; answered by [`Outcome::Reservation`].
@@ -245,6 +248,11 @@ pub enum Outcome {
     /// what has space below: extents one after the other from the first block asked for, at least one and at most
     /// [`EXTENTS_MAX`]. They may end before the range does, where more would take too long.
     Extents(Box<[Extent]>),
+    /// the space that the volume uses
+    Usage {
+        /// allocated logical blocks, at most the volume's size; blocks of unknown state count as allocated
+        allocated_blocks: u64,
+    },
     /// the reservation state afterwards, and who must be told
     Reservation {
         /// the state, where a report was asked for

@@ -29,7 +29,7 @@ pub fn access(operation: &Operation) -> Option<Access> {
         | O::Copy { .. }
         | O::CopyFrom { .. } => Some(Access::Write),
         O::Permit(access) => Some(*access),
-        O::Reserve(_) | O::ReserveNexus(_) | O::Settle => None,
+        O::Reserve(_) | O::ReserveNexus(_) | O::Settle | O::Usage => None,
     }
 }
 
@@ -72,7 +72,7 @@ pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError
             within(info, BlockRange::new(*to, source.blocks()).ok_or(VolumeError::OutOfRange)?)?;
             writable(info)
         }
-        O::Flush | O::Reserve(_) | O::ReserveNexus(_) | O::Permit(_) | O::Settle => Ok(()),
+        O::Flush | O::Reserve(_) | O::ReserveNexus(_) | O::Permit(_) | O::Settle | O::Usage => Ok(()),
     }
 }
 

@@ -58,6 +58,7 @@ impl Null {
             Operation::Allocation { range } => {
                 Ok(Outcome::Extents(Box::from([Extent { range: *range, allocated: true }])))
             }
+            Operation::Usage => Ok(Outcome::Usage { allocated_blocks: 0 }),
             Operation::Reserve(_) | Operation::ReserveNexus(_) => Err(VolumeError::Unsupported),
             _ => Ok(Outcome::Done),
         }

@@ -417,6 +417,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             O::Copy { sources, to, durability } => self.copy(issuer, &sources, to, durability).await?,
             O::CopyFrom { volume, source, to } => self.copy_from(issuer, volume, source, to).await?,
             O::Allocation { range } => return self.allocation(range).await,
+            O::Usage => return self.usage().await,
             O::Reserve(action) => return self.desk.act(issuer.host, action, &self.locks).await,
             O::ReserveNexus(action) => return self.desk.act_nexus(issuer, &action, &self.locks).await,
             O::Permit(_) => {}

@@ -38,7 +38,7 @@ impl Finish {
                 }
                 Kind::Plain | Kind::Deliver(_) => Completion::good(Data::None),
             },
-            Ok(Outcome::Done | Outcome::Reservation { .. }) => match self.kind {
+            Ok(Outcome::Done | Outcome::Reservation { .. } | Outcome::Usage { .. }) => match self.kind {
                 Kind::Deliver(data) => Completion::good(data),
                 Kind::Plain | Kind::LbaStatus { .. } => Completion::good(Data::None),
             },

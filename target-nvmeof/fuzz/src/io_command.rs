@@ -102,6 +102,7 @@ fn check(operation: &Operation, volume: &VolumeInfo, transfer: Transfer) {
         Operation::ReserveNexus(_)
         | Operation::Permit(_)
         | Operation::Allocation { .. }
+        | Operation::Usage
         | Operation::CopyFrom { .. }
         | Operation::CompareAndWriteWith { .. }
         | Operation::Settle => {

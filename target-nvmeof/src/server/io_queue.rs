@@ -371,8 +371,8 @@ impl<V: Volume> IoQueue<V> {
 
     fn finish<F>(&mut self, slot: Slot, ended: Ended, took: Duration, link: &mut Link<'_, '_, '_, F>) {
         match ended {
-            // No NVMe command asks for extents.
-            Ok(Outcome::Done | Outcome::Extents(_)) => {
+            // No I/O command asks for extents or usage.
+            Ok(Outcome::Done | Outcome::Extents(_) | Outcome::Usage { .. }) => {
                 let sqe = link.transport.sqe(slot);
                 if sqe.opcode == io::WRITE {
                     let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.wrote(took));

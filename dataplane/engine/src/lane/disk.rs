@@ -248,6 +248,11 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         disk_info(self.size_bytes(), self.block_bytes)
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        let (mapped_bytes, _) = super::report::bytes(self.lane.0.core().volumes.get(&self.volume)?.space);
+        Some(mapped_bytes)
+    }
+
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let (inner, volume, len) = (&self.lane.0, self.volume, buf.len());
         if let Err(error) = self.check(start, len as u64) {

@@ -115,7 +115,7 @@ impl MapMemory {
     }
 }
 
-fn bytes(space: Space) -> (u64, u64) {
+pub(super) fn bytes(space: Space) -> (u64, u64) {
     // A block that is written again may be counted as gone before it is counted as there.
     let mapped = space.mapped.now().max(0) as u64 * BLOCK_BYTES as u64;
     (mapped, space.stored.now().max(0) as u64 * GRANULE_BYTES as u64)

@@ -307,6 +307,12 @@ impl Disk for MemoryDisk {
         ready(self.extents(range))
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        let chunks = self.inner.chunks.borrow();
+        let regions = chunks.tables.iter().flatten().flat_map(|table| table.iter().flatten());
+        Some(regions.map(|region| u64::from(region.there.count_ones())).sum::<u64>() * CHUNK_BYTES as u64)
+    }
+
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         ready(self.set_size(size_bytes))
     }

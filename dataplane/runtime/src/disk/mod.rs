@@ -165,6 +165,13 @@ impl Disk for Device {
         }
     }
 
+    fn allocated_bytes(&self) -> Option<u64> {
+        match &self.0 {
+            Kind::Memory(disk) => disk.allocated_bytes(),
+            _ => None,
+        }
+    }
+
     fn is_memory(&self) -> bool {
         match &self.0 {
             Kind::Memory(_) | Kind::Null(_) => true,

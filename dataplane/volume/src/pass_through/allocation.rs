@@ -8,13 +8,42 @@ use ashlar_env::{Env, VolumeError};
 use super::Inner;
 use crate::persist::ReservationStore;
 
+/// Most allocation queries for one [`Outcome::Usage`]: 4096 extents of a sparse file.
+const USAGE_QUERIES_MAX: usize = 16;
+
 impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     /// A look at the disk as it is, without a place in the range table: who asks knows that it may change at once.
     pub(super) async fn allocation(&self, range: BlockRange) -> Result<Outcome, VolumeError> {
+        self.extents(range).await.map(Outcome::Extents)
+    }
+
+    async fn extents(&self, range: BlockRange) -> Result<Box<[Extent]>, VolumeError> {
         // The disk wants its own blocks whole.
         let wide = self.bytes(self.widen(range));
         let found = self.disk.allocation(wide).await.map_err(|error| VolumeError::from_read(&error))?;
-        Ok(Outcome::Extents(in_blocks(range, self.info.get().block_size, &found)))
+        Ok(in_blocks(range, self.info.get().block_size, &found))
+    }
+
+    /// Counts the allocated blocks. Of a heavily fragmented file only the first holes are found; the rest of
+    /// the file counts as allocated.
+    pub(super) async fn usage(&self) -> Result<Outcome, VolumeError> {
+        let info = self.info.get();
+        if let Some(bytes) = self.disk.allocated_bytes() {
+            let allocated_blocks = bytes.div_ceil(u64::from(info.block_size.bytes())).min(info.blocks);
+            return Ok(Outcome::Usage { allocated_blocks });
+        }
+        let (mut next, mut allocated_blocks) = (0, info.blocks);
+        for _ in 0..USAGE_QUERIES_MAX {
+            let rest = BlockRange::new(Lba(next), info.blocks - next).filter(|rest| rest.blocks() > 0);
+            let Some(rest) = rest else { break };
+            for extent in self.extents(rest).await? {
+                next = extent.range.end().0;
+                if !extent.allocated {
+                    allocated_blocks -= extent.range.blocks();
+                }
+            }
+        }
+        Ok(Outcome::Usage { allocated_blocks })
     }
 }
 

@@ -157,6 +157,7 @@ pub(crate) fn data_bytes(operation: &Operation, block: BlockSize) -> Option<u64>
         Operation::CompareAndWriteWith { .. }
         | Operation::Flush
         | Operation::Allocation { .. }
+        | Operation::Usage
         | Operation::Reserve(_)
         | Operation::ReserveNexus(_)
         | Operation::Permit(_)

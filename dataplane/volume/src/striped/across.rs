@@ -87,6 +87,7 @@ where
             O::Copy { sources, to, durability } => self.copy(issuer, &sources, to, durability).await?,
             O::CopyFrom { volume, source, to } => self.copy_from(issuer, volume, source, to).await?,
             O::Allocation { range } => return self.allocation(issuer, range).await,
+            O::Usage => return self.usage(issuer).await,
             O::Reserve(_) | O::ReserveNexus(_) => return self.reserve(issuer, operation).await,
             O::Settle => self.each_part(issuer, |_| Some(O::Settle)).await?,
             O::Permit(_) | O::CompareAndWriteWith { .. } => return Err(VolumeError::Unsupported),
@@ -260,6 +261,16 @@ where
             Some(Operation::CopyFrom { volume: part_id(volume, part), source: from, to })
         };
         self.each_part(issuer, copy).await
+    }
+
+    /// Adds up the allocated blocks of all parts.
+    async fn usage(&self, issuer: Issuer) -> Result<Outcome, VolumeError> {
+        let mut total = 0;
+        for usage in join(self.of.parts.iter().map(|part| part.start(issuer, Operation::Usage))).await {
+            let Outcome::Usage { allocated_blocks } = usage? else { return Err(VolumeError::ReadFault) };
+            total += allocated_blocks;
+        }
+        Ok(Outcome::Usage { allocated_blocks: total.min(self.of.info.blocks) })
     }
 
     /// What parts tell of their shares, put together as far as all is known.
