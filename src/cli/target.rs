@@ -255,6 +255,7 @@ fn show_table(target: &TargetView) -> String {
         .map(|group| format!("{} {} (ANA group {})", group.group, group.state.as_str(), group.ana_group_id));
     let controllers = target.controllers.iter().map(|controller| {
         let host = controller.host.as_deref().unwrap_or(&controller.host_nqn);
+        let host = if host.is_empty() { "(empty host NQN)" } else { host };
         let queues = output::count(controller.io_queues.into(), "I/O queue");
         format!("{}: {host}, {queues}, for {}", controller.controller_id, age(controller.age_ms))
     });

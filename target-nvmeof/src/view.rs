@@ -104,12 +104,12 @@ pub enum Access {
 }
 
 impl Access {
-    /// Whether the host of this NQN may connect.
+    /// Whether the host of this NQN may connect. No list admits a host with an empty NQN.
     #[must_use]
     pub fn allows(&self, host_nqn: &str) -> bool {
         match self {
             Self::AnyHost => true,
-            Self::Hosts(hosts) => hosts.contains(host_nqn),
+            Self::Hosts(hosts) => !host_nqn.is_empty() && hosts.contains(host_nqn),
         }
     }
 }

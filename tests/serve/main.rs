@@ -27,3 +27,4 @@ mod space;
 mod thin;
 mod top;
 mod unkept;
+mod usage;

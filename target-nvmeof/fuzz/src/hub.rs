@@ -172,8 +172,14 @@ impl Bench {
             return;
         }
         let data = record.array::<1024>();
-        let local = ([192, 0, 2, 1], 4420).into();
-        match self.hub.connect(connection, local, &sqe, &data, self.now) {
+        let (local, peer) = (([192, 0, 2, 1], 4420).into(), [192, 0, 2, 100].into());
+        match self.hub.connect(
+            connection,
+            ashlar_nvmeof::hub::Endpoints { local, peer },
+            &sqe,
+            &data,
+            self.now,
+        ) {
             Ok(granted) => {
                 assert!(CNTLIDS.contains(&granted.cntlid) && granted.qid <= self.limits.io_queues_max);
                 assert!((2..=self.limits.io_queue_entries_max).contains(&granted.queue_entries));

@@ -196,6 +196,7 @@ impl Dispatcher {
                 assert!(self.digests.data && matches!(pending.transfer, Transfer::FromHost(_)));
                 self.complete(slot, Status::TRANSIENT_TRANSPORT);
             }
+            Event::Abandoned(cid) => panic!("command {cid} was never parked"),
             Event::Closed(_) => self.closed = true,
         }
     }

@@ -1,6 +1,6 @@
 //! Connect (Base, section 6.3).
 
-use core::net::SocketAddr;
+use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -10,7 +10,9 @@ use zerocopy::FromBytes;
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::view::{DISCOVERY_NQN, Subsystem};
-use crate::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectCommand, ConnectData, nqn};
+use crate::wire::fabrics::{
+    CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY, ConnectCommand, ConnectData, host_nqn, nqn,
+};
 use crate::wire::{Sqe, Status};
 
 use super::controller::Controller;
@@ -78,6 +80,15 @@ pub fn names_in(data: &[u8]) -> (String, String) {
     (name(&data.host_nqn), name(&data.subsystem_nqn))
 }
 
+/// The addresses of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The address that the host connected to.
+    pub local: SocketAddr,
+    /// The address that the host connected from.
+    pub peer: IpAddr,
+}
+
 /// A Connect whose fields are sound.
 struct Request<'a> {
     command: ConnectCommand,
@@ -85,9 +96,32 @@ struct Request<'a> {
     cntlid: u16,
     subsystem: &'a str,
     host_nqn: &'a str,
+    peer: IpAddr,
 }
 
-fn parse<'a>(command: ConnectCommand, data: &'a [u8]) -> Result<Request<'a>, Refused> {
+impl Request<'_> {
+    /// True if the host sent neither a HOSTNQN nor a HOSTID.
+    fn is_anonymous(&self) -> bool {
+        self.host_nqn.is_empty() && self.host == HostId::default()
+    }
+
+    /// Whether `controller` belongs to the requesting host. Hosts without an NQN are told apart by their
+    /// HOSTID, and by their address if they lack that as well.
+    fn is_host_of(&self, controller: &Controller) -> bool {
+        controller.host_nqn == self.host_nqn
+            && (!self.host_nqn.is_empty() || controller.host_id_sent == self.host)
+            && (!self.is_anonymous() || controller.peer == self.peer)
+    }
+
+    /// Returns the key of the host's registrations. An anonymous host is a host of its own on each
+    /// controller; session numbers do not repeat, even across restarts.
+    fn reservation_host(&self, session: u64) -> HostId {
+        const PREFIX: u128 = (u64::from_be_bytes(*b"ASHLanon") as u128) << 64;
+        if self.is_anonymous() { HostId((PREFIX | u128::from(session)).to_be_bytes()) } else { self.host }
+    }
+}
+
+fn parse(command: ConnectCommand, data: &[u8], peer: IpAddr) -> Result<Request<'_>, Refused> {
     let Ok(data) = ConnectData::ref_from_bytes(data) else {
         return Err(Status::DATA_SGL_LENGTH_INVALID.into());
     };
@@ -99,30 +133,30 @@ fn parse<'a>(command: ConnectCommand, data: &'a [u8]) -> Result<Request<'a>, Ref
         host: HostId(data.host_id),
         cntlid: data.controller_id.get(),
         subsystem: nqn(&data.subsystem_nqn).ok_or(SUBSYSTEM)?,
-        host_nqn: nqn(&data.host_nqn).ok_or(HOST)?,
+        host_nqn: host_nqn(&data.host_nqn).ok_or(HOST)?,
+        peer: peer.to_canonical(),
     })
 }
 
 impl Hub {
-    /// Connect on a connection that has none: the command and its data, of whatever length they came; `local`
-    /// is the address the host connected to.
+    /// Connect on a connection that has none: the command and its data, of whatever length they came.
     ///
     /// # Errors
     /// The status and DW0 to complete the command with.
     pub fn connect(
         &mut self,
         connection: ConnectionId,
-        local: SocketAddr,
+        Endpoints { local, peer }: Endpoints,
         sqe: &Sqe,
         data: &[u8],
         now: Instant,
     ) -> Result<Arc<Granted>, Refused> {
-        let request = parse(sqe.as_connect(), data)?;
+        let request = parse(sqe.as_connect(), data, peer)?;
         if self.queues.contains_key(&connection) {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
         self.check_access(&request, local)?;
-        if self.connections_of(request.host_nqn) >= self.config.limits.connections_per_host_max as usize {
+        if self.connections_of(&request) >= self.config.limits.connections_per_host_max as usize {
             return Err(Status::CONNECT_BUSY.into());
         }
         let granted = match request.command.queue_id.get() {
@@ -132,8 +166,8 @@ impl Hub {
         Ok(Arc::new(granted))
     }
 
-    fn connections_of(&self, host_nqn: &str) -> usize {
-        let of_host = self.controllers.values().filter(|controller| controller.host_nqn == host_nqn);
+    fn connections_of(&self, request: &Request<'_>) -> usize {
+        let of_host = self.controllers.values().filter(|controller| request.is_host_of(controller));
         of_host.map(|controller| 1 + controller.io.len()).sum()
     }
 
@@ -167,7 +201,9 @@ impl Hub {
             cntlid,
             subsystem: request.subsystem.to_owned(),
             host_nqn: request.host_nqn.to_owned(),
-            host: request.host,
+            host: request.reservation_host(session),
+            host_id_sent: request.host,
+            peer: request.peer,
             discovery,
             local,
             connected: now,
@@ -207,8 +243,8 @@ impl Hub {
         let controller = self.controllers.get_mut(&request.cntlid).ok_or(CONTROLLER_ID)?;
         // One answer for all that does not fit, so that nobody learns of other hosts' controllers.
         if controller.subsystem != request.subsystem
-            || controller.host_nqn != request.host_nqn
-            || controller.host != request.host
+            || !request.is_host_of(controller)
+            || controller.host_id_sent != request.host
             || controller.discovery
         {
             return Err(CONTROLLER_ID);
@@ -230,7 +266,7 @@ impl Hub {
     /// just given back does not soon name another controller.
     fn free_cntlid(&mut self, request: &Request<'_>) -> Option<u16> {
         let of_host = |controller: &&Controller| {
-            controller.host_nqn == request.host_nqn && controller.subsystem == request.subsystem
+            request.is_host_of(controller) && controller.subsystem == request.subsystem
         };
         let (min, max) = (self.config.cntlid_min, self.config.cntlid_max);
         let room = usize::from(self.config.limits.controllers_max.min(max - min + 1));

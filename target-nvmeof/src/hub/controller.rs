@@ -1,6 +1,6 @@
 //! One controller.
 
-use core::net::SocketAddr;
+use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,12 @@ pub(super) struct Controller {
     pub cntlid: u16,
     pub subsystem: String,
     pub host_nqn: String,
+    /// The key of the host's registrations: its HOSTID, unless it sent neither that nor an NQN.
     pub host: HostId,
+    /// HOSTID of the admin queue's Connect.
+    pub host_id_sent: HostId,
+    /// The address the host connected from.
+    pub peer: IpAddr,
     pub discovery: bool,
     /// The address the host connected to.
     pub local: SocketAddr,

@@ -10,8 +10,8 @@ use crate::limits::AERS_MAX;
 use crate::wire::Status;
 use crate::wire::log::lid;
 
-use super::Hub;
 use super::answer::{Outcome, Reply};
+use super::{ConnectionId, Hub, Queue};
 
 /// What a host is told of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,6 +192,13 @@ impl Hub {
         }
         requests.push_back(cid);
         Ok(Reply::Later)
+    }
+
+    /// Drops the Asynchronous Event Request `cid` without a completion: the host has reused its CID.
+    pub fn abandon_event_request(&mut self, connection: ConnectionId, cid: u16) {
+        if let Some(&Queue { cntlid, qid: 0 }) = self.queues.get(&connection) {
+            self.controller_mut(cntlid).events.requests.retain(|request| *request != cid);
+        }
     }
 
     /// Completes requests with the events that wait.

@@ -160,7 +160,7 @@ impl Hub {
             fid::HOST_BEHAVIOR => {
                 return Ok(Answer::data(&features.host_behavior, HOST_BEHAVIOR_BYTES).into());
             }
-            fid::HOST_ID => return host_id(&controller.host.0, sqe),
+            fid::HOST_ID => return host_id(&controller.host_id_sent.0, sqe),
             fid::RESERVATION_MASK => return self.get_reservation_mask(cntlid, sqe.nsid.get()),
             _ => return Err(Status::INVALID_FIELD),
         };
@@ -178,7 +178,7 @@ impl Hub {
                 );
             }
             fid::HOST_BEHAVIOR => return Ok(Answer::data(&[], HOST_BEHAVIOR_BYTES).into()),
-            fid::HOST_ID => return host_id(&self.controller(cntlid).host.0, sqe),
+            fid::HOST_ID => return host_id(&self.controller(cntlid).host_id_sent.0, sqe),
             _ => 0,
         };
         Ok(Answer::value(value).into())

@@ -50,7 +50,7 @@ use crate::view::Targets;
 use crate::wire::{Cqe, Status};
 
 use config::SubsystemState;
-pub use connect::names_in;
+pub use connect::{Endpoints, names_in};
 use controller::Controller;
 
 pub use error_log::IoError;
@@ -133,9 +133,10 @@ pub enum Effect {
 pub struct Granted {
     /// The subsystem's NQN.
     pub subsystem: String,
-    /// The host, as reservations know it. A host that leaves it zero shares reservations with all such hosts.
+    /// The host, as reservations know it. Hosts with an NQN that leave HOSTID zero share one registration. A
+    /// host with neither gets an identifier that no other controller has.
     pub host: HostId,
-    /// The host's NQN.
+    /// The host's NQN; may be empty on targets that allow any host.
     pub host_nqn: String,
     /// The controller.
     pub cntlid: u16,
@@ -196,6 +197,8 @@ pub struct Hub {
     cntlid_next: u16,
     session_next: u64,
     discovery_generation: u64,
+    /// The latest measurement of each thin volume that a host has identified (NUSE).
+    allocated_blocks: BTreeMap<VolumeId, u64>,
 }
 
 impl Hub {
@@ -219,6 +222,7 @@ impl Hub {
             cntlid_next: config.cntlid_min,
             session_next: config.first_session,
             discovery_generation: config.first_session.max(1),
+            allocated_blocks: BTreeMap::new(),
             config,
         }
     }

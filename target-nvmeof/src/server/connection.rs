@@ -26,7 +26,7 @@ use super::io_queue::{Ended, IoQueue, Link, read_bytes};
 use super::message::{Message, Reply, Request};
 use super::parts::{self, Life};
 use super::{Accepted, Server};
-use crate::hub::{self, ConnectionId, Granted, QueueKind};
+use crate::hub::{self, ConnectionId, Endpoints, Granted, QueueKind};
 use crate::io::completion;
 use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer, Transport};
 use crate::wire::sqe::admin;
@@ -93,6 +93,9 @@ struct Connection<E: Env, V: Volume, M, X> {
     life: Rc<Life>,
     /// Data bytes of the commands that the hub has.
     hub_bytes: usize,
+    /// True until the hub confirms [`Request::Abandon`]. A completion of the abandoned request may be in
+    /// flight until then, and must not complete the command that reuses its CID.
+    abandoning: bool,
     ticket: Ticket,
     /// The hub or the node wants the connection gone.
     closing: bool,
@@ -131,6 +134,7 @@ pub(super) async fn serve<E, V, M, X>(
         stage,
         life: Rc::clone(&life),
         hub_bytes: 0,
+        abandoning: false,
         ticket,
         closing: false,
         why: None,
@@ -288,7 +292,7 @@ where
     /// Whether the hub has to answer before more is taken in. That ends with the turn at the earliest: where events were left,
     /// no bytes are received after them.
     fn waits_for_hub(&self) -> bool {
-        self.hub_bytes > HUB_BYTES || matches!(self.stage, Stage::Connecting(_))
+        self.hub_bytes > HUB_BYTES || self.abandoning || matches!(self.stage, Stage::Connecting(_))
     }
 
     /// Receives once. False when the connection broke.
@@ -404,6 +408,10 @@ where
             Event::BadData(slot) => {
                 self.transport.complete(slot, completion(Status::TRANSIENT_TRANSPORT), None, now);
             }
+            Event::Abandoned(cid) => {
+                self.abandoning = true;
+                self.server.request(Request::Abandon { connection: self.id, cid });
+            }
             Event::Closed(why) => self.why = Some(why),
         }
     }
@@ -424,13 +432,19 @@ where
         match &self.stage {
             Stage::Fresh => {
                 self.stage = Stage::Connecting(slot);
-                let local = self.stream.local_addr();
-                self.server.request(Request::Connect { connection, local, sqe, data });
+                let endpoints =
+                    Endpoints { local: self.stream.local_addr(), peer: self.stream.peer_addr().ip() };
+                self.server.request(Request::Connect { connection, endpoints, sqe, data });
             }
             Stage::Connecting(_) => {
                 self.transport.complete(slot, completion(Status::COMMAND_SEQUENCE_ERROR), None, now);
             }
             Stage::Admin(_) | Stage::Io(..) => {
+                // Only an admin queue sends this opcode to the hub. SPDK's host drops its event requests
+                // locally at detach, and reuses their CIDs for the shutdown.
+                if sqe.opcode == admin::ASYNC_EVENT {
+                    self.transport.park(slot);
+                }
                 self.hub_bytes += sqe.sgl.length.get() as usize;
                 self.server.request(Request::Command { connection, sqe, data });
             }
@@ -447,6 +461,7 @@ where
                         self.transport.complete(slot, cqe, data.map(Buf::from_heap), now);
                     }
                 }
+                Reply::Abandoned => self.abandoning = false,
                 Reply::Close => {
                     self.closing = true;
                     // Where the node stops nothing waits any more; a queue that ends is not to wait for limits.

@@ -14,12 +14,14 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError};
 
 use super::message::{Message, Reply, Request};
+use super::usage::Overdue;
 use super::{Accepted, Server};
 use crate::hub::{ConnectionId, ControllerReport, Effect, Hub, HubConfig};
 
 /// The hub and what wakes its timer task.
 pub(super) struct HubTask {
-    hub: RefCell<Hub>,
+    pub hub: RefCell<Hub>,
+    pub overdue: Overdue,
     /// Until when the timer task sleeps.
     armed: Cell<Instant>,
     waker: RefCell<Option<Waker>>,
@@ -28,7 +30,12 @@ pub(super) struct HubTask {
 impl HubTask {
     pub fn new(config: HubConfig, now: Instant) -> Self {
         let hub = RefCell::new(Hub::new(config, now));
-        Self { hub, armed: Cell::new(Instant::FAR_FUTURE), waker: RefCell::new(None) }
+        Self {
+            hub,
+            overdue: Overdue::default(),
+            armed: Cell::new(Instant::FAR_FUTURE),
+            waker: RefCell::new(None),
+        }
     }
 
     pub fn report(&self) -> Vec<ControllerReport> {
@@ -101,19 +108,29 @@ where
     }
 
     pub(super) fn request_arrived(&self, request: Request) {
-        let mut connected = None;
+        if let Request::Command { connection, sqe, .. } = &request
+            && let Some(volume) = self.volume_to_measure(*connection, sqe)
+        {
+            self.inner.env.spawn(self.clone().measure_and_identify(volume, *connection, sqe.clone()));
+            return;
+        }
+        let mut reply = None;
         self.with_hub(|hub, now| match request {
-            Request::Connect { connection, local, sqe, data } => {
-                let result = hub.connect(connection, local, &sqe, &data, now);
-                connected = Some((connection, result.map_err(|refused| (refused, data))));
+            Request::Connect { connection, endpoints, sqe, data } => {
+                let result = hub.connect(connection, endpoints, &sqe, &data, now);
+                reply = Some((connection, Reply::Connected(result.map_err(|refused| (refused, data)))));
+            }
+            Request::Abandon { connection, cid } => {
+                hub.abandon_event_request(connection, cid);
+                reply = Some((connection, Reply::Abandoned));
             }
             Request::Command { connection, sqe, data } => hub.command(connection, &sqe, &data, now),
             Request::Disconnected { connection } => hub.disconnected(connection),
             Request::Notices(notices) => hub.reservation_notices(&notices, now),
             Request::IoError { connection, error } => hub.io_error(connection, error, now),
         });
-        if let Some((connection, result)) = connected {
-            self.reply(connection, Reply::Connected(result));
+        if let Some((connection, reply)) = reply {
+            self.reply(connection, reply);
         }
     }
 

@@ -1,12 +1,11 @@
 //! What reactors tell each other about the target.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_env::reservation::Notice;
 
 use super::admission::Ticket;
-use crate::hub::{ConnectionId, Granted, IoError, Refused};
+use crate::hub::{ConnectionId, Endpoints, Granted, IoError, Refused};
 use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
@@ -30,8 +29,8 @@ pub enum Request {
     Connect {
         /// whose
         connection: ConnectionId,
-        /// the address the host connected to
-        local: SocketAddr,
+        /// the connection's addresses
+        endpoints: Endpoints,
         /// the command
         sqe: Box<Sqe>,
         /// its data
@@ -45,6 +44,13 @@ pub enum Request {
         sqe: Box<Sqe>,
         /// its data
         data: Box<[u8]>,
+    },
+    /// the host has reused the CID of an Asynchronous Event Request; answered by [`Reply::Abandoned`]
+    Abandon {
+        /// whose
+        connection: ConnectionId,
+        /// the request
+        cid: u16,
     },
     /// a connection ended
     Disconnected {
@@ -75,6 +81,8 @@ pub enum Reply {
         /// what goes to the host first
         data: Option<Arc<[u8]>>,
     },
+    /// no completion of the abandoned request follows this reply
+    Abandoned,
     /// the connection must end
     Close,
 }

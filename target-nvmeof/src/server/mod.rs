@@ -13,6 +13,7 @@ pub mod message;
 mod outbox;
 mod parts;
 pub mod stats;
+mod usage;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -155,6 +156,7 @@ where
     /// A volume was deleted, and no subsystem exports it any more: what was counted of it goes, too.
     pub fn forget_volume(&self, volume: VolumeId) {
         self.inner.exports.forget(volume);
+        self.with_hub(|hub, _| hub.forget_volume(volume));
     }
 
     /// Sets what carries notices of commands that came to this reactor to the hosts of other protocols. It must not

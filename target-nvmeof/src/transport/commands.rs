@@ -39,6 +39,8 @@ pub(super) enum State {
         digest_ok: bool,
     },
     Executing,
+    /// Executing, but a new command with the same identifier replaces it.
+    Parked,
 }
 
 /// Why a command cannot be taken.
@@ -121,6 +123,12 @@ impl Commands {
         }
         self.free.push(slot.0);
         entry
+    }
+
+    /// Releases the command `cid` if it is parked. Returns whether it was.
+    pub fn release_parked(&mut self, cid: u16) -> bool {
+        let parked = self.find(cid).filter(|slot| matches!(self.get(*slot).state, State::Parked));
+        parked.map(|slot| self.release(slot)).is_some()
     }
 
     pub fn outstanding(&self) -> usize {

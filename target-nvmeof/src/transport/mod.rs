@@ -90,6 +90,9 @@ pub enum Event {
     Data(Slot, Buf),
     /// The data of an admitted command came with a wrong digest: complete it with 0/22h.
     BadData(Slot),
+    /// The host has reused this identifier of a parked command ([`Transport::park`]). That command is gone
+    /// and must not be completed; the new one is the next event.
+    Abandoned(u16),
     /// Nothing more will be received. Send what is left, then close.
     Closed(Closed),
 }
@@ -281,6 +284,14 @@ impl Transport {
         self.waiting.push_back(slot);
         self.request_waiting(now);
         Admission::Waiting
+    }
+
+    /// Lets the host abandon the executing command in `slot` by reusing its identifier. For commands without
+    /// data or side effects that may never complete.
+    pub fn park(&mut self, slot: Slot) {
+        let state = &mut self.commands.get_mut(slot).state;
+        assert!(matches!(state, State::Executing), "only an executing command is parked");
+        *state = State::Parked;
     }
 
     /// Sends the R2Ts for which there are buffers.

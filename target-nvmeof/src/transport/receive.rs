@@ -392,6 +392,11 @@ impl Transport {
         let digest_ok =
             data_len == 0 || !self.data_digest || crc32c(data) == read_u32(staged, pdo + data_len as usize);
         let arrived = self.commands.arrive(&capsule.sqe, data_len, digest_ok);
+        let cid = capsule.sqe.cid.get();
+        if matches!(arrived, Err(Refused::InUse)) && self.commands.release_parked(cid) {
+            // The capsule stays staged and arrives with the next event.
+            return Ok(Step::Event(Event::Abandoned(cid)));
+        }
         self.sender.command_arrived();
         self.times.pdu_since = None;
         match arrived {
@@ -401,7 +406,7 @@ impl Transport {
                 Ok(Step::Event(Event::Command(slot)))
             }
             Err(Refused::InUse) => {
-                let cqe = Cqe::new(capsule.sqe.cid.get(), Status::COMMAND_ID_CONFLICT, 0, 0);
+                let cqe = Cqe::new(cid, Status::COMMAND_ID_CONFLICT, 0, 0);
                 self.staging.consume(plen);
                 self.push(Reply::Done { cqe, data: None, zeroes: 0 }, now);
                 Ok(Step::Again)

@@ -112,3 +112,9 @@ pub fn nqn(field: &[u8; 256]) -> Option<&str> {
     let text = str::from_utf8(&field[..end]).ok()?;
     (end <= NQN_BYTES_MAX && !text.is_empty() && !text.chars().any(char::is_control)).then_some(text)
 }
+
+/// Returns the HOSTNQN of a Connect. Unlike [`nqn`] it may be empty, which is the default of SPDK's tools.
+#[must_use]
+pub fn host_nqn(field: &[u8; 256]) -> Option<&str> {
+    if field[0] == 0 { Some("") } else { nqn(field) }
+}

@@ -114,6 +114,7 @@ pub async fn floods(arena: Arena) -> Outcome {
     arena.case("N18a a CID in flight", cid_in_flight(&arena)).await?;
     arena.case("N18b more than SQSIZE", more_than_the_queue(&arena)).await?;
     arena.case("N22a AER flood", events(&arena)).await?;
+    arena.case("N18a the CID of an AER", cid_of_an_event_request(&arena)).await?;
     arena.case("N22b Abort flood", aborts(&arena)).await?;
     arena.case("N22d KATO", keep_alive(&arena)).await?;
     for cc in [0x46_0081_u32, 0x46_0801, 0x45_0001, 0x36_0001, 0x46_0011] {
@@ -176,6 +177,29 @@ async fn events(arena: &Arena) -> Outcome {
         is(&raw.finish(cid, &[]).await?, 1, 5)?;
     }
     Ok(())
+}
+
+/// SPDK's host shuts a controller down with the CIDs of event requests that it has dropped.
+async fn cid_of_an_event_request(arena: &Arena) -> Outcome {
+    const CC: u32 = 0x14;
+    const CSTS: u32 = 0x1C;
+    let (mut raw, _, _) = prepare(arena, Given::Admin, Digests::NONE).await?;
+    let request = |cid| bytes::capsule(Digests::NONE, &bytes::sqe(admin::ASYNC_EVENT, cid, 0), &[]);
+    // More rounds than the queue has entries: an abandoned request frees its entry and its share of AERL.
+    for _ in 0..200 {
+        let get = bytes::capsule(Digests::NONE, &bytes::property_get(7, CSTS, false), &[]);
+        raw.send(&[request(7), request(7), get].concat()).await?;
+        let status = raw.finish(7, &[]).await?.ok()?.cqe.dw0.get();
+        if status != 1 {
+            return Err(format!("CSTS is {status:#x}"));
+        }
+    }
+    raw.send(&[request(1), request(2)].concat()).await?;
+    raw.command(&bytes::property_set(1, CC, 0x46_4001), &[]).await?.ok()?;
+    match raw.command(&bytes::property_get(2, CSTS, false), &[]).await?.ok()?.cqe.dw0.get() {
+        0b1001 => Ok(()),
+        status => Err(format!("CSTS is {status:#x} after a shutdown")),
+    }
 }
 
 async fn aborts(arena: &Arena) -> Outcome {

@@ -26,7 +26,10 @@ const ANA_STATES: u8 = 0b1_1111;
 
 const CMIC: u8 = 1 << 0 | 1 << 1 | 1 << 3;
 const CTRATT: u32 = 1 << 0 | 1 << 6;
-const LPA: u8 = 1 << 1 | 1 << 2;
+/// LPA bit 1: log page 05h, Commands Supported and Effects. Discovery controllers do not have that page.
+const LPA_EFFECTS: u8 = 1 << 1;
+/// LPA bit 2: Get Log Page takes offsets and long lengths.
+const LPA_EXTENDED_DATA: u8 = 1 << 2;
 /// Compare, Dataset Management, Write Zeroes, Save and Select fields, Reservations, Timestamp, Verify, Copy.
 const ONCS: u16 = 1 << 0 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8;
 const FUSES_COMPARE_AND_WRITE: u16 = 1 << 0;
@@ -55,7 +58,7 @@ impl Hub {
             ver: VERSION.into(),
             acl: ABORTS_MAX - 1,
             aerl: AERS_MAX - 1,
-            lpa: LPA,
+            lpa: LPA_EXTENDED_DATA,
             elpe: (ERROR_ENTRIES_MAX - 1) as u8,
             frmw: FRMW_ONE_READ_ONLY_SLOT,
             kas: KAS.into(),
@@ -83,6 +86,7 @@ impl Hub {
     fn io(&self, identify: &mut IdentifyController, subsystem: &Subsystem) {
         identify.serial = padded(&subsystem.serial);
         identify.cmic = CMIC;
+        identify.lpa |= LPA_EFFECTS;
         identify.oaes = OAES_IO.into();
         identify.cntrltype = CNTRLTYPE_IO;
         identify.anatt = ANA_TRANSITION_S;

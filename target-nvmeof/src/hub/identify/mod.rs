@@ -3,17 +3,19 @@
 mod controller;
 mod namespace;
 
+use ashlar_env::units::VolumeId;
 use zerocopy::IntoBytes;
 
 use crate::view::{Namespace, Subsystem};
 use crate::wire::identify::{CSI_NVM, IDENTIFY_BYTES, NamespaceDescriptor, cns, nidt};
+use crate::wire::sqe::admin;
 use crate::wire::{Sqe, Status};
 
 use super::answer::{Answer, Outcome};
 use super::reservation::NSID_ALL;
 pub(super) use controller::padded;
 
-use super::{Hub, NAMESPACES_MAX, ana};
+use super::{ConnectionId, Hub, NAMESPACES_MAX, ana};
 
 impl Hub {
     /// Identify.
@@ -39,7 +41,10 @@ impl Hub {
         }
         match which {
             cns::NAMESPACE => match find(subsystem, nsid)? {
-                Some(namespace) => answer(namespace::identify(namespace).as_bytes()),
+                Some(namespace) => {
+                    let allocated_blocks = self.allocated_blocks.get(&namespace.volume.id).copied();
+                    answer(namespace::identify(namespace, allocated_blocks).as_bytes())
+                }
                 None => answer(&[]),
             },
             cns::NAMESPACE_INDEPENDENT => match find(subsystem, nsid)? {
@@ -57,6 +62,28 @@ impl Hub {
             cns::COMMAND_SETS => command_sets(cntlid, (sqe.cdw10.get() >> 16) as u16),
             _ => Err(Status::INVALID_FIELD),
         }
+    }
+
+    /// Returns the subsystem NQN and NSID if `sqe` is an Identify that reports the NUSE of a thin namespace.
+    /// The caller measures that namespace and calls [`Self::set_allocated_blocks`] before [`Self::command`].
+    #[must_use]
+    pub fn needs_usage(&self, connection: ConnectionId, sqe: &Sqe) -> Option<(&str, u32)> {
+        if sqe.opcode != admin::IDENTIFY || sqe.cdw10.get() as u8 != cns::NAMESPACE {
+            return None;
+        }
+        let (cntlid, nsid) = (self.queues.get(&connection)?.cntlid, sqe.nsid.get());
+        let is_thin = self.active_namespace(cntlid, nsid).ok()?.volume.thin;
+        is_thin.then_some((self.controller(cntlid).subsystem.as_str(), nsid))
+    }
+
+    /// Sets the NUSE of `volume`, in its logical blocks, until the next call.
+    pub fn set_allocated_blocks(&mut self, volume: VolumeId, blocks: u64) {
+        self.allocated_blocks.insert(volume, blocks);
+    }
+
+    /// Drops the NUSE of a deleted volume.
+    pub fn forget_volume(&mut self, volume: VolumeId) {
+        self.allocated_blocks.remove(&volume);
     }
 
     /// The subsystem of a controller; `None` of a discovery controller.

@@ -32,8 +32,8 @@ fn zeros_based(blocks: u32) -> u16 {
     u16::try_from(blocks.max(1) - 1).unwrap_or(u16::MAX)
 }
 
-/// CNS 00h.
-pub(super) fn identify(namespace: &Namespace) -> IdentifyNamespace {
+/// CNS 00h. Without `allocated_blocks`, NUSE reports the whole namespace as allocated.
+pub(super) fn identify(namespace: &Namespace, allocated_blocks: Option<u64>) -> IdentifyNamespace {
     let volume = &namespace.volume;
     let block_bytes = volume.block_size.bytes();
     let atomic = zeros_based(volume.atomic_write_blocks).into();
@@ -43,7 +43,7 @@ pub(super) fn identify(namespace: &Namespace) -> IdentifyNamespace {
     let mut identify = IdentifyNamespace {
         nsze: volume.blocks.into(),
         ncap: volume.blocks.into(),
-        nuse: volume.blocks.into(),
+        nuse: allocated_blocks.filter(|_| volume.thin).unwrap_or(u64::MAX).min(volume.blocks).into(),
         nsfeat: nsfeat(namespace),
         nmic: NMIC_SHARED,
         rescap: RESCAP_ALL,

@@ -45,7 +45,7 @@ fn a_target_is_unknown_where_it_is_not_served() {
     };
     let connect = |bench: &mut Bench, to: &str| {
         let (connection, wish) = (bench.connection(), Wish::admin());
-        bench.hub.connect(connection, address(to), &wish.sqe(), &wish.data(), bench.now).map(drop)
+        bench.hub.connect(connection, endpoints(address(to)), &wish.sqe(), &wish.data(), bench.now).map(drop)
     };
     let unknown = Err(Refused { status: Status::CONNECT_PARAMETER, dw0: 0x1_0100 });
     listen(&mut bench, &["192.0.2.1:4421", "0.0.0.0:4422", "[::]:4423"]);
@@ -71,7 +71,8 @@ fn connect_data_must_be_1024_bytes() {
         let mut data = data.clone();
         data.resize(len, 0);
         let connection = bench.connection();
-        let refused = bench.hub.connect(connection, local(), &Wish::admin().sqe(), &data, bench.now);
+        let refused =
+            bench.hub.connect(connection, endpoints(local()), &Wish::admin().sqe(), &data, bench.now);
         assert_eq!(refused.unwrap_err().status, Status::DATA_SGL_LENGTH_INVALID, "{len} bytes");
     }
 }
@@ -188,7 +189,7 @@ fn a_connected_queue_cannot_connect_again() {
     let mut bench = Bench::new();
     let (connection, admin) = bench.enabled(&Wish::admin());
     let wish = Wish::admin();
-    let refused = bench.hub.connect(connection, local(), &wish.sqe(), &wish.data(), bench.now);
+    let refused = bench.hub.connect(connection, endpoints(local()), &wish.sqe(), &wish.data(), bench.now);
     assert_eq!(refused.unwrap_err().status, Status::COMMAND_SEQUENCE_ERROR);
     let done = bench.run_with(connection, &wish.sqe(), &wish.data());
     assert_eq!(done.status, Status::COMMAND_SEQUENCE_ERROR);

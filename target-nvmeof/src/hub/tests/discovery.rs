@@ -32,7 +32,7 @@ fn record(subtype: u8, port: u16, service: &str, nqn: &str, address: &str) -> Re
 fn discover(bench: &mut Bench, host: &str, to: &str) -> ConnectionId {
     let wish = Wish { host: host.into(), ..Wish::discovery() };
     let connection = bench.connection();
-    bench.hub.connect(connection, address(to), &wish.sqe(), &wish.data(), bench.now).unwrap();
+    bench.hub.connect(connection, endpoints(address(to)), &wish.sqe(), &wish.data(), bench.now).unwrap();
     bench.run(connection, &property_set(0x14, 0, u64::from(CC_ENABLE)));
     connection
 }
@@ -141,7 +141,8 @@ fn an_address_that_is_no_port_is_for_discovery_only() {
     for (to, served) in [("192.0.2.1:4420", true), ("192.0.2.1:8009", false)] {
         let wish = Wish::admin();
         let connection = bench.connection();
-        let connected = bench.hub.connect(connection, address(to), &wish.sqe(), &wish.data(), bench.now);
+        let connected =
+            bench.hub.connect(connection, endpoints(address(to)), &wish.sqe(), &wish.data(), bench.now);
         // What is not served there is answered like what does not exist: the offset of SUBNQN in the data.
         assert_eq!(connected.err().map(|refused| refused.dw0), (!served).then_some(1 << 16 | 256), "{to}");
     }

@@ -212,3 +212,12 @@ fn discovery_changes_are_told_to_whom_they_concern() {
     assert_eq!(done.status, Status::SUCCESS);
     assert_eq!(concerned(&mut bench), [], "what it read told both changes");
 }
+
+#[test]
+fn an_abandoned_request_gets_no_event() {
+    let (mut bench, connection) = listening();
+    bench.hub.abandon_event_request(connection, 31);
+    assert_eq!(events(&mut bench), []);
+    grow(&mut bench, 1);
+    assert_eq!(events(&mut bench), [(32, NAMESPACES)]);
+}

@@ -276,3 +276,28 @@ fn what_is_not_there_is_zeros_or_an_error() {
         assert_eq!((done.status, done.data), (status, None), "{command:?}");
     }
 }
+
+#[test]
+fn lpa_offers_the_effects_log_exactly_where_it_is_served() {
+    let mut bench = Bench::new();
+    for wish in [Wish::admin(), Wish::discovery()] {
+        let (connection, _) = bench.enabled(&wish);
+        let offered = page(&mut bench, connection, 1, 0)[261] & 2 != 0;
+        assert_eq!(bench.run(connection, &log(5, 0, 4096)).status == Status::SUCCESS, offered);
+    }
+}
+
+#[test]
+fn nuse_is_the_latest_measurement_and_never_above_nsze() {
+    let mut bench = Bench::new();
+    let (connection, _) = bench.enabled(&Wish::admin());
+    assert_eq!(bench.hub.needs_usage(connection, &identify(0, 2)), Some((SUBSYSTEM, 2)));
+    for other in [identify(1, 2), identify(0, 9), log(0, 0, 4096)] {
+        assert_eq!(bench.hub.needs_usage(connection, &other), None);
+    }
+    for (measured, nuse) in [(0, 0), (7, 7), (1001, 1000)] {
+        bench.hub.set_allocated_blocks(namespace(2, 1).volume.id, measured);
+        assert_eq!(le(&page(&mut bench, connection, 0, 2), 16, 8), nuse);
+        assert_eq!(le(&page(&mut bench, connection, 0, 1), 16, 8), 1000, "never measured");
+    }
+}

@@ -2,6 +2,7 @@
 
 mod connect;
 mod discovery;
+mod empty_nqn;
 mod events;
 mod features;
 mod identify;
@@ -28,7 +29,7 @@ use crate::view::{Access, AnaState, DISCOVERY_NQN, Namespace, Port, Subsystem, T
 use crate::wire::sqe::{Sgl, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
-use super::{ConnectionId, Effect, Granted, Hub, HubConfig, Refused};
+use super::{ConnectionId, Effect, Endpoints, Granted, Hub, HubConfig, Refused};
 
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:demo";
 pub const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:host-1";
@@ -78,6 +79,10 @@ pub fn address(text: &str) -> SocketAddr {
 
 pub fn local() -> SocketAddr {
     address("192.0.2.1:4420")
+}
+
+pub fn endpoints(local: SocketAddr) -> Endpoints {
+    Endpoints { local, peer: [192, 0, 2, 100].into() }
 }
 
 /// A completion as a host sees it.
@@ -137,7 +142,8 @@ impl Bench {
 
     pub fn connect(&mut self, wish: &Wish) -> Result<(ConnectionId, Arc<Granted>), Refused> {
         let connection = self.connection();
-        let granted = self.hub.connect(connection, local(), &wish.sqe(), &wish.data(), self.now)?;
+        let granted =
+            self.hub.connect(connection, endpoints(local()), &wish.sqe(), &wish.data(), self.now)?;
         Ok((connection, granted))
     }
 

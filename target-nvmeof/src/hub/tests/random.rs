@@ -192,7 +192,8 @@ impl World {
         let wish = Wish { subsystem: subsystem.into(), host: host.into(), keep_alive_ms: timeout_ms, ..base };
         let connection = self.bench.connection();
         let data = raw.unwrap_or_else(|| wish.data());
-        if self.bench.hub.connect(connection, local(), &wish.sqe(), &data, self.bench.now).is_ok() {
+        if self.bench.hub.connect(connection, endpoints(local()), &wish.sqe(), &data, self.bench.now).is_ok()
+        {
             self.peers.insert(connection, Peer::default());
         }
     }
