@@ -1,6 +1,7 @@
 //! Text requests (RFC 7143, section 11.10 and appendix C): SendTargets.
 
 use std::net::SocketAddr;
+use std::ops::Bound;
 use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
@@ -41,9 +42,23 @@ enum State {
     Responding {
         tag: u32,
         ttt: u32,
-        text: Vec<u8>,
-        at: usize,
+        response: Response,
     },
+}
+
+/// The unsent part of a response. Target records are generated as the initiator fetches them, so that any
+/// number of targets can be listed in bounded memory.
+struct Response {
+    text: Vec<u8>,
+    listing: Option<Listing>,
+}
+
+/// A SendTargets request that has more targets to consider.
+struct Listing {
+    /// The key's value, in lower case.
+    which: String,
+    /// The name of the last target listed.
+    last: Option<String>,
 }
 
 impl Texts {
@@ -77,11 +92,11 @@ impl Texts {
         }
         let state = std::mem::replace(&mut self.state, State::Idle);
         let mut whole = match state {
-            State::Responding { tag: of, ttt: expected, text, at } if ttt != NO_TAG => {
+            State::Responding { tag: of, ttt: expected, response } if ttt != NO_TAG => {
                 if of != tag || expected != ttt || !data.is_empty() {
                     return Err(RejectReason::ProtocolError);
                 }
-                return Ok(self.chunk(tag, text, at));
+                return Ok(self.chunk(tag, response));
             }
             State::Receiving { tag: of, ttt: expected, text } => {
                 if of != tag || expected != ttt {
@@ -102,72 +117,74 @@ impl Texts {
             self.state = State::Receiving { tag, ttt, text: whole };
             return Ok((ttt, 0, Vec::new()));
         }
-        let response = self.respond(&whole)?;
-        Ok(self.chunk(tag, response, 0))
+        Ok(self.chunk(tag, Response::to(&whole)?))
     }
 
-    /// Returns the part of the response from offset `at` that fits into one PDU.
-    fn chunk(&mut self, tag: u32, text: Vec<u8>, at: usize) -> (u32, u8, Vec<u8>) {
-        let rest = &text[at..];
-        if rest.len() <= TEXT_BYTES_MAX {
-            return (NO_TAG, FINAL, rest.to_vec());
+    /// Returns the next part of the response that fits a PDU.
+    fn chunk(&mut self, tag: u32, mut response: Response) -> (u32, u8, Vec<u8>) {
+        response.listing = response.listing.and_then(|listing| self.send_targets(listing, &mut response.text));
+        if response.text.len() <= TEXT_BYTES_MAX {
+            return (NO_TAG, FINAL, response.text);
         }
-        let (part, ttt) = (rest[..TEXT_BYTES_MAX].to_vec(), self.next_ttt());
-        self.state = State::Responding { tag, ttt, text, at: at + TEXT_BYTES_MAX };
+        let (part, ttt) = (response.text.drain(..TEXT_BYTES_MAX).collect(), self.next_ttt());
+        self.state = State::Responding { tag, ttt, response };
         (ttt, CONTINUE, part)
     }
 
-    fn respond(&self, request: &[u8]) -> Result<Vec<u8>, RejectReason> {
-        let pairs: Result<Vec<_>, _> = text::pairs(request).collect();
-        let pairs = pairs.map_err(|_| RejectReason::ProtocolError)?;
-        let (mut out, mut listed) = (Vec::new(), false);
-        for (key, value) in pairs {
-            match key {
-                // Allow it only once per request, because the response may be long.
-                "SendTargets" if std::mem::replace(&mut listed, true) => {
-                    return Err(RejectReason::ProtocolError);
-                }
-                "SendTargets" => self.send_targets(value, &mut out),
-                _ => text::push(&mut out, key, "NotUnderstood"),
-            }
-            if out.len() > RESPONSE_BYTES_MAX {
-                return Err(RejectReason::ProtocolError);
-            }
-        }
-        Ok(out)
-    }
-
-    /// Handles SendTargets (appendix C): any target in a discovery session, only the session's own in a
-    /// normal one.
-    fn send_targets(&self, which: &str, out: &mut Vec<u8>) {
-        let which = which.to_lowercase();
+    /// Appendix C: all targets in a discovery session; the session's own in a normal one. Appends records
+    /// until `out` is longer than one PDU, and then returns the position to continue from.
+    fn send_targets(&self, listing: Listing, out: &mut Vec<u8>) -> Option<Listing> {
+        let Listing { which, mut last } = listing;
         let wanted = |name: &str| match (&self.target, which.as_str()) {
             (None, "all") => true,
             (None, which) => which == name,
             (Some(own), "") => own == name,
             (Some(own), which) => own == name && which == own,
         };
-        let before = out.len();
-        for (_, target) in self.targets.targets.iter().filter(|(name, _)| wanted(name)) {
+        let after = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        for (name, target) in self.targets.targets.range((after, Bound::Unbounded)) {
+            if !wanted(name) || target.access.of(&self.initiator).is_none() {
+                continue;
+            }
+            if out.len() > TEXT_BYTES_MAX {
+                return Some(Listing { which, last });
+            }
             let portals: Vec<_> = (self.targets.portals.iter())
                 .filter_map(|portal| Some((portal.address_of(target, self.local)?, portal.tag)))
                 .collect();
-            if target.access.of(&self.initiator).is_none() || portals.is_empty() {
+            if portals.is_empty() {
                 continue;
             }
             text::push(out, "TargetName", &target.name);
             for (address, tag) in portals {
                 text::push(out, "TargetAddress", &format!("{address},{tag}"));
             }
+            last = Some(name.clone());
         }
-        if out.len() == before && self.target.is_some() {
+        if last.is_none() && self.target.is_some() {
             text::push(out, "SendTargets", "Reject");
         }
+        None
     }
 }
 
-/// Maximum length of a response in bytes; enough for several thousand targets.
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
+impl Response {
+    /// Parses a request. The text of the response is bounded by the request's length.
+    fn to(request: &[u8]) -> Result<Self, RejectReason> {
+        let mut response = Self { text: Vec::new(), listing: None };
+        for pair in text::pairs(request) {
+            match pair.map_err(|_| RejectReason::ProtocolError)? {
+                // Allow it only once per request, because the response may be long.
+                ("SendTargets", _) if response.listing.is_some() => return Err(RejectReason::ProtocolError),
+                ("SendTargets", which) => {
+                    response.listing = Some(Listing { which: which.to_lowercase(), last: None });
+                }
+                (key, _) => text::push(&mut response.text, key, "NotUnderstood"),
+            }
+        }
+        Ok(response)
+    }
+}
 
 impl Session {
     /// Handles a complete Text Request.

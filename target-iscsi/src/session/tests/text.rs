@@ -27,7 +27,10 @@ fn discovery_lists_targets_and_portals() {
 
 #[test]
 fn long_responses_span_several_pdus() {
-    let mut host = Host::discovery(targets(300));
+    // More than 1 MiB of records.
+    const COUNT: usize = 12_000;
+    let targets = targets(COUNT);
+    let mut host = Host::discovery(targets.clone());
     host.text(1, NO_TAG, FINAL, &bytes::text("SendTargets=All"));
     let mut all = Vec::new();
     loop {
@@ -43,7 +46,10 @@ fn long_responses_span_several_pdus() {
         host.text(1, pdu.ttt.get(), FINAL, &[]);
     }
     let all = String::from_utf8(all).unwrap();
-    assert_eq!(all.matches("TargetName=").count(), 300);
+    assert!(all.len() > 1 << 20, "{}", all.len());
+    let listed = all.split('\0').filter_map(|pair| pair.strip_prefix("TargetName="));
+    assert!(listed.eq(targets.targets.keys()));
+    assert_eq!(all.matches("TargetAddress=").count(), 2 * COUNT);
 }
 
 #[test]
