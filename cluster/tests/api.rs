@@ -535,8 +535,10 @@ fn the_document_describes_every_request_of_the_client() {
         ("/v1/hosts/{name}/chap", "delete"),
         ("/v1/hosts/{name}", "patch"),
     ];
+    let mut ids = std::collections::BTreeSet::new();
     for (path, method) in expected {
         let operation = &document["paths"][path][method];
+        assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{method} {path}: {operation}");
         assert!(operation["summary"].is_string(), "{method} {path}: {operation}");
         assert!(operation["responses"].is_object(), "{method} {path}");
     }

@@ -22,7 +22,8 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 /// Every block is read from every copy and held against its checksum. The reply names the operation; the same check that
 /// goes on already is not begun again.
 #[utoipa::path(
-    post, path = "/v1/checks", tag = "operations", request_body = CheckRequest,
+    post, path = "/v1/checks", operation_id = "begin_check",
+    tag = "operations", request_body = CheckRequest,
     responses(
         (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody)
@@ -45,7 +46,8 @@ async fn begin(
 
 /// What a check has found so far
 #[utoipa::path(
-    get, path = "/v1/checks/{number}", tag = "operations",
+    get, path = "/v1/checks/{number}", operation_id = "show_check",
+    tag = "operations",
     params(("number" = u64, Path, description = "Number of the operation that verifies")),
     responses((status = 200, body = CheckView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]

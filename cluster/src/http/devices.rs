@@ -36,7 +36,10 @@ fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state
 }
 
 /// All devices
-#[utoipa::path(get, path = "/v1/devices", tag = "devices", responses((status = 200, body = DeviceList)))]
+#[utoipa::path(
+    get, path = "/v1/devices", operation_id = "list_devices",
+    tag = "devices", responses((status = 200, body = DeviceList))
+)]
 async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
     let state = control.state();
     let live = control.live(&state).await;
@@ -47,7 +50,8 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
 
 /// One device
 #[utoipa::path(
-    get, path = "/v1/devices/{device}", tag = "devices",
+    get, path = "/v1/devices/{device}", operation_id = "show_device",
+    tag = "devices",
     params(("device" = String, Path, description = "Identity or path of the device; `/` is written `%2F`")),
     responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody))
 )]
@@ -63,7 +67,8 @@ async fn show(
 
 /// Give the node a disk, or use one again that is known and was missing, or had failed
 #[utoipa::path(
-    post, path = "/v1/devices", tag = "devices", request_body = AddDeviceRequest,
+    post, path = "/v1/devices", operation_id = "add_device",
+    tag = "devices", request_body = AddDeviceRequest,
     responses(
         (status = 201, body = DeviceView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
@@ -81,6 +86,7 @@ async fn add(
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct RemoveParams {
     /// Whether data that is nowhere else may be given up, for a device that failed or is missing.
@@ -93,7 +99,8 @@ struct RemoveParams {
 /// A device that is in use, or failed, is drained: the reply names the operation, and the device is closed at its end.
 /// One that was drained is forgotten; so is one that failed or is missing, with what it holds, where `force` says so.
 #[utoipa::path(
-    delete, path = "/v1/devices/{device}", tag = "devices",
+    delete, path = "/v1/devices/{device}", operation_id = "remove_device",
+    tag = "devices",
     params(
         ("device" = String, Path, description = "Identity or path of the device; `/` is written `%2F`"),
         RemoveParams

@@ -17,7 +17,10 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 /// All volume groups
-#[utoipa::path(get, path = "/v1/groups", tag = "groups", responses((status = 200, body = GroupList)))]
+#[utoipa::path(
+    get, path = "/v1/groups", operation_id = "list_groups",
+    tag = "groups", responses((status = 200, body = GroupList))
+)]
 async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
     let live = control.live(&state).await;
@@ -34,7 +37,8 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<V
 
 /// One volume group
 #[utoipa::path(
-    get, path = "/v1/groups/{name}", tag = "groups",
+    get, path = "/v1/groups/{name}", operation_id = "show_group",
+    tag = "groups",
     params(("name" = String, Path, description = "Name of the group")),
     responses((status = 200, body = VolumeGroupView), (status = 404, body = ErrorBody))
 )]
@@ -48,7 +52,8 @@ async fn show(
 
 /// Change how a group's data is stored from now on
 #[utoipa::path(
-    patch, path = "/v1/groups/{name}", tag = "groups", request_body = UpdateGroupRequest,
+    patch, path = "/v1/groups/{name}", operation_id = "update_group",
+    tag = "groups", request_body = UpdateGroupRequest,
     params(("name" = String, Path, description = "Name of the group")),
     responses(
         (status = 200, body = VolumeGroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),

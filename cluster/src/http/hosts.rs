@@ -29,7 +29,10 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<H
 }
 
 /// All hosts
-#[utoipa::path(get, path = "/v1/hosts", tag = "hosts", responses((status = 200, body = HostList)))]
+#[utoipa::path(
+    get, path = "/v1/hosts", operation_id = "list_hosts",
+    tag = "hosts", responses((status = 200, body = HostList))
+)]
 async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
     let state = control.state();
     let live = control.live(&state).await;
@@ -38,7 +41,8 @@ async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
 
 /// One host
 #[utoipa::path(
-    get, path = "/v1/hosts/{name}", tag = "hosts",
+    get, path = "/v1/hosts/{name}", operation_id = "show_host",
+    tag = "hosts",
     params(("name" = String, Path, description = "Name of the host")),
     responses((status = 200, body = HostView), (status = 404, body = ErrorBody))
 )]
@@ -52,7 +56,8 @@ async fn show(
 
 /// Add a host
 #[utoipa::path(
-    post, path = "/v1/hosts", tag = "hosts", request_body = CreateHostRequest,
+    post, path = "/v1/hosts", operation_id = "create_host",
+    tag = "hosts", request_body = CreateHostRequest,
     responses((status = 201, body = HostView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn create(
@@ -83,7 +88,8 @@ async fn create(
 
 /// Change the limits of a host, or give it the name that it lacks for one of the protocols
 #[utoipa::path(
-    patch, path = "/v1/hosts/{name}", tag = "hosts", request_body = UpdateHostRequest,
+    patch, path = "/v1/hosts/{name}", operation_id = "update_host",
+    tag = "hosts", request_body = UpdateHostRequest,
     params(("name" = String, Path, description = "Name of the host")),
     responses(
         (status = 200, body = HostView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
@@ -112,7 +118,8 @@ async fn update(
 
 /// Remove a host that no target allows
 #[utoipa::path(
-    delete, path = "/v1/hosts/{name}", tag = "hosts",
+    delete, path = "/v1/hosts/{name}", operation_id = "delete_host",
+    tag = "hosts",
     params(("name" = String, Path, description = "Name of the host")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]

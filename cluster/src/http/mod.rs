@@ -37,6 +37,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::routing::get;
 use utoipa::OpenApi;
+use utoipa::openapi::RefOr;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::service::ControlHandle;
@@ -70,7 +71,7 @@ struct Document;
 
 /// All routes, and the document that describes them.
 fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::with_openapi(Document::openapi())
+    let mut routes = OpenApiRouter::with_openapi(Document::openapi())
         .merge(health::routes())
         .merge(volumes::routes())
         .merge(groups::routes())
@@ -78,7 +79,24 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(devices::routes())
         .merge(checks::routes())
         .merge(targets::routes())
-        .merge(hosts::routes())
+        .merge(hosts::routes());
+    describe_responses(routes.get_openapi_mut());
+    routes
+}
+
+/// Gives each response without a description the reason phrase of its status. OpenAPI 3.1 requires one.
+fn describe_responses(document: &mut utoipa::openapi::OpenApi) {
+    let items = document.paths.paths.values_mut();
+    let operations =
+        items.flat_map(|it| [&mut it.get, &mut it.put, &mut it.post, &mut it.delete, &mut it.patch]);
+    for (status, response) in operations.flatten().flat_map(|operation| &mut operation.responses.responses) {
+        if let RefOr::T(response) = response
+            && response.description.is_empty()
+        {
+            let reason = status.parse::<StatusCode>().ok().and_then(|status| status.canonical_reason());
+            response.description = reason.unwrap_or(status).to_owned();
+        }
+    }
 }
 
 /// The OpenAPI 3.1 document of this release, as `/v1/openapi.json` serves it.

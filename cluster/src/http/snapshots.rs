@@ -41,6 +41,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct ListParams {
     /// The group whose snapshots are listed; by default all groups'.
@@ -49,7 +50,8 @@ struct ListParams {
 
 /// Snapshots
 #[utoipa::path(
-    get, path = "/v1/snapshots", tag = "snapshots", params(ListParams),
+    get, path = "/v1/snapshots", operation_id = "list_snapshots",
+    tag = "snapshots", params(ListParams),
     responses((status = 200, body = SnapshotList), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
 async fn list(
@@ -103,7 +105,8 @@ async fn view(
 
 /// One snapshot
 #[utoipa::path(
-    get, path = "/v1/snapshots/{name}", tag = "snapshots",
+    get, path = "/v1/snapshots/{name}", operation_id = "show_snapshot",
+    tag = "snapshots",
     params(("name" = String, Path, description = "`group@snapshot`")),
     responses((status = 200, body = SnapshotView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
@@ -118,7 +121,8 @@ async fn show(
 
 /// Cut a group: all its volumes as they are at one moment
 #[utoipa::path(
-    post, path = "/v1/snapshots", tag = "snapshots", request_body = CreateSnapshotRequest,
+    post, path = "/v1/snapshots", operation_id = "create_snapshot",
+    tag = "snapshots", request_body = CreateSnapshotRequest,
     responses(
         (status = 201, body = SnapshotView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
@@ -136,7 +140,8 @@ async fn create(
 
 /// Delete a snapshot that no volume was cloned from
 #[utoipa::path(
-    delete, path = "/v1/snapshots/{name}", tag = "snapshots",
+    delete, path = "/v1/snapshots/{name}", operation_id = "delete_snapshot",
+    tag = "snapshots",
     params(("name" = String, Path, description = "`group@snapshot`")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
@@ -162,7 +167,8 @@ fn engine_ids(
 
 /// Put the volumes of a group's latest snapshot back to what it holds
 #[utoipa::path(
-    post, path = "/v1/snapshots/{name}/restore", tag = "snapshots", request_body = RestoreSnapshotRequest,
+    post, path = "/v1/snapshots/{name}/restore", operation_id = "restore_snapshot",
+    tag = "snapshots", request_body = RestoreSnapshotRequest,
     params(("name" = String, Path, description = "`group@snapshot`")),
     responses((status = 200, body = SnapshotView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
@@ -183,6 +189,7 @@ async fn restore(
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct DiffParams {
     /// The volume's name within its group; may be left out where the snapshot holds one volume.
@@ -198,7 +205,8 @@ struct DiffParams {
 
 /// Where a volume changed since a snapshot, or between two
 #[utoipa::path(
-    get, path = "/v1/snapshots/{name}/diff", tag = "snapshots",
+    get, path = "/v1/snapshots/{name}/diff", operation_id = "diff_snapshot",
+    tag = "snapshots",
     params(("name" = String, Path, description = "The earlier moment, `group@snapshot`"), DiffParams),
     responses(
         (status = 200, body = DiffView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
@@ -258,7 +266,8 @@ async fn diff(
 
 /// Make a volume from what a snapshot holds
 #[utoipa::path(
-    post, path = "/v1/clones", tag = "snapshots", request_body = CloneVolumeRequest,
+    post, path = "/v1/clones", operation_id = "clone_volume",
+    tag = "snapshots", request_body = CloneVolumeRequest,
     responses(
         (status = 201, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)

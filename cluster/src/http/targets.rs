@@ -40,7 +40,10 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<T
 }
 
 /// All targets
-#[utoipa::path(get, path = "/v1/targets", tag = "targets", responses((status = 200, body = TargetList)))]
+#[utoipa::path(
+    get, path = "/v1/targets", operation_id = "list_targets",
+    tag = "targets", responses((status = 200, body = TargetList))
+)]
 async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
     let state = control.state();
     let live = control.live(&state).await;
@@ -49,7 +52,8 @@ async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
 
 /// One target
 #[utoipa::path(
-    get, path = "/v1/targets/{name}", tag = "targets",
+    get, path = "/v1/targets/{name}", operation_id = "show_target",
+    tag = "targets",
     params(("name" = String, Path, description = "Name of the target")),
     responses((status = 200, body = TargetView), (status = 404, body = ErrorBody))
 )]
@@ -63,7 +67,8 @@ async fn show(
 
 /// Create a target
 #[utoipa::path(
-    post, path = "/v1/targets", tag = "targets", request_body = CreateTargetRequest,
+    post, path = "/v1/targets", operation_id = "create_target",
+    tag = "targets", request_body = CreateTargetRequest,
     responses(
         (status = 201, body = TargetView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody)
     )
@@ -88,7 +93,8 @@ async fn create(
 
 /// Change who may connect to a target, or where
 #[utoipa::path(
-    patch, path = "/v1/targets/{name}", tag = "targets", request_body = UpdateTargetRequest,
+    patch, path = "/v1/targets/{name}", operation_id = "update_target",
+    tag = "targets", request_body = UpdateTargetRequest,
     params(("name" = String, Path, description = "Name of the target")),
     responses(
         (status = 200, body = TargetView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody)
@@ -121,6 +127,7 @@ async fn update(
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct DeleteParams {
     /// Whether to detach its volumes and disconnect its hosts instead of refusing.
@@ -130,7 +137,8 @@ struct DeleteParams {
 
 /// Delete a target
 #[utoipa::path(
-    delete, path = "/v1/targets/{name}", tag = "targets",
+    delete, path = "/v1/targets/{name}", operation_id = "delete_target",
+    tag = "targets",
     params(("name" = String, Path, description = "Name of the target"), DeleteParams),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
@@ -146,7 +154,8 @@ async fn delete(
 
 /// Attach a volume
 #[utoipa::path(
-    post, path = "/v1/targets/{name}/volumes", tag = "targets", request_body = AttachVolumeRequest,
+    post, path = "/v1/targets/{name}/volumes", operation_id = "attach_volume",
+    tag = "targets", request_body = AttachVolumeRequest,
     params(("name" = String, Path, description = "Name of the target")),
     responses(
         (status = 201, body = TargetView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
@@ -167,7 +176,8 @@ async fn attach(
 
 /// Detach a volume
 #[utoipa::path(
-    delete, path = "/v1/targets/{name}/volumes/{volume}", tag = "targets",
+    delete, path = "/v1/targets/{name}/volumes/{volume}", operation_id = "detach_volume",
+    tag = "targets",
     params(
         ("name" = String, Path, description = "Name of the target"),
         ("volume" = String, Path, description = "Name of the volume; `/` is written `%2F`")
@@ -187,7 +197,8 @@ async fn detach(
 
 /// Let a host connect
 #[utoipa::path(
-    post, path = "/v1/targets/{name}/hosts", tag = "targets", request_body = AllowHostRequest,
+    post, path = "/v1/targets/{name}/hosts", operation_id = "allow_host",
+    tag = "targets", request_body = AllowHostRequest,
     params(("name" = String, Path, description = "Name of the target")),
     responses(
         (status = 200, body = TargetView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody)
@@ -207,7 +218,8 @@ async fn allow(
 
 /// No longer let a host connect
 #[utoipa::path(
-    delete, path = "/v1/targets/{name}/hosts/{host}", tag = "targets",
+    delete, path = "/v1/targets/{name}/hosts/{host}", operation_id = "deny_host",
+    tag = "targets",
     params(
         ("name" = String, Path, description = "Name of the target"),
         ("host" = String, Path, description = "Name of the host")

@@ -29,8 +29,17 @@ async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json
     Ok(Json(volume_view(&done.state, &live, volume)))
 }
 
+/// Notes in the reply that the volume is larger than requested, if it is.
+fn note_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> Json<VolumeView> {
+    let rounded_up_from_bytes = requested_bytes.filter(|requested| *requested < view.size_bytes);
+    Json(VolumeView { rounded_up_from_bytes, ..view })
+}
+
 /// All volumes
-#[utoipa::path(get, path = "/v1/volumes", tag = "volumes", responses((status = 200, body = VolumeList)))]
+#[utoipa::path(
+    get, path = "/v1/volumes", operation_id = "list_volumes",
+    tag = "volumes", responses((status = 200, body = VolumeList))
+)]
 async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     let state = control.state();
     let live = control.live(&state).await;
@@ -40,7 +49,8 @@ async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
 
 /// One volume
 #[utoipa::path(
-    get, path = "/v1/volumes/{name}", tag = "volumes",
+    get, path = "/v1/volumes/{name}", operation_id = "show_volume",
+    tag = "volumes",
     params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody))
 )]
@@ -58,7 +68,8 @@ async fn show(
 
 /// Create a volume
 #[utoipa::path(
-    post, path = "/v1/volumes", tag = "volumes", request_body = CreateVolumeRequest,
+    post, path = "/v1/volumes", operation_id = "create_volume",
+    tag = "volumes", request_body = CreateVolumeRequest,
     responses(
         (status = 201, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
@@ -91,7 +102,8 @@ async fn create(
 
 /// Resize or rename a volume, or change its limits
 #[utoipa::path(
-    patch, path = "/v1/volumes/{name}", tag = "volumes", request_body = UpdateVolumeRequest,
+    patch, path = "/v1/volumes/{name}", operation_id = "update_volume",
+    tag = "volumes", request_body = UpdateVolumeRequest,
     params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
     responses(
         (status = 200, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
@@ -130,7 +142,8 @@ async fn update(
 
 /// Serve a disk again that failed, or lost writes when it was taken away, as it is now
 #[utoipa::path(
-    post, path = "/v1/volumes/{name}/reopen", tag = "volumes", request_body = ReopenVolumeRequest,
+    post, path = "/v1/volumes/{name}/reopen", operation_id = "reopen_volume",
+    tag = "volumes", request_body = ReopenVolumeRequest,
     params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
@@ -152,7 +165,8 @@ async fn reopen(
 
 /// Delete a volume that is not attached
 #[utoipa::path(
-    delete, path = "/v1/volumes/{name}", tag = "volumes",
+    delete, path = "/v1/volumes/{name}", operation_id = "delete_volume",
+    tag = "volumes",
     params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
