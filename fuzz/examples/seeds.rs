@@ -83,6 +83,7 @@ fn requests() -> Seeds {
         iqn: Some("iqn.1998-01.com.vmware:esx1".into()),
         chap_secret: Some(ChapSecret::parse("of-the-host-1").expect("a secret")),
         mutual_chap_secret: None,
+        chap_user: None,
         limits: QosLimits::default(),
     };
     one("host", 7, json!(host));

@@ -191,7 +191,7 @@ pub(crate) fn show_once(format: Format, host: &HostView, done: String, drawn: &D
             text.push_str("Note this now, it is shown this once:\n");
         }
         if let Some(secret) = chap {
-            let user = host.iqn.as_deref().unwrap_or_default();
+            let user = host.chap_user.as_deref().or(host.iqn.as_deref()).unwrap_or_default();
             text.push_str(&format!("  CHAP user           {user}\n{}", chap_line(secret)));
         }
         if let Some(secret) = mutual {

@@ -25,7 +25,8 @@ pub(crate) enum HostCommand {
     ///
     /// Without an option: new ones for each direction that has one.
     Rotate(Rotate),
-    /// Change what a host may do to all volumes together, in force at once; or give it its name for the other protocol
+    /// Change what a host may do to all volumes together, in force at once; give it its name for the other
+    /// protocol; or change its CHAP user name
     Set(Set),
     /// Forget a host that no target allows
     #[command(visible_alias = "rm")]
@@ -54,7 +55,7 @@ pub(crate) struct Add {
 }
 
 #[derive(Args, Debug)]
-#[command(group(limits::group().args(["nqn", "iqn"])))]
+#[command(group(limits::group().args(["nqn", "iqn", "chap_user"])))]
 pub(crate) struct Set {
     /// The host
     host: String,
@@ -64,6 +65,9 @@ pub(crate) struct Set {
     /// Its iSCSI initiator name, if it has none yet
     #[arg(long)]
     iqn: Option<String>,
+    /// Its CHAP user name from its next login on; its secrets stay
+    #[arg(long, value_name = "USER")]
+    chap_user: Option<String>,
     #[command(flatten)]
     limits: LimitArgs,
 }
@@ -75,20 +79,22 @@ pub(crate) struct Rotate {
     #[command(flatten)]
     secrets: Secrets,
     /// Ask for no CHAP any more
-    #[arg(long, conflicts_with_all = ["chap", "chap_secret_file", "mutual", "mutual_secret_file"])]
+    #[arg(long, conflicts_with_all = ["chap", "chap_user", "chap_secret_file", "mutual", "mutual_secret_file"])]
     no_chap: bool,
 }
 
 /// Which secrets are made, and from what.
 #[derive(Args, Debug)]
 struct Secrets {
-    /// Ask the host for CHAP when it logs in over iSCSI, with a secret that is drawn and shown this once; its user name
-    /// is its IQN
+    /// Ask the host for CHAP when it logs in over iSCSI, with a secret that is drawn and shown this once
     #[arg(long)]
     chap: bool,
     /// The same with the secret in this file (- for standard input): 12 to 16 characters suit every initiator
     #[arg(long, value_name = "FILE")]
     chap_secret_file: Option<SecretSource>,
+    /// The host's CHAP user name, by default its IQN; several hosts may share one. Implies --chap
+    #[arg(long, value_name = "USER")]
+    chap_user: Option<String>,
     /// Prove to the host who the target is, too (mutual CHAP), with another secret that is drawn and shown this once;
     /// the user name is the target's IQN
     #[arg(long)]
@@ -100,7 +106,7 @@ struct Secrets {
 
 impl Secrets {
     fn wants_chap(&self) -> bool {
-        self.chap || self.chap_secret_file.is_some()
+        self.chap || self.chap_secret_file.is_some() || self.chap_user.is_some()
     }
 
     fn wants_mutual(&self) -> bool {
@@ -124,9 +130,13 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), Failure> 
         HostCommand::List => output::show(global.output, &client.hosts()?, list_table),
         HostCommand::Show { host } => output::show(global.output, &client.host(&host)?, show_table),
         HostCommand::Set(set) => {
-            let names = set.nqn.is_some() || set.iqn.is_some();
+            let names = set.nqn.is_some() || set.iqn.is_some() || set.chap_user.is_some();
             let request = UpdateHostRequest { limits: set.limits.change(), nqn: set.nqn, iqn: set.iqn };
-            let host = client.update_host(&set.host, &request)?;
+            let mut host = client.update_host(&set.host, &request)?;
+            if set.chap_user.is_some() {
+                let request = ChapRequest { chap_user: set.chap_user, ..ChapRequest::default() };
+                host = client.set_chap(&set.host, &request)?;
+            }
             output::show(global.output, &host, |host| {
                 let limits = format!("limits of {}: {}", host.name, limits::words(&host.limits));
                 if names { show_table(host) } else { limits }
@@ -152,6 +162,7 @@ impl Add {
             iqn: self.iqn,
             chap_secret: drawn.chap.secret(),
             mutual_chap_secret: drawn.mutual.secret(),
+            chap_user: self.secrets.chap_user,
             limits: self.limits.limits(),
         });
         let host = host.map_err(|error| drawn.not_taken(error))?;
@@ -175,8 +186,11 @@ impl Rotate {
             (chap, mutual) = (true, mode == ChapMode::Mutual);
         }
         let drawn = self.secrets.make(chap, mutual)?;
-        let request =
-            ChapRequest { chap_secret: drawn.chap.secret(), mutual_chap_secret: drawn.mutual.secret() };
+        let request = ChapRequest {
+            chap_secret: drawn.chap.secret(),
+            mutual_chap_secret: drawn.mutual.secret(),
+            chap_user: self.secrets.chap_user,
+        };
         let host = client.set_chap(name, &request).map_err(|error| drawn.not_taken(error))?;
         let done = format!("{} has new CHAP secrets, asked for at its next login", host.name);
         show_once(global.output, &host, done, &drawn)
@@ -208,6 +222,7 @@ fn show_table(host: &HostView) -> String {
         ("NQN", or_dash(host.nqn.clone().unwrap_or_default())),
         ("IQN", or_dash(host.iqn.clone().unwrap_or_default())),
         ("CHAP", host.chap.as_str().to_owned()),
+        ("CHAP user", or_dash(host.chap_user.clone().unwrap_or_default())),
         limits::row(&host.limits),
         ("Targets", or_dash(host.targets.join("\n"))),
         ("Controllers", host.controllers.to_string()),

@@ -132,13 +132,24 @@ impl Initiator {
     /// Logs in to `target` by CHAP; with `target_secret` the target must prove itself as well. Fails unless it does.
     pub fn login_chap(
         address: &str,
+        credentials: Credentials<'_>,
+        target: &str,
+        target_secret: Option<&str>,
+    ) -> Result<Self, LoginStatus> {
+        Self::login_chap_as(address, credentials.0, credentials, target, target_secret)
+    }
+
+    /// Logs in with CHAP under an initiator name that need not be the user name.
+    pub fn login_chap_as(
+        address: &str,
+        initiator: &str,
         (user, secret): Credentials<'_>,
         target: &str,
         target_secret: Option<&str>,
     ) -> Result<Self, LoginStatus> {
         let mut this = Self::connect(address);
         let first =
-            format!("InitiatorName={user}\0SessionType=Normal\0TargetName={target}\0AuthMethod=CHAP\0");
+            format!("InitiatorName={initiator}\0SessionType=Normal\0TargetName={target}\0AuthMethod=CHAP\0");
         let answer = this.login_step(0, 1, &first);
         let status = (answer.header[36], answer.header[37]);
         if status != SUCCESS {

@@ -9,7 +9,7 @@ use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
 use ashlar_perf::client::{Data, HostOptions, io};
 
 use super::initiator::*;
-use super::node::{Host, Node, Place};
+use super::node::{Host, Node, Place, done};
 
 const WIN1: &str = "iqn.1991-05.com.microsoft:win1";
 /// The log page of asymmetric namespace access.
@@ -126,6 +126,36 @@ fn chap_is_asked_for_in_either_direction() {
     login(&node, WIN1, "vm").unwrap();
 }
 
+#[test]
+fn hosts_share_a_chap_user_name_and_each_proves_its_own_secret() {
+    const WIN2: &str = "iqn.1991-05.com.microsoft:win2";
+    const SECRETS: [&str; 2] = ["first-secret-1", "second-secret-2"];
+    let place = Place::new();
+    let node = serve(&place, secret(SECRETS[0]));
+    let file = place.path("secret");
+    std::fs::write(&file, SECRETS[1]).unwrap();
+    let file = file.to_str().unwrap();
+    assert!(done(&node, &["host", "set", "win1", "--chap-user", "k8s"]).contains("k8s"));
+    done(&node, &["host", "add", "win2", "--iqn", WIN2, "--chap-user", "k8s", "--chap-secret-file", file]);
+    done(&node, &["target", "allow", "vm", "win2"]);
+    assert!(done(&node, &["target", "connect-help", "vm"]).contains("auth.username -v k8s\n"));
+    // An invalid name, and a name for a host without a secret.
+    assert_eq!(node.cli(&["host", "set", "win1", "--chap-user", "a b"]).0, 2);
+    assert_eq!(node.cli(&["host", "set", "host", "--chap-user", "k8s"]).0, 2);
+    node.stop();
+
+    let node = place.start();
+    let login = |initiator, user, secret| {
+        Initiator::login_chap_as(&node.iscsi, initiator, (user, secret), &iqn("vm"), None).map(drop)
+    };
+    assert_eq!(login(WIN1, "k8s", SECRETS[0]), Ok(()));
+    assert_eq!(login(WIN2, "k8s", SECRETS[1]), Ok(()));
+    assert_eq!(login(WIN1, "k8s", SECRETS[1]), Err(AUTHENTICATION_FAILED));
+    assert_eq!(login(WIN1, WIN1, SECRETS[0]), Err(AUTHENTICATION_FAILED));
+    assert_eq!(login(STRANGER, "k8s", SECRETS[0]), Err(NOT_AUTHORIZED));
+    assert!(done(&node, &["host", "rotate", "win2"]).contains("CHAP user           k8s\n"));
+}
+
 /// Secrets outlive a restart, in a file that nobody else reads, and are in nothing that people read.
 #[test]
 fn secrets_are_kept_and_shown_nowhere() {
@@ -134,8 +164,11 @@ fn secrets_are_kept_and_shown_nowhere() {
     let text = std::fs::read_to_string(place.config()).unwrap();
     std::fs::write(place.config(), text + "[log]\nlevel = \"trace\"\n").unwrap();
     let node = serve(&place, None);
-    let both =
-        ChapRequest { chap_secret: secret("first-secret-1"), mutual_chap_secret: secret("second-secret-2") };
+    let both = ChapRequest {
+        chap_secret: secret("first-secret-1"),
+        mutual_chap_secret: secret("second-secret-2"),
+        chap_user: None,
+    };
     node.client.set_chap("win1", &both).unwrap();
     let (code, said) = node.cli(&["host", "rotate", "win1", "--mutual-secret-file", "/dev/null"]);
     assert_eq!(code, 2, "{said}");

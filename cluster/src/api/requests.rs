@@ -142,7 +142,7 @@ pub struct CreateHostRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
     /// CHAP secret that the host has to know to log in over iSCSI, 12 to 255 visible ASCII characters; nothing is asked
-    /// without it. The user name is the host's iSCSI name. No reply holds it.
+    /// without it. No reply holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub chap_secret: Option<ChapSecret>,
@@ -151,6 +151,9 @@ pub struct CreateHostRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub mutual_chap_secret: Option<ChapSecret>,
+    /// User name that goes with `chap_secret`; by default the host's iSCSI name. Hosts may share one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chap_user: Option<String>,
     /// What it may do to all volumes together; by default as much as there can be.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
@@ -171,7 +174,7 @@ pub struct UpdateHostRequest {
     pub iqn: Option<String>,
 }
 
-/// New CHAP secrets of a host; what is left out stays.
+/// New CHAP secrets or a new CHAP user name of a host; what is left out stays.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChapRequest {
@@ -183,6 +186,9 @@ pub struct ChapRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub mutual_chap_secret: Option<ChapSecret>,
+    /// The host's user name, 1 to 223 of `A-Z a-z 0-9 . - + @ _ / [ ] : ; ~`. Hosts may share one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chap_user: Option<String>,
 }
 
 /// A volume whose disk is to be served again as it is now.

@@ -394,6 +394,9 @@ pub struct HostView {
     /// What is asked of it when it logs in over iSCSI.
     #[serde(default)]
     pub chap: ChapMode,
+    /// The CHAP user name that it must send; absent without CHAP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chap_user: Option<String>,
     /// What it may do to all volumes together; what is absent is unlimited.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

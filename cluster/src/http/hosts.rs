@@ -12,7 +12,7 @@ use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse};
 use crate::api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use crate::service::{ControlHandle, host_view};
-use crate::state::{Action, Chap, Iqn, Name, NewHost, Nqn, Refusal, RefusalKind};
+use crate::state::{Action, Chap, ChapUser, Iqn, Name, NewHost, Nqn, Refusal, RefusalKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -66,11 +66,13 @@ async fn create(
 ) -> Result<(StatusCode, Json<HostView>), ApiError> {
     let what = format!("add host {}", request.name);
     let name = parse(Name::parse(&request.name), &what)?;
+    let user = optional(request.chap_user.as_deref(), ChapUser::parse, &what)?;
     let chap = match (request.chap_secret, request.mutual_chap_secret) {
-        (Some(secret), mutual) => Some(Chap { secret, mutual }),
-        (None, None) => None,
-        (None, Some(_)) => {
-            let why = "`mutual_chap_secret` was given without `chap_secret`";
+        (Some(secret), mutual) => Some(Chap { secret, mutual, user }),
+        (None, None) if user.is_none() => None,
+        (None, mutual) => {
+            let field = if mutual.is_some() { "mutual_chap_secret" } else { "chap_user" };
+            let why = format!("`{field}` was given without `chap_secret`");
             return Err(Refusal::new(RefusalKind::Invalid, what, why).next("give both").into());
         }
     };
@@ -132,7 +134,7 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Give a host new CHAP secrets
+/// Give a host new CHAP secrets or a new CHAP user name
 ///
 /// They are asked for at the next login; sessions that the host has stay.
 #[utoipa::path(
@@ -145,14 +147,15 @@ async fn set_chap(
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<ChapRequest>,
 ) -> Result<Json<HostView>, ApiError> {
-    let what = format!("give host {name} CHAP secrets");
+    let what = format!("change the CHAP credentials of host {name}");
     let host = parse(Name::parse(&name), &what)?;
-    let ChapRequest { chap_secret: secret, mutual_chap_secret: mutual } = request;
-    if secret.is_none() && mutual.is_none() {
-        let why = "neither `chap_secret` nor `mutual_chap_secret` was given";
+    let ChapRequest { chap_secret: secret, mutual_chap_secret: mutual, chap_user } = request;
+    let user = optional(chap_user.as_deref(), ChapUser::parse, &what)?;
+    if secret.is_none() && mutual.is_none() && user.is_none() {
+        let why = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
         return Err(Refusal::new(RefusalKind::Invalid, what, why).into());
     }
-    control.submit(Action::SetChap { host: host.clone(), secret, mutual }).await?;
+    control.submit(Action::SetChap { host: host.clone(), secret, mutual, user }).await?;
     view(&control, &host, &what).await
 }
 

@@ -135,6 +135,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
             Some(chap) if chap.mutual.is_none() => ChapMode::OneWay,
             Some(_) => ChapMode::Mutual,
         },
+        chap_user: host.chap_user().map(str::to_owned),
         limits: host.limits,
         sessions: sessions.filter(|session| is_initiator(host, &session.initiator)).count() as u64,
         created_ms: host.created_ms,

@@ -75,7 +75,9 @@ impl State {
             Action::RestoreSnapshot { snapshot, force } => self.restore_snapshot(snapshot, *force),
             Action::SetAnaState { target, group, state } => self.set_ana_state(target, group, *state),
             Action::SetAnyHost { target, any_host } => self.set_any_host(target, *any_host),
-            Action::SetChap { host, secret, mutual } => self.set_chap(host, secret.as_ref(), mutual.as_ref()),
+            Action::SetChap { host, secret, mutual, user } => {
+                self.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
+            }
             Action::SetGroupPolicy { group, compression } => self.set_group_policy(group, *compression),
             Action::SetHostLimits { host, change } => self.set_host_limits(host, change),
             Action::SetListen { target, listen } => self.set_listen(target, listen),

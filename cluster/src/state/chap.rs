@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::Outcome;
 use super::model::Host;
+use super::name::{IQN_BYTES_MAX, Iqn, NameError, parsed_text, quoted, text_newtype};
 use super::{Event, Name, Reason, RefusalKind, State};
 
 /// Shortest secret, in characters: 96 bits (RFC 7143, section 9.2.1, asks for as many).
@@ -78,8 +79,28 @@ impl fmt::Debug for ChapSecret {
     }
 }
 
-/// What is asked of a host that logs in over iSCSI. The names that go with the secrets are the IQNs of the host and of
-/// the target.
+text_newtype! {
+    /// A CHAP user name (CHAP_N). Several hosts may share one: the initiator name selects the host, and with
+    /// it the secret.
+    ChapUser
+}
+
+impl ChapUser {
+    /// Checks `text`: 1 to 223 of the characters that an iSCSI text value may have (RFC 7143, section 6.1).
+    pub fn parse(text: &str) -> Result<Self, NameError> {
+        const PUNCTUATION: &str = ".-+@_/[]:;~";
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || PUNCTUATION.contains(c);
+        if (1..=IQN_BYTES_MAX).contains(&text.len()) && text.chars().all(is_allowed) {
+            return Ok(Self(text.into()));
+        }
+        Err(NameError::new(format!(
+            "{} is no valid CHAP user name: it must have 1 to {IQN_BYTES_MAX} letters, digits or {PUNCTUATION}",
+            quoted(text)
+        )))
+    }
+}
+
+/// The CHAP credentials of a host. In mutual CHAP the target's user name is its IQN.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chap {
@@ -88,6 +109,17 @@ pub struct Chap {
     /// Mutual CHAP: what the target has to know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mutual: Option<ChapSecret>,
+    /// The host's user name, if it is not its IQN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<ChapUser>,
+}
+
+impl Host {
+    /// Returns the user name that the host must send, or `None` if it has no CHAP secret.
+    pub fn chap_user(&self) -> Option<&str> {
+        let user = self.chap.as_ref()?.user.as_ref();
+        user.map(ChapUser::as_str).or(self.iqn.as_ref().map(Iqn::as_str))
+    }
 }
 
 /// Whether a host may have `chap`.
@@ -112,16 +144,22 @@ impl State {
         name: &Name,
         secret: Option<&ChapSecret>,
         mutual: Option<&ChapSecret>,
+        user: Option<&ChapUser>,
     ) -> Outcome {
         let host = self.find_host(name)?;
         let before = host.chap.as_ref();
         let Some(secret) = secret.or(before.map(|chap| &chap.secret)) else {
+            if mutual.is_none() {
+                return Err(Reason::new(RefusalKind::Invalid, "the host has no CHAP secret")
+                    .next(format!("ashlar host rotate {name} --chap --chap-user USER")));
+            }
             let why = "the host has no CHAP secret, and mutual CHAP needs one in each direction";
             return Err(Reason::new(RefusalKind::Invalid, why)
                 .next(format!("ashlar host rotate {name} --chap --mutual")));
         };
         let mutual = mutual.or(before.and_then(|chap| chap.mutual.as_ref()));
-        let chap = Chap { secret: secret.clone(), mutual: mutual.cloned() };
+        let user = user.or(before.and_then(|chap| chap.user.as_ref()));
+        let chap = Chap { secret: secret.clone(), mutual: mutual.cloned(), user: user.cloned() };
         check_chap(host.iqn.is_some(), &chap)?;
         if before == Some(&chap) {
             return Ok(Vec::new());
@@ -153,7 +191,7 @@ mod tests {
             let secret = ChapSecret::parse(good).unwrap();
             assert_eq!(secret.expose(), good);
             assert!(!format!("{secret:?}").contains(good));
-            let chap = Chap { secret: secret.clone(), mutual: Some(secret) };
+            let chap = Chap { secret: secret.clone(), mutual: Some(secret), user: None };
             assert!(!format!("{chap:?}").contains(good));
         }
         let long = "x".repeat(256);

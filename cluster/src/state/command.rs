@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::chap::{Chap, ChapSecret};
+use super::chap::{Chap, ChapSecret, ChapUser};
 use super::group::{Compression, GroupId};
 use super::growth::Growth;
 use super::lane::LaneNote;
@@ -382,7 +382,7 @@ pub enum Action {
         /// Whether every host may connect.
         any_host: bool,
     },
-    /// Give a host CHAP secrets; what is left out stays.
+    /// Give a host CHAP secrets or a CHAP user name; what is left out stays.
     SetChap {
         /// The host.
         host: Name,
@@ -392,6 +392,9 @@ pub enum Action {
         /// What the target has to know from now on.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         mutual: Option<ChapSecret>,
+        /// The host's user name from now on.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        user: Option<ChapUser>,
     },
     /// Change what a group's storage is to be like; what is left out stays.
     SetGroupPolicy {
@@ -487,6 +490,9 @@ impl Action {
             Action::SetAnyHost { target, any_host: true } => format!("allow any host on target {target}"),
             Action::SetAnyHost { target, any_host: false } => {
                 format!("allow only listed hosts on target {target}")
+            }
+            Action::SetChap { host, secret: None, mutual: None, .. } => {
+                format!("set the CHAP user name of host {host}")
             }
             Action::SetChap { host, .. } => format!("give host {host} CHAP secrets"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),

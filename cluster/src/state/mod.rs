@@ -43,9 +43,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
+pub use ana::ANA_GROUP_ID_MAX;
 pub use chap::{
     CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_MIN, CHAP_SECRET_CHARS_USUAL_MAX, Chap, ChapSecret,
-    ChapSecretError,
+    ChapSecretError, ChapUser,
 };
 pub use command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
 pub use device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk};

@@ -79,9 +79,10 @@ macro_rules! text_newtype {
         }
     };
 }
+pub(super) use text_newtype;
 
 text_newtype! {
-    /// The name of a node, group, target or host: 1 to 63 of `A-Z a-z 0-9 . _ -`, the first a letter
+    /// The name of a node, group, target or host: 1 to 128 of `A-Z a-z 0-9 . _ -`, the first a letter
     /// or digit.
     Name
 }

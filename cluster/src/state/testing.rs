@@ -79,7 +79,7 @@ pub fn new_host(text: &str) -> NewHost {
 /// A host with an IQN only, and one-way CHAP.
 pub fn chap_host(text: &str, secret: &str) -> NewHost {
     let iqn = Iqn::parse(&format!("iqn.1998-01.com.vmware:{text}")).unwrap();
-    let chap = Chap { secret: ChapSecret::parse(secret).unwrap(), mutual: None };
+    let chap = Chap { secret: ChapSecret::parse(secret).unwrap(), mutual: None, user: None };
     NewHost {
         id: id_of(text),
         name: name(text),

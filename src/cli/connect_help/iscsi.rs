@@ -2,6 +2,7 @@
 //!
 //! Secrets are placeholders: nobody can ask a node for them.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use ashlar_cluster::api::{ChapMode, HostView, TargetView};
@@ -41,6 +42,8 @@ struct Login<'a> {
     iqn: &'a str,
     /// The host's name, or a placeholder where several may come.
     host: String,
+    /// The CHAP user name without quotes, or a placeholder where the hosts have several.
+    user: &'a str,
     chap: ChapMode,
     lun: u32,
     addresses: &'a [SocketAddr],
@@ -51,6 +54,7 @@ pub(super) fn systems(target: &TargetView, addresses: &[SocketAddr], hosts: &[Ho
     let names: Vec<&String> = hosts.iter().filter_map(|host| host.iqn.as_ref()).collect();
     let modes = hosts.iter().map(|host| host.chap);
     let login = Login {
+        user: chap_user(hosts),
         iqn: &quoted(&target.iqn),
         host: if let [only] = names[..] { quoted(only) } else { "HOST-IQN".to_owned() },
         chap: if target.any_host { ChapMode::None } else { strictest(modes) },
@@ -67,6 +71,19 @@ pub(super) fn systems(target: &TargetView, addresses: &[SocketAddr], hosts: &[Ho
     }
     systems.push(System::new("qemu", "QEMU and libiscsi, without a disk on the host", login.qemu()));
     systems
+}
+
+/// Returns the user name that all iSCSI hosts have, or a placeholder.
+fn chap_user(hosts: &[HostView]) -> &str {
+    fn user_of(host: &HostView) -> Option<&str> {
+        host.chap_user.as_deref().or(host.iqn.as_deref())
+    }
+    let users: BTreeSet<&str> = hosts.iter().filter_map(user_of).collect();
+    match users.first() {
+        Some(user) if users.len() == 1 => user,
+        _ if hosts.iter().all(|host| user_of(host) == host.iqn.as_deref()) => "HOST-IQN",
+        _ => "CHAP-USER",
+    }
 }
 
 fn strictest(modes: impl Iterator<Item = ChapMode>) -> ChapMode {
@@ -90,7 +107,7 @@ impl Login<'_> {
         if self.chap != ChapMode::None {
             let mut commands = vec![
                 update("node.session.auth.authmethod", "CHAP"),
-                update("node.session.auth.username", &self.host),
+                update("node.session.auth.username", &quoted(self.user)),
                 update("node.session.auth.password", &format!("'{HOST_SECRET}'")),
             ];
             if self.chap == ChapMode::Mutual {
@@ -136,7 +153,7 @@ impl Login<'_> {
             )
         };
         if self.chap != ChapMode::None {
-            let mut commands = vec![chap("uni", &self.host, HOST_SECRET)];
+            let mut commands = vec![chap("uni", &quoted(self.user), HOST_SECRET)];
             if self.chap == ChapMode::Mutual {
                 commands.push(chap("mutual", self.iqn, TARGET_SECRET));
             }
@@ -198,7 +215,7 @@ impl Login<'_> {
     }
 
     fn windows_chap(&self, kind: &str) -> String {
-        let name = powershell(&self.host);
+        let name = powershell(&quoted(self.user));
         format!(" -AuthenticationType {kind} -ChapUsername {name} -ChapSecret '{HOST_SECRET}'")
     }
 
@@ -208,13 +225,22 @@ impl Login<'_> {
         let chap = self.chap != ChapMode::None;
         let (object, user) = if chap {
             let object = format!("-object secret,id=chap0,data='{HOST_SECRET}' ");
-            (object, format!(",user={host},password-secret=chap0"))
+            (object, format!(",user={},password-secret=chap0", quoted(self.user)))
         } else {
             (String::new(), String::new())
         };
+        // libiscsi ends the credentials of a URL at the first `@`.
+        let in_url = chap && !self.user.contains('@');
+        let environment = match chap && !in_url {
+            true => format!(
+                "LIBISCSI_CHAP_USERNAME={} LIBISCSI_CHAP_PASSWORD='{HOST_SECRET}' ",
+                quoted(self.user)
+            ),
+            false => String::new(),
+        };
         let url = |path: &str| {
-            if chap {
-                format!("'iscsi://{host}%{HOST_SECRET}@{at}{path}'")
+            if in_url {
+                format!("'iscsi://{}%{HOST_SECRET}@{at}{path}'", self.user)
             } else {
                 format!("iscsi://{at}{path}")
             }
@@ -230,8 +256,8 @@ impl Login<'_> {
             Step::new(
                 "look, with libiscsi-bin",
                 [
-                    format!("iscsi-ls -i {host} -s {}", url("")),
-                    format!("iscsi-inq -i {host} {}", url(&format!("/{iqn}/{lun}"))),
+                    format!("{environment}iscsi-ls -i {host} -s {}", url("")),
+                    format!("{environment}iscsi-inq -i {host} {}", url(&format!("/{iqn}/{lun}"))),
                 ],
             ),
         ]
@@ -286,6 +312,24 @@ mod tests {
             assert!(command.replace(" \\\n   ", "").contains(SATP_RULE), "{SATP_RULE} in {command}");
         }
         assert!(!text.contains("nvme connect") && !text.contains("SECRET"), "{text}");
+    }
+
+    #[test]
+    fn the_chap_user_name_is_the_configured_one() {
+        let with =
+            |name, user: &str| HostView { chap_user: Some(user.into()), ..host(name, ChapMode::OneWay) };
+        let shared = text(&[with("a", "k8s"), with("b", "k8s")]);
+        for part in [
+            "node.session.auth.username -v k8s\n",
+            "--authname=k8s ",
+            "-ChapUsername k8s ",
+            "initiator-name=HOST-IQN,user=k8s,",
+            "iscsi-ls -i HOST-IQN -s 'iscsi://k8s%HOST-SECRET@",
+        ] {
+            assert!(shared.contains(part), "{part} in {shared}");
+        }
+        assert!(text(&[with("a", "one"), with("b", "two")]).contains("--authname=CHAP-USER "));
+        assert!(text(&[with("a", "me@site")]).contains("LIBISCSI_CHAP_USERNAME=me@site "));
     }
 
     #[test]

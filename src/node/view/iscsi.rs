@@ -130,7 +130,7 @@ fn initiator(host: &state::Host, own_name: &str) -> Option<(String, Host)> {
     };
     let chap = host.chap.as_ref();
     let asked = Host {
-        chap: chap.map(|chap| credentials(iqn.as_str(), &chap.secret)),
+        chap: chap.zip(host.chap_user()).map(|(chap, user)| credentials(user, &chap.secret)),
         mutual: chap.and_then(|chap| Some(credentials(own_name, chap.mutual.as_ref()?))),
     };
     Some((iqn.to_string(), asked))
@@ -209,7 +209,8 @@ mod tests {
 
     fn bench() -> State {
         let secret = |text: &str| ChapSecret::parse(text).unwrap();
-        let chap = Chap { secret: secret("of-the-host-1"), mutual: Some(secret("of-the-target-1")) };
+        let chap =
+            Chap { secret: secret("of-the-host-1"), mutual: Some(secret("of-the-target-1")), user: None };
         let attach = |volume: &str, nsid| Action::AttachVolume {
             target: name("Vm"),
             volume: VolumeName::parse(volume).unwrap(),

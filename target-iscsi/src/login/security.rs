@@ -25,7 +25,7 @@ const NO_COMMON_METHOD: &str =
     "no common AuthMethod: the initiator offers neither None nor CHAP with a configured secret";
 const NO_HASH: &str = "CHAP: no hash algorithm in CHAP_A is supported";
 const MALFORMED: &str = "CHAP: the response is malformed";
-const WRONG_NAME: &str = "CHAP: the user name differs from the initiator's IQN";
+const WRONG_NAME: &str = "CHAP: the user name differs from the one configured for this host";
 const WRONG_SECRET: &str = "CHAP: wrong secret";
 const REFLECTED: &str = "CHAP: the initiator reflected the target's challenge";
 const NOT_MUTUAL: &str = "CHAP: the initiator requests mutual CHAP, but no target secret is configured";

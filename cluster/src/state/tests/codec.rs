@@ -44,7 +44,8 @@ fn sample() -> State {
 fn sample_with_chap() -> State {
     let mut state = sample();
     let host = Action::CreateHost(chap_host("win1", "twelve-chars"));
-    let mutual = Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way") };
+    let mutual =
+        Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way"), user: None };
     run(&mut state, [host, mutual]);
     state
 }
@@ -150,7 +151,7 @@ fn commands_survive_the_log() {
         }),
         Action::SetGroupPolicy { group: name("db"), compression: Some(Compression::Lz4) },
         Action::CreateHost(chap_host("win1", "twelve-chars")),
-        Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way") },
+        Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way"), user: None },
         Action::FinishOperation { operation: 7, failure: Some("stopped".into()) },
     ] {
         let command = command(action);

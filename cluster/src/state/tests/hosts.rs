@@ -109,7 +109,7 @@ fn secret(text: &str) -> Option<ChapSecret> {
 }
 
 fn set(host: &str, incoming: Option<ChapSecret>, mutual: Option<ChapSecret>) -> Action {
-    Action::SetChap { host: name(host), secret: incoming, mutual }
+    Action::SetChap { host: name(host), secret: incoming, mutual, user: None }
 }
 
 const FIRST: &str = "first-secret-1";
@@ -120,11 +120,14 @@ fn chap_is_given_changed_in_parts_and_taken_away() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
     let chap = |state: &State| state.hosts()[&name("win1")].chap.clone();
-    assert_eq!(chap(&state).unwrap(), Chap { secret: secret(FIRST).unwrap(), mutual: None });
+    assert_eq!(chap(&state).unwrap(), Chap { secret: secret(FIRST).unwrap(), mutual: None, user: None });
 
     let changed = [Event::HostChanged { host: name("win1") }];
     assert_eq!(run(&mut state, [set("win1", None, secret(SECOND))]), changed);
-    assert_eq!(chap(&state).unwrap(), Chap { secret: secret(FIRST).unwrap(), mutual: secret(SECOND) });
+    assert_eq!(
+        chap(&state).unwrap(),
+        Chap { secret: secret(FIRST).unwrap(), mutual: secret(SECOND), user: None }
+    );
     assert_eq!(run(&mut state, [set("win1", None, secret(SECOND))]), []);
     run(&mut state, [set("win1", secret("third-secret-3"), None)]);
     assert_eq!(chap(&state).unwrap().mutual, secret(SECOND));

@@ -152,7 +152,7 @@ fn new_hosts() -> impl Strategy<Value = Action> {
         let iqn = iqn.map(|i| Iqn::parse(&format!("iqn.2014-08.org.example:{i}")).unwrap());
         // Without an IQN it is refused.
         let chap = iqn.is_some() || name.as_str() == "j";
-        let chap = chap.then(|| Chap { secret: secret(id.as_u128() as u32), mutual: None });
+        let chap = chap.then(|| Chap { secret: secret(id.as_u128() as u32), mutual: None, user: None });
         Action::CreateHost(NewHost { id, name, nqn, iqn, chap, limits: QosLimits::default() })
     })
 }
@@ -166,7 +166,7 @@ fn chap_actions() -> impl Strategy<Value = Action> {
     let some = || prop::option::of((0u32..3).prop_map(secret));
     prop_oneof![
         3 => (host_names(), some(), some())
-            .prop_map(|(host, secret, mutual)| Action::SetChap { host, secret, mutual }),
+            .prop_map(|(host, secret, mutual)| Action::SetChap { host, secret, mutual, user: None }),
         1 => host_names().prop_map(|host| Action::ClearChap { host }),
         4 => (host_names(), 0..40_u8).prop_map(|(host, number)| {
             let iqn = Iqn::parse(&format!("iqn.2014-08.org.example:named{number}")).ok();
