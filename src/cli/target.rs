@@ -96,7 +96,7 @@ pub(crate) struct Create {
     /// Its NVMe qualified name; by default nqn.2026-11.io.ashlar:NAME
     #[arg(long)]
     nqn: Option<String>,
-    /// Its iSCSI name; by default iqn.2026-11.io.ashlar:NAME
+    /// Its iSCSI name; by default iqn.2026-11.io.ashlar:NAME, with capitals and _ replaced and a suffix added
     #[arg(long)]
     iqn: Option<String>,
     /// Let every host in that can reach it

@@ -6,6 +6,7 @@ use ashlar_cluster::api::{
     Backing, Compression, CreateVolumeRequest, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
     VolumeView,
 };
+use ashlar_cluster::state::round_up_to_block;
 use ashlar_config::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
 
@@ -88,7 +89,8 @@ pub(crate) struct Create {
     /// Keep no data: writes are thrown away and reads return zeros; for measurements
     #[arg(long)]
     null: bool,
-    /// Its size, such as 10GiB (2^30 bytes each), 10G (the same) or 1.5TB (10^12 bytes each)
+    /// Its size, such as 10GiB (2^30 bytes each), 10G (the same) or 1.5TB (10^12 bytes each); rounded up to
+    /// a whole block
     #[arg(long, conflicts_with = "image", required_unless_present = "image")]
     size: Option<Bytes>,
     /// Reserve its whole size on the devices at once
@@ -129,7 +131,7 @@ pub(crate) struct Set {
 pub(crate) struct Resize {
     /// The volume
     volume: String,
-    /// Its new size, such as 10GiB or 1.5TB
+    /// Its new size, such as 10GiB or 1.5TB; rounded up to a whole block
     #[arg(long)]
     size: Bytes,
     /// Allow the new size to be smaller, which loses what is beyond it
@@ -150,7 +152,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), Failure
     match command {
         VolumeCommand::Create(create) => {
             let volume = client.create_volume(&create.request()?)?;
-            output::show(global.output, &volume, |volume| format!("created {}", sentence(volume)))
+            output::show(global.output, &volume, |volume| {
+                format!("created {}{}", sentence(volume), rounding(volume))
+            })
         }
         VolumeCommand::Clone { from, name } => {
             let clone = client.clone_volume(&from, &name)?;
@@ -224,12 +228,12 @@ pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, Failure> {
 impl Resize {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client();
-        let old = Bytes::new(client.volume(&self.volume)?.size_bytes);
-        if self.shrink && self.size < old {
-            let what = format!(
-                "Volume {} shrinks from {old} to {}, and what is beyond is lost.",
-                self.volume, self.size
-            );
+        let before = client.volume(&self.volume)?;
+        let old = Bytes::new(before.size_bytes);
+        let new = Bytes::new(round_up_to_block(self.size.get(), Some(before.block_size_bytes)));
+        if self.shrink && new < old {
+            let what =
+                format!("Volume {} shrinks from {old} to {new}, and what is beyond is lost.", self.volume);
             output::confirm(global.yes, &what)?;
         }
         let request = UpdateVolumeRequest {
@@ -239,7 +243,8 @@ impl Resize {
         };
         let volume = client.update_volume(&self.volume, &request)?;
         output::show(global.output, &volume, |volume| {
-            format!("resized {} from {old} to {}", volume.name, Bytes::new(volume.size_bytes))
+            let new = Bytes::new(volume.size_bytes);
+            format!("resized {} from {old} to {new}{}", volume.name, rounding(volume))
         })
     }
 }
@@ -283,6 +288,14 @@ fn sentence(volume: &VolumeView) -> String {
         Bytes::new(volume.block_size_bytes.into()),
         backing(&volume.backing)
     )
+}
+
+/// Returns a clause that says the requested size was rounded up, or nothing.
+fn rounding(volume: &VolumeView) -> String {
+    let size_bytes = volume.size_bytes;
+    volume.rounded_up_from_bytes.map_or_else(String::new, |requested| {
+        format!(" (rounded up from {requested} to {size_bytes} bytes, a multiple of the block size)")
+    })
 }
 
 fn backing(backing: &Backing) -> String {

@@ -18,6 +18,7 @@ mod lifecycle;
 mod limits;
 mod log;
 mod node;
+mod orchestrators;
 mod qos;
 mod refusals;
 mod sequences;

@@ -11,12 +11,13 @@ use crate::state::{AnaState, Backing, ChapSecret, Compression, QosChange, QosLim
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolumeRequest {
-    /// `name`, or `group/name`. Each part is 1 to 63 of `A-Z a-z 0-9 . _ -`.
+    /// `name`, or `group/name`. Each part is 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub name: String,
     /// What holds the data; by default the log-structured engine, thin.
     #[serde(default = "thin")]
     pub backing: Backing,
-    /// Size in bytes, a multiple of the block size. May be left out for an image, which has a size.
+    /// Size in bytes; rounded up to a multiple of the block size. May be left out for an image, which has a
+    /// size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
     /// Logical block size in bytes, 512 or 4096. By default the image's, or 512.
@@ -54,7 +55,7 @@ fn thin() -> Backing {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolumeRequest {
-    /// New size in bytes.
+    /// New size in bytes; rounded up to a multiple of the block size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
     /// Whether the volume may become smaller, which loses what is beyond the new end.
@@ -72,12 +73,13 @@ pub struct UpdateVolumeRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateTargetRequest {
-    /// Name, 1 to 63 of `A-Z a-z 0-9 . _ -`.
+    /// Name, 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub name: String,
     /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nqn: Option<String>,
-    /// iSCSI target name; by default `iqn.2026-11.io.ashlar:NAME`.
+    /// iSCSI target name; by default `iqn.2026-11.io.ashlar:NAME`. iSCSI names have no capitals and no `_`:
+    /// these are replaced, and a suffix keeps the result unique. Read the IQN from the reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
     /// Where it may be reached, as `ADDRESS:PORT`; empty means every address the node listens on.
@@ -133,7 +135,7 @@ pub struct AnaStateRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateHostRequest {
-    /// Name, 1 to 63 of `A-Z a-z 0-9 . _ -`.
+    /// Name, 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub name: String,
     /// NVMe host NQN, as in `/etc/nvme/hostnqn` on Linux.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -158,6 +158,10 @@ pub struct VolumeView {
     pub group: String,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// The size that was requested, in bytes. Only in the reply to a create or resize request whose size was
+    /// rounded up to a multiple of the block size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rounded_up_from_bytes: Option<u64>,
     /// Logical block size in bytes.
     pub block_size_bytes: u32,
     /// What holds the data.

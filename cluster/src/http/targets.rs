@@ -79,11 +79,12 @@ async fn create(
 ) -> Result<(StatusCode, Json<TargetView>), ApiError> {
     let what = format!("create target {}", request.name);
     let name = parse(Name::parse(&request.name), &what)?;
+    let iqn = optional(request.iqn.as_deref(), Iqn::parse, &what)?;
     let new = NewTarget {
         id: Uuid::new_v4(),
         name: name.clone(),
         nqn: optional(request.nqn.as_deref(), Nqn::parse, &what)?,
-        iqn: optional(request.iqn.as_deref(), Iqn::parse, &what)?,
+        iqn: Some(iqn.unwrap_or_else(|| Iqn::of_target(&name))),
         listen: request.listen.into_iter().collect(),
         any_host: request.any_host,
     };

@@ -14,7 +14,9 @@ use crate::api::{
     CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use crate::service::{ControlHandle, Done, volume_view};
-use crate::state::{Action, Backing, NewVolume, Reason, Refusal, RefusalKind, VolumeId, VolumeName};
+use crate::state::{
+    Action, Backing, NewVolume, Reason, Refusal, RefusalKind, VolumeId, VolumeName, round_up_to_block,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -80,12 +82,17 @@ async fn create(
     ApiJson(request): ApiJson<CreateVolumeRequest>,
 ) -> Result<(StatusCode, Json<VolumeView>), ApiError> {
     let what = format!("create volume {}", request.name);
+    let size_bytes = match request.backing {
+        // An image is served in the size that it has.
+        Backing::Image { .. } => request.size_bytes,
+        _ => request.size_bytes.map(|size_bytes| round_up_to_block(size_bytes, request.block_size_bytes)),
+    };
     let new = NewVolume {
         id: VolumeId(Uuid::new_v4()),
         name: parse(VolumeName::parse(&request.name), &what)?,
         lazy: request.backing == Backing::Log { thick: false },
         backing: request.backing,
-        size_bytes: request.size_bytes,
+        size_bytes,
         block_size_bytes: request.block_size_bytes,
         read_only: request.read_only,
         compression: request.compression,
@@ -97,7 +104,7 @@ async fn create(
     };
     let id = new.id;
     let done = control.submit(Action::CreateVolume(new)).await?;
-    Ok((StatusCode::CREATED, view(&control, &done, id).await?))
+    Ok((StatusCode::CREATED, note_rounding(view(&control, &done, id).await?, request.size_bytes)))
 }
 
 /// Resize or rename a volume, or change its limits
@@ -117,8 +124,11 @@ async fn update(
 ) -> Result<Json<VolumeView>, ApiError> {
     let what = format!("change volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
+    let requested_bytes = request.size_bytes;
     let action = match request {
         UpdateVolumeRequest { size_bytes: Some(size_bytes), allow_shrink, name: None, limits: None } => {
+            let block_size_bytes = control.state().volume(&volume).map(|volume| volume.block_size_bytes);
+            let size_bytes = round_up_to_block(size_bytes, block_size_bytes);
             Action::ResizeVolume { volume: volume.clone(), size_bytes, allow_shrink }
         }
         UpdateVolumeRequest { size_bytes: None, allow_shrink: false, name: Some(to), limits: None } => {
@@ -137,7 +147,7 @@ async fn update(
     let found = control.state().find_volume(&volume).map(|volume| volume.id);
     let id = found.map_err(|reason: Reason| reason.refuse(action.describe()))?;
     let done = control.submit(action).await?;
-    view(&control, &done, id).await
+    Ok(note_rounding(view(&control, &done, id).await?, requested_bytes))
 }
 
 /// Serve a disk again that failed, or lost writes when it was taken away, as it is now

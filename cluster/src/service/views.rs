@@ -19,6 +19,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         name: volume.name.to_string(),
         group: volume.group().to_string(),
         size_bytes: volume.size_bytes,
+        rounded_up_from_bytes: None,
         block_size_bytes: volume.block_size_bytes,
         backing: volume.backing.clone(),
         read_only: volume.read_only,

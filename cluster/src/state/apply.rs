@@ -118,9 +118,13 @@ pub(super) fn no_such<'a>(what: &str, name: &str, existing: impl Iterator<Item =
 /// The existing name that differs from `name` in the fewest letters, if that is at most a third of it.
 fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     const COMPARED_MAX: usize = 10_000;
+    // A comparison takes time in proportion to the product of the two lengths.
+    const STEPS_MAX: usize = 20_000_000;
     let limit = name.len().div_ceil(3);
     existing
         .take(COMPARED_MAX)
+        .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
+        .take(STEPS_MAX / name.len().pow(2).max(1))
         .map(|candidate| (edit_distance(name, candidate), candidate))
         .filter(|(distance, _)| *distance <= limit)
         .min()

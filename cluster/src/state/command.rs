@@ -110,7 +110,8 @@ pub struct NewTarget {
     pub name: Name,
     /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
     pub nqn: Option<Nqn>,
-    /// iSCSI target name; by default `iqn.2026-11.io.ashlar:NAME`.
+    /// iSCSI target name. The API fills in [`Iqn::of_target`] by default. Commands of earlier releases have
+    /// none, which means `iqn.2026-11.io.ashlar:NAME` in lower case.
     pub iqn: Option<Iqn>,
     /// Where it may be reached; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,

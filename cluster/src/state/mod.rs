@@ -71,7 +71,7 @@ pub use refusal::{Reason, Refusal, RefusalKind};
 pub use snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, in_group};
 pub use snapshot_name::{SnapshotName, SnapshotVolumeName};
 use target::DeletedTarget;
-pub use volume::no_device;
+pub use volume::{no_device, round_up_to_block};
 
 /// SHA-256 over the canonical serialized form of a state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -6,8 +6,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Longest object name, in characters.
-pub const NAME_CHARS_MAX: usize = 63;
+/// Longest object name, in characters: what CSI allows for volumes and snapshots.
+pub const NAME_CHARS_MAX: usize = 128;
 /// Longest NQN, in bytes (NVMe Base Specification, section 4.7), without the terminating zero.
 pub const NQN_BYTES_MAX: usize = 223;
 /// Longest iSCSI name, in bytes (RFC 7143, section 4.2.7.1).
@@ -225,8 +225,24 @@ impl Iqn {
         Ok(Iqn(lower))
     }
 
-    /// The IQN a target of this name gets unless another is asked for.
+    /// Returns the default IQN of a target. It is valid by RFC 3722, and distinct for distinct names.
+    ///
+    /// Capitals become lower case and `_` becomes `-`. If that changes the name, `:` and a hexadecimal mask
+    /// of the changed positions follow (`a_b` gives `a-b:2`), from which the name could be reconstructed.
     pub fn of_target(name: &Name) -> Self {
+        const _: () = assert!(NAME_CHARS_MAX <= u128::BITS as usize);
+        let valid = name.as_str().to_ascii_lowercase().replace('_', "-");
+        let pairs = name.as_str().bytes().zip(valid.bytes()).enumerate();
+        let changed = pairs.fold(0_u128, |mask, (at, (old, new))| mask | u128::from(old != new) << at);
+        Iqn(if changed == 0 {
+            format!("{IQN_PREFIX}{valid}")
+        } else {
+            format!("{IQN_PREFIX}{valid}:{changed:x}")
+        })
+    }
+
+    /// Returns the default IQN of earlier releases, for replaying their commands: hosts use that name.
+    pub(super) fn legacy_of_target(name: &Name) -> Self {
         Iqn(format!("{IQN_PREFIX}{}", name.as_str().to_ascii_lowercase()))
     }
 }
@@ -237,10 +253,10 @@ mod tests {
 
     #[test]
     fn names_are_checked() {
-        for good in ["a", "db", "rack1-a", "A.b_c-9", &"x".repeat(63)] {
+        for good in ["a", "db", "rack1-a", "A.b_c-9", &"x".repeat(128)] {
             assert_eq!(Name::parse(good).unwrap().as_str(), good);
         }
-        let long = "x".repeat(64);
+        let long = "x".repeat(129);
         for (bad, why) in [
             ("", "empty"),
             ("-a", "begin"),
@@ -249,7 +265,7 @@ mod tests {
             ("a/b", "'/'"),
             ("a\u{e4}", "may be used"),
             ("a\n", "'\\n'"),
-            (&long, "64 characters"),
+            (&long, "129 characters"),
         ] {
             let error = Name::parse(bad).unwrap_err().to_string();
             assert!(error.contains(why), "{bad:?}: {error}");
@@ -305,18 +321,25 @@ mod tests {
             assert!(Iqn::parse(bad).is_err(), "{bad:?}");
         }
         let name = Name::parse("VMware").unwrap();
-        assert_eq!(Iqn::of_target(&name).as_str(), "iqn.2026-11.io.ashlar:vmware");
+        assert_eq!(Iqn::of_target(&name).as_str(), "iqn.2026-11.io.ashlar:vmware:3");
         assert_eq!(Nqn::of_target(&name).as_str(), "nqn.2026-11.io.ashlar:VMware");
     }
 
     #[test]
-    fn default_names_of_the_longest_target_are_valid() {
-        let name = Name::parse(&"x".repeat(NAME_CHARS_MAX)).unwrap();
-        assert!(Nqn::parse(Nqn::of_target(&name).as_str()).is_ok());
-        assert!(Iqn::parse(Iqn::of_target(&name).as_str()).is_ok());
-        // An underscore is legal in a name, and so must be in the names made from it.
-        let name = Name::parse("a_b.c-d").unwrap();
-        assert!(Iqn::parse(Iqn::of_target(&name).as_str()).is_ok());
+    fn default_iqns_and_nqns_are_valid_and_distinct() {
+        let long = ["x", "X", "x_", "x-"].map(|piece| piece.repeat(NAME_CHARS_MAX / piece.len()));
+        let last_differs = format!("{}X", &long[0][1..]);
+        let short = ["a_b", "a-b", "A-b", "A_b", "a-B", "a.b", "a-b-2", "a-b.2"];
+        let (mut iqns, mut nqns) = (std::collections::BTreeSet::new(), std::collections::BTreeSet::new());
+        for text in short.into_iter().chain(long.iter().chain([&last_differs]).map(String::as_str)) {
+            let name = Name::parse(text).unwrap();
+            let (iqn, nqn) = (Iqn::of_target(&name), Nqn::of_target(&name));
+            let by_rfc_3722 = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b':');
+            assert!(iqn.as_str().bytes().all(by_rfc_3722), "{iqn}");
+            assert!(Iqn::parse(iqn.as_str()).is_ok() && Nqn::parse(nqn.as_str()).is_ok(), "{text}");
+            assert!(iqns.insert(iqn) && nqns.insert(nqn), "{text}");
+        }
+        assert_eq!(Iqn::of_target(&Name::parse("a-b.9").unwrap()).as_str(), "iqn.2026-11.io.ashlar:a-b.9");
     }
 
     #[test]

@@ -31,7 +31,7 @@ fn wrong(text: &str, what: &str, why: impl fmt::Display) -> NameError {
 }
 
 impl SnapshotName {
-    /// Checks `text`: `group@snapshot`, each part 1 to 63 of `A-Z a-z 0-9 . _ -`.
+    /// Checks `text`: `group@snapshot`, each part 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         let fail = |why: String| wrong(text, "snapshot", why);
         let Some((group, snapshot)) = text.split_once('@') else {

@@ -74,7 +74,7 @@ impl State {
             ));
         }
         let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
-        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::of_target(&new.name));
+        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::legacy_of_target(&new.name));
         if nqn.as_str() == DISCOVERY_NQN {
             return Err(Reason::new(RefusalKind::Invalid, "that NQN belongs to every discovery subsystem"));
         }
@@ -87,7 +87,8 @@ impl State {
                 return exists(format!("target {} has the NQN {nqn}", other.name));
             }
             if other.iqn == iqn {
-                return exists(format!("target {} has the IQN {iqn}", other.name));
+                let why = format!("target {} has the IQN {iqn}", other.name);
+                return Err(Reason::new(RefusalKind::Exists, why).next("choose another IQN with --iqn"));
             }
             if other.id == new.id || other.serial == serial {
                 return exists(format!("target {} has that identity", other.name));

@@ -20,6 +20,13 @@ pub fn no_device() -> Reason {
         .next("add one with `ashlar device add PATH`, or serve an existing disk as it is with --image")
 }
 
+/// Rounds `size_bytes` up to a multiple of the block size (by default 512 bytes). Returns it unchanged if the
+/// block size is 0 or the result overflows; the command is then refused.
+pub fn round_up_to_block(size_bytes: u64, block_size_bytes: Option<u32>) -> u64 {
+    let block_size_bytes = block_size_bytes.unwrap_or(BLOCK_SIZES_BYTES[0]);
+    size_bytes.checked_next_multiple_of(block_size_bytes.into()).unwrap_or(size_bytes)
+}
+
 /// Checks a volume's geometry.
 pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(), Reason> {
     let invalid = |why: String| Err(Reason::new(RefusalKind::Invalid, why));

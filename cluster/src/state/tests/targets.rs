@@ -87,6 +87,15 @@ fn names_of_targets_are_unique_in_every_form() {
 }
 
 #[test]
+fn a_target_of_an_earlier_release_keeps_its_iqn() {
+    let mut state = State::default();
+    // Those releases logged the command without an IQN.
+    run(&mut state, [with("My_Pool", |new| new.iqn = None)]);
+    let state = State::decode(&state.encode()).unwrap();
+    assert_eq!(state.targets()[&name("My_Pool")].iqn.as_str(), "iqn.2026-11.io.ashlar:my_pool");
+}
+
+#[test]
 fn numbers_are_the_lowest_free_and_stay() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None), attach("t", "c", Some(7))]);

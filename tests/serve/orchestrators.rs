@@ -1,0 +1,72 @@
+//! Names, sizes and numbers of volumes as orchestrators (CSI, Docker) ask for them.
+
+use std::collections::BTreeSet;
+
+use ashlar_cluster::api::{Backing, CreateVolumeRequest, RefusalKind, UpdateVolumeRequest};
+use ashlar_perf::client::HostOptions;
+
+use super::initiator::Initiator;
+use super::node::{Host, Place, done, volume};
+
+const INITIATOR: &str = "iqn.2014-08.org.example:node1";
+
+#[test]
+fn names_of_128_characters_reach_hosts_of_both_protocols() {
+    let place = Place::new();
+    let node = place.start();
+    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
+    let long = "X_".repeat(64);
+    let in_group = format!("{long}/{long}");
+    done(&node, &["volume", "create", &in_group, "--size", "1GiB"]);
+    done(&node, &["snapshot", "create", &format!("{long}@{long}")]);
+    done(&node, &["volume", "clone", &format!("{long}@{long}/{long}"), "clone"]);
+    done(&node, &["host", "add", &long, "--iqn", INITIATOR]);
+    assert_eq!(node.cli(&["target", "create", &format!("{long}x")]).0, 2);
+    let targets = [long.as_str(), "a_b", "a-b", "A-b"].map(|name| {
+        done(&node, &["target", "create", name, "--any-host"]);
+        done(&node, &["target", "attach", name, &in_group]);
+        node.client.target(name).unwrap()
+    });
+    node.stop();
+
+    let node = place.start();
+    let records = Initiator::login(&node.iscsi, INITIATOR, None).unwrap().send_targets();
+    let listed: BTreeSet<_> = records.iter().filter_map(|pair| pair.strip_prefix("TargetName=")).collect();
+    assert_eq!(listed.len(), targets.len());
+    for target in &targets {
+        assert!(listed.contains(target.iqn.as_str()) && !target.iqn.contains('_'), "{}", target.iqn);
+        let mut initiator = Initiator::login(&node.iscsi, INITIATOR, Some(&target.iqn)).unwrap();
+        initiator.clear_attention(1);
+        assert_eq!(initiator.read(1, 0), [0; 512]);
+        // SPDK's tools send an empty HOSTNQN.
+        let options = HostOptions { hostnqn: String::new(), ..node.host(&target.name) };
+        assert_eq!(Host::connect(&options).unwrap().read(1, 0, 512), [0; 512]);
+    }
+}
+
+#[test]
+fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
+    let place = Place::new();
+    let node = place.start();
+    let said = done(&node, &["volume", "create", "a", "--memory", "--size", "100MB"]);
+    assert!(said.contains("rounded up from 100000000 to 100000256 bytes"), "{said}");
+    let said = done(&node, &["volume", "resize", "a", "--size", "1073741825"]);
+    assert!(said.contains("rounded up from 1073741825 to 1073742336 bytes"), "{said}");
+    assert!(!done(&node, &["volume", "resize", "a", "--size", "2GiB"]).contains("rounded"));
+
+    let request =
+        CreateVolumeRequest { block_size_bytes: Some(4096), ..volume("b", Backing::Memory, Some(1)) };
+    let created = node.client.create_volume(&request).unwrap();
+    assert_eq!((created.size_bytes, created.rounded_up_from_bytes), (4096, Some(1)));
+    let resize = |size_bytes| {
+        let request = UpdateVolumeRequest { size_bytes: Some(size_bytes), ..Default::default() };
+        let resized = node.client.update_volume("b", &request).map_err(|error| error.refusal.kind)?;
+        Ok((resized.size_bytes, resized.rounded_up_from_bytes))
+    };
+    assert_eq!(resize(4097), Ok((8192, Some(4097))));
+    assert_eq!(resize(4097), Ok((8192, Some(4097))), "a repeated request is no attempt to shrink");
+    assert_eq!(resize(u64::MAX), Err(RefusalKind::Invalid));
+    assert_eq!(resize(1 << 60), Err(RefusalKind::Limit), "too large for a memory volume");
+    let huge = node.client.create_volume(&volume("c", Backing::Memory, Some(1 << 60)));
+    assert_eq!(huge.unwrap_err().refusal.kind, RefusalKind::Limit);
+}
