@@ -84,7 +84,6 @@ fn show_table(group: &VolumeGroupView) -> String {
         ("Copies", group.copies.to_string()),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
-        ("ANA group", group.ana_group_id.to_string()),
     ];
     rows.extend(space_rows(&group.space));
     rows.extend(group.scrub.map(|scrubbed| ("Scrubbing", scrub(scrubbed))));

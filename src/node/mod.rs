@@ -603,6 +603,9 @@ impl Node for RunningNode {
                 _ => {}
             }
             let what = action.describe();
+            if let Action::CreateVolume(new) = &*action {
+                self.storage.check_lane_limit(state, new).await.map_err(|reason| reason.refuse(&what))?;
+            }
             self.admit_disk(state, action).await.map_err(|reason| reason.refuse(what))?;
             self.prepare_image(action).await
         })

@@ -97,7 +97,7 @@ vm/boot  10 GiB   4096  log            -       -       -           -         -  
 #[test]
 fn groups_are_shown_and_changed() {
     let group = json!({
-        "name": "vm", "ana_group_id": 2, "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
+        "name": "vm", "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
         "size_bytes": 3_u64 << 30, "snapshots": 4, "health": "ok", "space": space(),
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
@@ -111,7 +111,7 @@ vm          2  3 GiB          4  lz4          1       ok        3 GiB   2.5 GiB
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, short)], 0);
     assert!(stdout.contains("Copies       2\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
-    assert!(stdout.contains("ANA group    2\n") && stdout.contains("Stored       1 GiB\n"), "{stdout}");
+    assert!(stdout.contains("Stored       1 GiB\n"), "{stdout}");
     let set = ["group", "set", "vm", "--compress", "lz4"];
     let (stdout, _, seen) = run_with(&set, vec![(200, group)], 0);
     assert_eq!(stdout, "vm is now compressed with: lz4\n");

@@ -70,3 +70,22 @@ fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
     let huge = node.client.create_volume(&volume("c", Backing::Memory, Some(1 << 60)));
     assert_eq!(huge.unwrap_err().refusal.kind, RefusalKind::Limit);
 }
+
+#[test]
+fn a_group_is_refused_once_the_devices_have_no_fence_for_it() {
+    let place = Place::new();
+    let node = place.start();
+    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
+    let create = |name: &str, lanes| {
+        let request = volume(name, Backing::Log { thick: false }, Some(1 << 30));
+        node.client.create_volume(&CreateVolumeRequest { lanes, ..request }).map(drop)
+    };
+    for group in 0..4032 / 16 {
+        create(&format!("g{group}"), Some(16)).unwrap();
+    }
+    let refusal = create("more", None).unwrap_err().refusal;
+    assert!(refusal.kind == RefusalKind::Limit && refusal.why.contains("4033 lanes"), "{refusal:?}");
+    create("g0/more", None).unwrap();
+    node.client.delete_volume("g1").unwrap();
+    create("more", None).unwrap();
+}

@@ -140,8 +140,6 @@ fn one() -> u8 {
 pub struct VolumeGroupView {
     /// Name.
     pub name: String,
-    /// ANA group id.
-    pub ana_group_id: u32,
     /// How blocks are compressed.
     pub compression: Compression,
     /// On how many devices everything is kept.

@@ -307,7 +307,7 @@ pub struct NamespaceView {
 pub struct GroupView {
     /// Name of the group.
     pub group: String,
-    /// ANA group id.
+    /// ANA group id in this target, 1 to 2048.
     pub ana_group_id: u32,
     /// State of the paths.
     pub state: AnaState,

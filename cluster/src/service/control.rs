@@ -277,6 +277,7 @@ impl ControlPlane {
         if events.is_empty() {
             return Ok(Done { state: before, events: events.into() });
         }
+        before.admit(&action).map_err(|reason| reason.refuse(action.describe()))?;
         if let Action::AttachVolume { target, nsid: nsid @ None, .. } = &mut action {
             *nsid = before.targets().get(target).and_then(Target::next_number);
         }

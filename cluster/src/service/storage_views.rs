@@ -31,7 +31,6 @@ pub fn volume_group_view(state: &State, live: &Live, name: &Name, group: &Group)
     let volumes: Vec<_> = state.volumes_of(name).collect();
     VolumeGroupView {
         name: name.to_string(),
-        ana_group_id: group.ana_group_id,
         compression: group.policy.compression,
         copies: group.policy.copies,
         lanes: group.policy.lanes,

@@ -58,7 +58,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             size_bytes: volume.size_bytes,
         });
         groups.entry(group.clone()).or_insert_with(|| GroupView {
-            ana_group_id: state.groups()[&group].ana_group_id,
+            ana_group_id: target.ana_group_id(&state.groups()[&group]),
             state: target.ana_state(&group),
             group: group.to_string(),
         });

@@ -102,6 +102,7 @@ impl State {
         }
         let last_ok = target.last_number.is_none_or(|last| (1..=NAMESPACES_PER_TARGET_MAX).contains(&last));
         ensure(last_ok, || format!("last number {:?}", target.last_number))?;
+        self.check_ana_group_ids(target)?;
         for host in &target.access.hosts {
             ensure(self.hosts.contains_key(host), || format!("allows {host}, which is no host"))?;
         }

@@ -21,7 +21,7 @@ pub enum Event {
         target: Name,
         /// The group.
         group: Name,
-        /// The group's ANA group id.
+        /// The group's ANA group id in the target.
         ana_group_id: u32,
         /// The new state.
         state: AnaState,

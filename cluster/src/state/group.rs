@@ -109,7 +109,8 @@ pub struct Group {
     /// Identity.
     #[serde(default = "no_identity")]
     pub id: GroupId,
-    /// Its ANA group id (and ALUA target port group), from 1; the same in every target.
+    /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
+    /// group id in each target: see [`Target::ana_group_id`](super::Target::ana_group_id).
     pub ana_group_id: u32,
     /// What its storage is to be like.
     #[serde(default)]

@@ -5,6 +5,8 @@
 //! I/O and no unordered map in here, so equal commands in equal order give equal states on every
 //! machine; [`State::hash`] shows it.
 
+mod admission;
+mod ana;
 mod apply;
 mod chap;
 mod check;
@@ -260,6 +262,7 @@ impl State {
         if format_version == 1 {
             state.identify_groups();
         }
+        state.allocate_missing_ana_group_ids();
         state.format_version = FORMAT_VERSION;
         state.check().map_err(DecodeError::Inconsistent)?;
         Ok(state)

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::chap::Chap;
+use super::group::GroupId;
 use super::limits::QosLimits;
 use super::location::DiskIdentity;
 use super::name::{Iqn, Name, Nqn, VolumeName};
@@ -247,6 +248,9 @@ pub struct Target {
     /// ANA state by volume group, where it is not [`AnaState::Optimized`].
     #[serde(default)]
     pub ana: BTreeMap<Name, AnaState>,
+    /// ANA group ids that differ from the group's number; read them by [`Target::ana_group_id`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) ana_group_ids: BTreeMap<GroupId, u32>,
     /// What SCSI hosts know its ports by, once the node has said where it listens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub numbers: Option<PortNumbers>,

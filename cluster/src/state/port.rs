@@ -29,8 +29,9 @@ const TOGETHER_MIN: u16 = 4;
 pub struct PortNumbers {
     /// The relative target port identifier of its port at each portal group, by that one's tag.
     pub ports: BTreeMap<u16, u16>,
-    /// What is added to the ANA group id of a volume group for the number of its target port group. Another for each target:
-    /// hosts take a volume for one unit by whichever targets they reach it, and port groups of one number for one in one state.
+    /// What is added to the number of a volume group for the number of its target port group. Another for
+    /// each target: hosts take a volume for one unit by whichever targets they reach it, and port groups of
+    /// one number for one in one state.
     pub groups_behind: u16,
 }
 

@@ -111,6 +111,7 @@ impl State {
                 access: Access { any_host: new.any_host, hosts: BTreeSet::new() },
                 listen: new.listen.clone(),
                 ana: BTreeMap::new(),
+                ana_group_ids: BTreeMap::new(),
                 numbers: None,
                 created_ms: time_ms,
             },
@@ -207,6 +208,7 @@ impl State {
         let unflushed = !self.has_cache(target);
         let chosen = target.next_number() == Some(nsid);
         let last = if chosen { nsid } else { target.last_number().max(nsid) };
+        self.allocate_ana_group_id(target_name, &name.group());
         let target = self.target_mut(target_name);
         target.unflushed = unflushed;
         target.namespaces.insert(nsid, volume);
@@ -231,7 +233,10 @@ impl State {
         target.note_last_number(last);
         let group = name.group();
         if !self.has_group(&self.targets[target_name], &group) {
-            self.target_mut(target_name).ana.remove(&group);
+            let group_id = self.groups[&group].id;
+            let target = self.target_mut(target_name);
+            target.ana.remove(&group);
+            target.ana_group_ids.remove(&group_id);
         }
         Ok(vec![Event::NamespaceDetached { target: target_name.clone(), nsid, volume }])
     }
@@ -248,7 +253,7 @@ impl State {
         if target.ana_state(group) == state {
             return Ok(Vec::new());
         }
-        let ana_group_id = self.groups[group].ana_group_id;
+        let ana_group_id = target.ana_group_id(&self.groups[group]);
         let ana = &mut self.target_mut(target_name).ana;
         if state == AnaState::default() {
             ana.remove(group);

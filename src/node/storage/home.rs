@@ -304,7 +304,8 @@ impl Home {
             overwrite: force || self.was_being_added(&device, node, known).await,
             // One granule for all, so that any device can join the pool later.
             align_bytes_min: 4096,
-            fence_entries: (groups.min(GROUPS_MAX) as u32).max(like.fence_entries),
+            // A small device must not lower the node's limit on lanes.
+            fence_entries: (groups.min(GROUPS_MAX) as u32).max(self.fences_max() as u32),
             ..like
         };
         let store = ChunkStore::format(self.env.clone(), device, options).await;

@@ -17,6 +17,7 @@ mod drain;
 mod home;
 mod inspect;
 mod keep;
+mod lane_limit;
 mod lanes;
 mod report;
 mod roads;

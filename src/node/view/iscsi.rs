@@ -10,6 +10,9 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::{Access, AluaState, Credentials, Host, Portal, Secret, Target, Targets, Unit};
 
+// LUNs have 14 bits (SAM-5, flat space addressing).
+const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
+
 /// The targets of `state`, with the volumes that are open. `away`: groups that cannot be served for now. `open_to_all`: any host
 /// may use any target.
 pub(crate) fn targets(
@@ -64,7 +67,7 @@ fn target(
     }
 }
 
-/// The target port group of each ANA group of `target`, from 1 to 65535.
+/// The target port group of each volume group of `target`, by its node-wide number, from 1 to 65535.
 fn port_group_numbers(state: &State, target: &state::Target) -> BTreeMap<u32, u16> {
     let groups = target.namespaces.values().filter_map(|id| state.volumes().get(id));
     let mut ids: Vec<u32> =

@@ -7,7 +7,12 @@ use ashlar_cluster::state::{self, GroupId, State};
 use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
+use ashlar_nvmeof::hub::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+
+// The hub hides namespaces beyond its limits, so the control state must never produce one.
+const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);
+const _: () = assert!(state::ANA_GROUP_ID_MAX <= ANA_GROUPS_MAX);
 
 /// The targets of `state`, with the volumes that are open. `away`: groups that cannot be served for now. `open_to_all`: any host
 /// may use any target.
@@ -23,14 +28,14 @@ pub(crate) fn targets(
         let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
             let volume = *volumes.get(&VolumeId(id.0))?;
             let group = state.volumes().get(id)?.group();
-            let ana_group = state.groups().get(&group)?.ana_group_id;
+            let ana_group = target.ana_group_id(state.groups().get(&group)?);
             Some((nsid, Namespace { volume, ana_group }))
         });
         let groups = target.namespaces.values().filter_map(|id| {
             let group = state.volumes().get(id)?.group();
             let known = state.groups().get(&group)?;
             let ana = super::reached(target.ana_state(&group), away.contains(&known.id));
-            Some((known.ana_group_id, ana_state(ana)))
+            Some((target.ana_group_id(known), ana_state(ana)))
         });
         let access = if open_to_all || target.access.any_host {
             Access::AnyHost
@@ -69,5 +74,42 @@ fn ana_state(state: state::AnaState) -> AnaState {
         state::AnaState::Inaccessible => AnaState::Inaccessible,
         state::AnaState::PersistentLoss => AnaState::PersistentLoss,
         state::AnaState::Change => AnaState::Change,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::units::BlockSize;
+    use serde_json::{from_value, json};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_2100th_group_of_a_node_has_an_ana_group_id_that_hosts_accept() {
+        let apply = |state: &mut State, action| {
+            state.apply(&state::Command { time_ms: 0, action: from_value(action).unwrap() }).unwrap();
+        };
+        let (id, mut state) = (Uuid::max(), State::default());
+        let volume = json!({
+            "do": "create_volume", "id": id, "name": "v", "backing": { "type": "null" }, "size_bytes": 512,
+            "read_only": false,
+        });
+        apply(&mut state, volume);
+        let text = String::from_utf8(state.encode()).unwrap();
+        let text = text.replace("\"ana_group_id\":1", "\"ana_group_id\":2100");
+        let mut state = State::decode(text.as_bytes()).unwrap();
+        apply(
+            &mut state,
+            json!({ "do": "create_target", "id": id, "name": "t", "listen": [], "any_host": true }),
+        );
+        apply(&mut state, json!({ "do": "attach_volume", "target": "t", "volume": "v" }));
+
+        let null = ashlar_volume::Null::new(VolumeId(id), BlockSize::B512, 1).unwrap();
+        let volumes = BTreeMap::from([(VolumeId(id), ashlar_env::Volume::info(&null))]);
+        let view = targets(&state, &volumes, &BTreeSet::new(), false, &[], &[]);
+        let subsystem = view.subsystems.values().next().unwrap();
+        assert_eq!(subsystem.namespaces[&1].ana_group, ANA_GROUPS_MAX);
+        assert_eq!(subsystem.ana_groups, BTreeMap::from([(ANA_GROUPS_MAX, AnaState::Optimized)]));
     }
 }

@@ -122,7 +122,8 @@ impl Texts {
 
     /// Returns the next part of the response that fits a PDU.
     fn chunk(&mut self, tag: u32, mut response: Response) -> (u32, u8, Vec<u8>) {
-        response.listing = response.listing.and_then(|listing| self.send_targets(listing, &mut response.text));
+        response.listing =
+            response.listing.and_then(|listing| self.send_targets(listing, &mut response.text));
         if response.text.len() <= TEXT_BYTES_MAX {
             return (NO_TAG, FINAL, response.text);
         }

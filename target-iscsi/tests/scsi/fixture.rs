@@ -128,7 +128,9 @@ impl Memory {
             O::Copy { .. } | O::CopyFrom { .. } | O::Reserve(_) | O::ReserveNexus(_) => {
                 return Err(VolumeError::Unsupported);
             }
-            O::CompareAndWriteWith { .. } | O::Settle | O::Usage => panic!("no SCSI command issues this operation"),
+            O::CompareAndWriteWith { .. } | O::Settle | O::Usage => {
+                panic!("no SCSI command issues this operation")
+            }
         }
         Ok(Outcome::Done)
     }

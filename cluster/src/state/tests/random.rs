@@ -234,7 +234,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
         | Event::TargetMoved { target: name } => target(name).is_some(),
         Event::AnaStateChanged { target: name, group, ana_group_id, state: ana } => {
             target(name).unwrap().ana_state(group) == *ana
-                && state.groups()[group].ana_group_id == *ana_group_id
+                && target(name).unwrap().ana_group_id(&state.groups()[group]) == *ana_group_id
         }
         Event::CaughtUp => state.growth().all > 0,
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,

@@ -215,6 +215,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.fences.all()
     }
 
+    /// Returns how many lanes can have a fence on this device. The number is fixed when it is formatted.
+    #[must_use]
+    pub fn fences_max(&self) -> usize {
+        self.inner.superblock.get().geometry.fence_pages as usize * format::FENCE_PAGE_ENTRIES
+    }
+
     /// The group's fence; epoch 0 where it has none.
     #[must_use]
     pub fn fence_of(&self, group: GroupId) -> Epoch {
