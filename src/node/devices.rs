@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::RunningNode;
 use super::locate::Locator;
-use super::paths::{kept, known_as};
+use super::paths::{kept, known_as, pending_mount};
 use super::probe::{Contents, Sighting};
 use super::returning::Tries;
 
@@ -159,6 +159,10 @@ impl ConfiguredDevices {
             let next =
                 format!("correct the configuration, or add the new disk there: `ashlar device add {path}`");
             return refuse(why, next);
+        }
+        if is_absent && let Some(point) = pending_mount(Path::new(path)) {
+            let why = format!("{} is in /etc/fstab and not mounted", point.display());
+            return refuse(why, "it is added as soon as that is mounted".to_owned());
         }
         // The entry may be the new place of a missing device, on a file system that is not mounted yet.
         let has_entry = |device: &state::Device| self.paths.contains(&device.path);

@@ -62,6 +62,7 @@ pub(crate) use listen::{CannotListen, UnassignedAddress};
 use message::NodeMessage;
 pub(crate) use metrics::{EngineCounts, NodeMetrics, ReactorStats};
 pub(crate) use monitor::Monitor;
+pub(crate) use paths::pending_mount;
 use qos::WaitsByName;
 use reactor::{Backing, Common, HUB_REACTOR, Place, TargetLimits, VolumeSpec, here};
 use reservations::{Control, restore};

@@ -189,6 +189,9 @@ fn change_of(disk: Wanted<'_>, location: &Location) -> Option<Action> {
             if path != disk.path() {
                 tracing::warn!(disk = %disk.id(), from = disk.path(), to = path, "a disk has a new path");
             }
+            if disk.identity().matches(identity) == Some(false) {
+                tracing::warn!(device = %disk.id(), path, "a device is used from a copy of the file that it was on");
+            }
             let is_recorded = path == disk.path() && identity == disk.identity() && !disk.is_displaced();
             let (disk, path, identity) = (disk.id(), path.clone(), Some(identity.clone()));
             (!is_recorded).then_some(Action::LocateDisk { disk, path, identity })

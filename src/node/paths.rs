@@ -52,11 +52,48 @@ pub(super) fn known_as<'a>(mut known: impl Iterator<Item = &'a str>, path: &str)
     known.find(|known| *known == path || is_same_disk(&leads_to(known), &there))
 }
 
+/// Returns the mount point above `path` that `/etc/fstab` lists and that is not mounted yet, if there is one.
+/// A file that is created there now ends up on the wrong file system, hidden by the mount.
+pub(crate) fn pending_mount(path: &Path) -> Option<PathBuf> {
+    let [fstab, mounts] = ["/etc/fstab", "/proc/self/mounts"].map(std::fs::read_to_string);
+    pending_mount_in(&resolved(path), &fstab.ok()?, &mounts.ok()?)
+}
+
+fn pending_mount_in(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
+    // Both tables have the format of fstab(5).
+    let deepest_above = |table: &str| {
+        let entries = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let points = entries.filter_map(|line| line.split_whitespace().nth(1));
+        let points = points.map(|point| PathBuf::from(point.replace("\\040", " ")));
+        points.filter(|point| path.starts_with(point)).max()
+    };
+    // The root is missing from the mounts of a chroot.
+    let mounted = deepest_above(mounts).unwrap_or_else(|| "/".into());
+    deepest_above(fstab).filter(|listed| *listed > mounted)
+}
+
+/// Resolves the links in the part of `path` that exists.
+fn resolved(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
+    let resolve = |part: &Path| Some(std::fs::canonicalize(part).ok()?.join(path.strip_prefix(part).ok()?));
+    path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn a_listed_file_system_is_pending_until_it_is_mounted() {
+        let fstab =
+            "/dev/a / ext4\n# /dev/b /srv xfs\n/dev/c none swap\nLABEL=d /srv/my\\040pool/ xfs nofail\n";
+        let pending = |path: &str, mounts| pending_mount_in(Path::new(path), fstab, mounts);
+        assert_eq!(pending("/srv/my pool/disk0", "/dev/a / ext4\n"), Some("/srv/my pool".into()));
+        assert_eq!(pending("/srv/my pool/disk0", "/dev/a / ext4\n/dev/d /srv/my\\040pool xfs\n"), None);
+        assert_eq!(pending("/srv/my pool2/disk0", ""), None);
+    }
 
     #[test]
     fn links_are_kept_and_followed() {

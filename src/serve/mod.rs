@@ -67,6 +67,14 @@ fn serve(
     let mut signals = signals.map_err(|error| failed("watch for signals", &error))?;
     let data = &config.node.data;
     let what = format!("create the data directory {}", data.display());
+    // An empty control state in its place would tell hosts that their targets do not exist.
+    if !data.join(CONTROL_FILE).exists()
+        && let Some(point) = crate::node::pending_mount(data)
+    {
+        let why = format!("{} is in /etc/fstab and not mounted", point.display());
+        return Err(Refusal::new(RefusalKind::Unavailable, what, why)
+            .next("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
+    }
     std::fs::create_dir_all(data).map_err(|error| failed(&what, &error))?;
     let name = node_name(config)?;
     let (store, state) = service::open(&data.join(CONTROL_FILE), &name, &config.iscsi.listen)?;
