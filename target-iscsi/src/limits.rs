@@ -19,6 +19,9 @@ pub struct Limits {
     pub login_timeout: Duration,
     /// Delay before the target responds to a wrong CHAP response.
     pub chap_failure_delay: Duration,
+    /// Whether logins may negotiate immediate and unsolicited data. These save a round trip per write, but
+    /// backpressure cannot delay them: a command whose data find no buffer ends with BUSY.
+    pub unsolicited_data: bool,
 }
 
 impl Default for Limits {
@@ -31,6 +34,7 @@ impl Default for Limits {
             queue_depth: 128,
             login_timeout: Duration::from_secs(15),
             chap_failure_delay: Duration::from_secs(1),
+            unsolicited_data: true,
         }
     }
 }

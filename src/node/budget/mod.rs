@@ -35,6 +35,9 @@ const SOCKET_BUFFER_BYTES: u32 = 128 << 10;
 const LEAF_BYTES: u64 = 8 << 10;
 /// The smallest map cache that the configuration accepts.
 const MAP_CACHE_BYTES_MIN: u64 = 4 * MIB;
+/// With smaller automatic buffers, iSCSI solicits all data. Each session may send 16 MiB unsolicited, so a few
+/// would exhaust the pool, and their commands would end with BUSY instead of waiting.
+const UNSOLICITED_BUFFER_BYTES_MIN: u64 = 256 * MIB;
 /// Locked memory for the io_uring queues of one reactor.
 const REACTOR_LOCKED_BYTES: u64 = 512 << 10;
 
@@ -305,6 +308,10 @@ impl Budget {
         };
         let mut targets = super::limits(config);
         let connections = fit_connections(config, &mut targets, connections, &cause, &mut reduced);
+        if config.memory.buffers.is_none() && memory.buffer_bytes < UNSOLICITED_BUFFER_BYTES_MIN {
+            targets.iscsi.unsolicited_data = false;
+            reduced.push(format!("iSCSI runs with ImmediateData=No and InitialR2T=Yes: {limit}"));
+        }
         let workers = |threads: u64| (threads - PROCESS_THREADS) / reactors - REACTOR_THREADS;
         Ok(Self {
             reactors: reactors as usize,

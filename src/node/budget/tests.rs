@@ -42,6 +42,7 @@ fn a_large_or_unknown_machine_runs_the_defaults() {
         );
         assert_eq!((connections(&budget), budget.api_connections), ((8192, 8192), http::CONNECTIONS_MAX));
         assert_eq!(budget.socket_buffer_bytes, None);
+        assert!(budget.targets.iscsi.unsolicited_data);
         assert_eq!(budget.lane_config().scratch_bytes, LaneConfig::default().scratch_bytes);
     }
 }
@@ -85,6 +86,7 @@ fn a_small_container_shrinks_everything_and_says_so() {
     assert_eq!((budget.reactors, budget.buffer_bytes, budget.map_cache_bytes), (4, 32 * MIB, 16 * MIB));
     assert_eq!(budget.lane_config().scratch_bytes, 8 << 20);
     assert_eq!(budget.socket_buffer_bytes, Some(SOCKET_BUFFER_BYTES));
+    assert!(!budget.targets.iscsi.unsolicited_data);
     let said = budget.reduced.join("\n");
     assert_says(&said, &["4 of 64 cores", "memory.buffers is 32 MiB", "cgroup's memory limit is 256 MiB"]);
 }

@@ -128,6 +128,7 @@ pub struct Login {
     security: Security,
     parameters: Parameters,
     declared: bool,
+    unsolicited_data: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -157,7 +158,14 @@ impl Login {
             security: Security::new(challenge),
             parameters: Parameters::default(),
             declared: false,
+            unsolicited_data: true,
         }
+    }
+
+    /// Sets whether the login may negotiate immediate and unsolicited data. By default it may.
+    #[must_use]
+    pub fn with_unsolicited_data(self, unsolicited_data: bool) -> Self {
+        Self { unsolicited_data, ..self }
     }
 
     /// Processes a Login Request with its data segment.
@@ -258,6 +266,12 @@ impl Login {
             if self.stage == Stage::Security && security::is_security(key) {
                 continue;
             }
+            // The result functions of these keys are OR and AND (RFC 7143, sections 13.10 and 13.11).
+            let value = match (key, value) {
+                ("InitialR2T", "No") if !self.unsolicited_data => "Yes",
+                ("ImmediateData", "Yes") if !self.unsolicited_data => "No",
+                _ => value,
+            };
             self.parameters.negotiate(key, value, discovery, out)?;
         }
         if self.stage == Stage::Security {

@@ -141,6 +141,16 @@ fn an_open_target_is_reached_in_two_requests() {
 }
 
 #[test]
+fn unsolicited_data_can_be_declined() {
+    let mut login = login(&open()).with_unsolicited_data(false);
+    ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=None", names()));
+    let verdict = ask(&mut login, OPERATIONAL_ON, "InitialR2T=No ImmediateData=Yes");
+    assert!(text_of(&verdict).starts_with("InitialR2T=Yes ImmediateData=No "), "{verdict:?}");
+    let Verdict::Done(_, established) = verdict else { panic!() };
+    assert!(established.parameters.initial_r2t && !established.parameters.immediate_data);
+}
+
+#[test]
 fn first_burst_length_is_capped_by_max_burst_length() {
     let (first, longest) = ("FirstBurstLength=262144", "MaxBurstLength=16384");
     for keys in [format!("{first} {longest}"), format!("{longest} {first}")] {

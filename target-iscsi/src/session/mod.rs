@@ -223,7 +223,8 @@ impl Session {
         now: Instant,
     ) -> Self {
         let depth = limits.queue_depth.clamp(1, QUEUE_DEPTH_MAX);
-        let login = Login::new(Arc::clone(&targets), local, Challenge::generate(rng));
+        let login = Login::new(Arc::clone(&targets), local, Challenge::generate(rng))
+            .with_unsolicited_data(limits.unsolicited_data);
         Self {
             phase: Phase::Login,
             unsolicited_buffers: buffers.for_holder(buffers.holder().pressing()),
