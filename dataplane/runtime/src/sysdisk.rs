@@ -75,6 +75,18 @@ pub(crate) fn has_stable_inodes(file: &File) -> bool {
     failed || !UNSTABLE.contains(&(stat.f_type as u32))
 }
 
+/// Makes btrfs overwrite the empty `file` in place. Does nothing on other file systems.
+pub(crate) fn disable_copy_on_write(file: &File) -> io::Result<()> {
+    const FS_NOCOW_FL: libc::c_int = 0x0080_0000;
+    if file_system(file) != Some(libc::BTRFS_SUPER_MAGIC) {
+        return Ok(());
+    }
+    // Also clears an inherited compression flag, which btrfs does not accept together with this one.
+    let flags = FS_NOCOW_FL;
+    // SAFETY: the request reads an `int`.
+    check(unsafe { libc::ioctl(file.as_raw_fd(), libc::FS_IOC_SETFLAGS, &raw const flags) }).map(drop)
+}
+
 /// Frees a range of a file; the file keeps its size.
 pub(crate) fn punch_hole(file: &File, start: u64, len: u64) -> io::Result<()> {
     let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;

@@ -181,6 +181,10 @@ impl OpenDevice {
         )?;
         let finish = || {
             lock(path, &file, options)?;
+            // Otherwise even an overwrite of a slot header needs free space.
+            if let Err(error) = sysdisk::disable_copy_on_write(&file) {
+                tracing::warn!(path = %path.display(), "copy-on-write stays enabled for the file: {error}");
+            }
             file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(&io)?;
             let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
             File::open(parent.unwrap_or(Path::new("."))).and_then(|dir| dir.sync_all()).map_err(&io)
