@@ -64,23 +64,23 @@ impl<E: Env, D: Disk> Inner<E, D> {
     pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
         let bound = |segment| ChunkId { segment: SegmentId(segment), shard: 0, ..new };
         let places = self.places.borrow();
-        let mut open: Vec<(SegmentId, Pin)> = Vec::new();
+        let mut open: Vec<Pin> = Vec::new();
         for (id, place) in places.range(bound(0)..bound(u32::MAX)).rev() {
             if id.kind != SegmentKind::Log || *id == new {
                 continue;
             }
             if is_sealed(place) {
-                open.retain(|(segment, _)| *segment > id.segment);
+                open.retain(|pin| pin.segment > id.segment);
                 break;
             }
             let written = Self::stat(place).filter(|stat| stat.epoch == epoch).map(|_| place.device.get());
             if let Some(device) =
                 written.or(place.coming.get()).filter(|_| usize::from(id.shard) < SHARDS_MAX)
             {
-                open.push((id.segment, Pin { device, replica: id.shard }));
+                open.push(Pin { device, segment: id.segment, replica: id.shard });
             }
         }
-        open.into_iter().map(|(_, pin)| pin).collect()
+        open
     }
 }
 
@@ -98,7 +98,7 @@ impl<E: Env, D: Disk> CopyStore<E, D> {
         epoch: Epoch,
         from_reserve: bool,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        let mut wish = Wish::default();
+        let mut wish = Wish { is_urgent: from_reserve, ..Wish::default() };
         if self.replicas > 1 {
             // Rather than there the segment has a replica less.
             wish.off = self.pool.inner.hanging();

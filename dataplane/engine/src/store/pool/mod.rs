@@ -102,6 +102,8 @@ impl<E: Env, D: Disk> Member<E, D> {
 struct Wish {
     /// For a new segment of a replicated log: the writer's epoch and the replica count.
     log: Option<(Epoch, usize)>,
+    /// True if the writer itself asked for a slot of the reserve.
+    is_urgent: bool,
     /// Devices to avoid.
     off: SmallVec<[Uuid; 4]>,
 }
@@ -563,8 +565,14 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let mut excluded = self.siblings(id);
         excluded.extend(tried);
         let replicas = wish.log.map_or(1, |(_, replicas)| replicas);
-        let request =
-            Request { replica: id.shard, replicas, excluded: &excluded, pins: &self.pins(id, wish) };
+        let request = Request {
+            segment: id.segment,
+            is_urgent: wish.is_urgent,
+            replica: id.shard,
+            replicas,
+            excluded: &excluded,
+            pins: &self.pins(id, wish),
+        };
         let device = choose(&request, &candidates)?;
         self.member(device).ok().map(|member| member.store.clone())
     }

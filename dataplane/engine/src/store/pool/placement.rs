@@ -12,6 +12,8 @@
 
 use uuid::Uuid;
 
+use crate::ids::SegmentId;
+
 /// Free slots of a device, in the order in which they count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FreeSlots {
@@ -35,16 +37,20 @@ pub(super) struct Candidate {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pin {
     pub device: Uuid,
+    pub segment: SegmentId,
     pub replica: u8,
 }
 
 /// The chunk to place.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Request<'a> {
+    pub segment: SegmentId,
     /// The chunk's replica index.
     pub replica: u8,
     /// The replica count of the chunk's lane.
     pub replicas: usize,
+    /// True if the writer is recovering from a failure or is out of space.
+    pub is_urgent: bool,
     /// Devices that hold another replica of the segment, or that have already rejected the chunk.
     pub excluded: &'a [Uuid],
     /// For a new log segment, the open chunks of the log, newest first. Empty for all other chunks.
@@ -56,6 +62,17 @@ impl Request<'_> {
     pub fn allows(&self, device: Uuid) -> bool {
         let is_pinned_by_other = |pin: &Pin| pin.device == device && pin.replica != self.replica;
         !self.excluded.contains(&device) && !self.pins.iter().any(is_pinned_by_other)
+    }
+
+    /// Returns true if the log has all its replicas on usable devices. Only then may a replica move by choice.
+    /// In a degraded log, the last replica could move to the very device that was dropped for being slow, and a
+    /// move would pin a device that the missing replica needs.
+    fn is_healthy(&self, candidates: &[Candidate]) -> bool {
+        let is_complete =
+            |segment| self.pins.iter().filter(|pin| pin.segment == segment).count() == self.replicas;
+        !self.is_urgent
+            && self.pins.iter().all(|pin| pin.segment == self.segment || is_complete(pin.segment))
+            && (0..self.replicas as u8).all(|replica| self.current(replica, candidates).is_some())
     }
 
     /// Returns the device of the newest open log chunk of `replica`, if that device is a candidate.
@@ -77,10 +94,8 @@ pub(super) fn choose(request: &Request<'_>, candidates: &[Candidate]) -> Option<
     // A replica stays while its device is among the N emptiest. If it always took the emptiest one, it would
     // alternate between two devices and keep both pinned.
     let rank = candidates.iter().filter(|candidate| candidate.free >= current.free).count();
-    // A move pins a second device, which a replica without a device may need.
-    let all_placed =
-        (0..request.replicas as u8).all(|replica| request.current(replica, candidates).is_some());
-    let moves = rank > request.replicas && all_placed && !best.is_busy && best.free > current.free;
+    let is_better = rank > request.replicas && !best.is_busy && best.free > current.free;
+    let moves = is_better && request.is_healthy(candidates);
     Some(if moves { best.device } else { current.device })
 }
 
@@ -104,14 +119,22 @@ mod tests {
 
     /// Places one segment replica by replica, as the pool does. `open`: the log's open segments, newest first.
     fn place(free: &mut [u32], replicas: usize, open: &VecDeque<Vec<Pin>>) -> Option<Vec<Pin>> {
+        let number = SegmentId(open.front().map_or(1, |newest| newest[0].segment.0 + 1));
         let (mut left, mut segment) = (free.to_vec(), Vec::<Pin>::new());
         for replica in 0..replicas as u8 {
             let excluded: Vec<_> = segment.iter().map(|pin| pin.device).collect();
             let pins: Vec<_> = segment.iter().chain(open.iter().flatten()).copied().collect();
-            let request = Request { replica, replicas, excluded: &excluded, pins: &pins };
+            let request = Request {
+                segment: number,
+                replica,
+                replicas,
+                is_urgent: false,
+                excluded: &excluded,
+                pins: &pins,
+            };
             let device = choose(&request, &candidates(&left))?;
             left[device.as_u128() as usize] -= 1;
-            segment.push(Pin { device, replica });
+            segment.push(Pin { device, segment: number, replica });
         }
         free.copy_from_slice(&left);
         Some(segment)
@@ -161,10 +184,23 @@ mod tests {
     }
 
     #[test]
-    fn a_log_with_a_missing_replica_leaves_the_other_devices_unpinned() {
-        let pins = [Pin { device: Uuid::from_u128(0), replica: 1 }];
-        let request = |replica| Request { replica, replicas: 2, excluded: &[], pins: &pins };
-        assert_eq!(choose(&request(1), &candidates(&[1, 9, 9])), Some(Uuid::from_u128(0)));
-        assert_eq!(choose(&request(0), &candidates(&[9, 0, 0])), None);
+    fn the_last_replica_of_a_degraded_log_stays_on_its_device() {
+        let pin = |device, segment, replica| Pin {
+            device: Uuid::from_u128(device),
+            segment: SegmentId(segment),
+            replica,
+        };
+        let device = |pins: &[Pin], replica, is_urgent, free: &[u32]| {
+            let request =
+                Request { segment: SegmentId(9), replica, replicas: 2, is_urgent, excluded: &[], pins };
+            choose(&request, &candidates(free)).map(|device| device.as_u128())
+        };
+        let healthy = [pin(0, 2, 1), pin(1, 2, 0)];
+        assert_eq!(device(&healthy, 1, false, &[1, 9, 9]), Some(2));
+        assert_eq!(device(&healthy, 1, true, &[1, 9, 9]), Some(0));
+        // Segment 2 is to restore the second replica, but the log still writes segment 1.
+        let degraded = [pin(0, 2, 1), pin(1, 2, 0), pin(0, 1, 1)];
+        assert_eq!(device(&degraded, 1, false, &[1, 9, 9]), Some(0));
+        assert_eq!(device(&degraded, 0, false, &[9, 0, 0]), None);
     }
 }
