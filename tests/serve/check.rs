@@ -199,6 +199,8 @@ fn what_cannot_be_verified_is_not_called_sound() {
         done(&node, &["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
     }
     done(&node, &["volume", "create", "db", "--size", "64MiB"]);
+    // This puts the group on the devices.
+    done(&node, &["snapshot", "create", "db@a"]);
     node.stop();
     for disk in &disks {
         let away = disk.with_extension("away");

@@ -343,6 +343,8 @@ fn a_device_that_never_comes_back_can_be_given_up() {
     // New segments go to the device with more space.
     done(&node, &["device", "add", gone, "--size", "8GiB"]);
     create(&node, "lost/a");
+    let lost = attach(&node, "lost/a");
+    node.connect("t").put(lost, 0, 0xB0);
     // Killed: nothing more of what is kept goes there.
     node.crash();
     fs::remove_file(&path).unwrap();

@@ -38,6 +38,8 @@ fn create(bench: &Bench) -> Node {
     let request = CreateVolumeRequest { copies: Some(2), ..log };
     node.client.create_volume(&request).unwrap();
     node.target(TARGET, &["db"]);
+    // The first write puts the group on the devices.
+    assert_eq!(node.connect(TARGET).write(1, 0, &[0; 512]), Status::SUCCESS);
     node
 }
 
@@ -290,6 +292,8 @@ fn groups_that_a_start_could_not_open_are_served_later() {
     for name in &names[1..] {
         let log = volume(name, Backing::Log { thick: false }, Some(1 << 20));
         node.client.create_volume(&CreateVolumeRequest { copies: Some(2), ..log }).unwrap();
+        // This puts the group on the devices.
+        assert_eq!(node.cli(&["snapshot", "create", &format!("{name}@a")]).0, 0);
     }
     let block = [46; BLOCK_BYTES];
     let block_bytes = node.client.volume("db").unwrap().block_size_bytes as usize;

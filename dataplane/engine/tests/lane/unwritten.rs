@@ -56,6 +56,10 @@ impl Coordinator for ControlState {
         self.logs.checkpoint(lane)
     }
 
+    fn all_devices_present(&self) -> bool {
+        self.logs.all_devices_present()
+    }
+
     fn forget(&self, lane: LaneId) {
         self.logs.forget(lane);
     }
@@ -101,6 +105,7 @@ impl Node {
     /// Cuts the power, and opens [`GROUP`] as the control state says.
     async fn restart(&self) -> SimGroups {
         self.world.restart(Crash::Power);
+        self.state.logs.set_devices_missing(!self.world.absent.borrow().is_empty());
         let groups = self.groups_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
             groups.open_copies(GROUP, self.world.copies).await.unwrap();

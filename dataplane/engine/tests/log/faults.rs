@@ -108,6 +108,11 @@ impl World {
                 told.clone(),
             );
             let log = made.await.map_err(|error| format!("store: {error}"))?;
+            if log.position() != origin {
+                // It began without a store that had failed.
+                let first = Checkpoint { position: log.position(), told: Telling::default() };
+                *self.checkpoint.borrow_mut() = Some(first);
+            }
             self.books.owner.set(epoch.0);
             return Ok(Some((log, segments, epoch.0)));
         }
