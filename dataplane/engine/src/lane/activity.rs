@@ -1,4 +1,4 @@
-//! How often a lane has done what it does in the background.
+//! Counters of a lane's background activity.
 
 use std::cell::Cell;
 
@@ -8,55 +8,56 @@ use crate::chunks::Chunks;
 
 use super::Lane;
 
-/// Counts since the lane was made or opened.
+/// Event counts since the lane was created or opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// Checkpoints made.
+    /// Full checkpoints written.
     pub checkpoints: u64,
-    /// Checkpoints that amend the last whole one instead.
+    /// Incremental checkpoints written between full ones.
     pub amended: u64,
-    /// Those made while a whole one was.
+    /// Incremental checkpoints written while a full one was in progress.
     pub amended_meanwhile: u64,
-    /// Checkpoints begun and given up.
+    /// Full checkpoints that were started and aborted.
     pub given_up: u64,
-    /// Segments whose live blocks compaction moved elsewhere.
+    /// Segments whose live data compaction relocated.
     pub victims: u64,
-    /// Segments that compaction found without anything live.
+    /// Compaction victims that had no live data.
     pub empty_victims: u64,
-    /// Blocks and pages that it moved.
+    /// Blocks and map pages relocated.
     pub moved: u64,
-    /// Segments it moved that held what had been moved before.
+    /// Compaction victims with live data that were themselves relocation targets.
     pub moved_again: u64,
-    /// Snapshots let go of.
+    /// Snapshots reclaimed.
     pub departed: u64,
-    /// Of these, those during which something they had held was replaced.
+    /// Snapshots whose blocks were overwritten during their reclamation.
     pub departed_under_writes: u64,
-    /// Volumes, or what they were before a restore, let go of.
+    /// Volume versions reclaimed after a deletion or a restore.
     pub versions_left: u64,
-    /// Checkpoints made while something was being let go of.
+    /// Checkpoints written in the middle of a reclamation.
     pub saved_between: u64,
     /// Segments whose chunks were deleted.
     pub segments_deleted: u64,
-    /// Whether the recovery applied digests.
+    /// 1 if recovery applied metadata deltas, otherwise 0.
     pub digests: u64,
-    /// Controls that the recovery replayed, by kind: clones, restores, deletes of volumes, deletes of snapshots, copies.
+    /// Control operations that recovery replayed, by kind: clones, restores, volume deletions, snapshot
+    /// deletions, copies.
     pub replayed: [u64; 5],
-    /// Copies made as references.
+    /// Copies done by reference (reflinks).
     pub references: u64,
-    /// Copies that had to copy the data, since too many blocks had copies.
+    /// Copies that fell back to copying data, for example because too many blocks were reflinked.
     pub unreferenced: u64,
-    /// Blocks that compaction moved for copies alone.
+    /// Blocks that compaction found live only because of reflinks.
     pub moved_for_copies: u64,
-    /// Blocks that got the address at which they are.
+    /// Blocks whose map entries were rewritten to their current address.
     pub readdressed: u64,
-    /// Segments with moved blocks of which the recovery found out at their ends what is in them.
+    /// Relocation targets that recovery loaded from their relocation index.
     pub told_at_end: u64,
-    /// Those of which it read all batches for that.
+    /// Relocation targets that recovery loaded by scanning all of their batches.
     pub told_by_batches: u64,
 }
 
 impl Activity {
-    /// The counts with names for people.
+    /// Returns each counter with a human-readable name.
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 25] {
         [
@@ -89,12 +90,12 @@ impl Activity {
     }
 }
 
-/// Where the counts are kept.
+/// The lane's activity counters.
 #[derive(Default)]
 pub(super) struct Counts(Cell<Activity>);
 
 impl Counts {
-    /// Changes the counts.
+    /// Updates the counters with `change`.
     pub fn note(&self, change: impl FnOnce(&mut Activity)) {
         let mut activity = self.0.get();
         change(&mut activity);
@@ -103,7 +104,7 @@ impl Counts {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// What it has done in the background since it was made or opened.
+    /// Returns the counts of background activity since the lane was created or opened.
     #[must_use]
     pub fn activity(&self) -> Activity {
         self.0.activity.0.get()

@@ -1,4 +1,4 @@
-//! Which blocks of a volume have space.
+//! Allocation queries: which ranges of a volume are mapped.
 
 use ashlar_env::Env;
 use ashlar_env::disk::DiskExtent;
@@ -11,12 +11,12 @@ use crate::ids::BLOCK_SHIFT;
 use super::core::VolumeNumber;
 use super::{Inner, LaneError};
 
-/// How many looks at the map one question takes: 64 MiB where every block has space, far more where few have.
+/// Maximum map lookups per query. They cover 64 MiB of a fully mapped volume, and far more of a sparse one.
 const LOOKS_MAX: usize = 16384;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// The extents from byte `range.start` on, which is not empty and lies within the volume. They end with the range, or
-    /// before it where it takes too many looks, or has too many extents.
+    /// Returns the allocation extents of `range`, which must be non-empty and within the volume. The result
+    /// covers only a prefix of the range if the limit on lookups or extents is reached.
     pub(super) async fn extents(
         &self,
         volume: VolumeNumber,

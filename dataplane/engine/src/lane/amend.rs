@@ -1,16 +1,20 @@
-//! Amending the last whole checkpoint instead of making one.
+//! Incremental checkpoints.
 //!
-//! A whole checkpoint saves every page of a map that has changed: up to 8 KiB for a single block, and the whole segment table. An
-//! amended one repeats what the last whole one says of the maps, and adds what has changed of the segment table and a digest of
-//! what the log said since ([`super::digest`]); so the log before it is not needed any more, and its segments can be deleted or
-//! compacted like all others.
+//! A full checkpoint writes every dirty map page (up to 8 KiB for a single changed block) and the entire
+//! segment table. An incremental checkpoint repeats the map roots of the last full checkpoint, its *base*,
+//! and adds the changes to the segment table and a metadata delta of the operations logged since
+//! ([`super::digest`]). The log before it is then no longer needed for replay, and its segments can be
+//! deleted or compacted like any other.
 //!
-//! What the whole one refers to must be there as long as it is amended:
+//! While incremental checkpoints build on a base, the base's references are handled as follows:
 //!
-//! * *Blocks* that have been overwritten since may go: the digest overwrites them again before anybody reads.
-//! * *Pages* go with whole checkpoints only, once these are durable, and when something is let go of. After that, and after a whole
-//!   checkpoint that failed half-way, there is nothing to amend ([`Inner::forget_base`]); while one is made there is ([`super::meanwhile`]).
-//! * *Segments* stay in the table, without chunks where nothing in them is live, until a whole checkpoint knows nothing of them.
+//! * *Blocks* overwritten since the base may be reclaimed: recovery applies the deltas before it serves
+//!   reads.
+//! * *Pages* are released only by a durable full checkpoint or by the reclamation of a snapshot or volume.
+//!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::forget_base`]). The base stays
+//!   valid while the next full checkpoint is in progress ([`super::interim`]).
+//! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
+//!   live data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,22 +31,23 @@ use super::core::Core;
 use super::state::{Spot, State};
 use super::{Inner, LaneError};
 
-/// Segments with checkpoints that amend the last whole one, beside the one that is written: they take slots until there is
-/// another. So many at least, and one for so many slots.
+/// Limit on the segments with incremental checkpoints, excluding the open one. They occupy slots until the
+/// next full checkpoint. The limit is `KEPT_MAX` or 1 per `SLOTS_PER_KEPT` slots, whichever is greater.
 const KEPT_MAX: usize = 2;
 const SLOTS_PER_KEPT: u32 = 256;
 
-/// What a leaf takes of memory beside its changes, in bytes.
+/// Memory overhead of a dirty leaf, excluding its changes, in bytes.
 const CHANGED_LEAF_BYTES: usize = 320;
 
-/// What the digest says of a block that was written alone, in bytes.
+/// Size of a single-block write in a metadata delta, in bytes.
 pub(super) const DIGEST_BYTES: usize = 28;
 
-/// Digests take no more than this part of the maps.
+/// Metadata deltas may grow to the size of the maps divided by this value.
 const MAP_PART: usize = 32;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Whether there is a whole checkpoint that can be amended, and its digest has not become too long.
+    /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
+    /// their limits, and nothing else requires a full checkpoint.
     pub(super) fn may_amend(&self) -> bool {
         let pending = self.shared.digest.borrow().len();
         self.digested_bytes.get() + pending <= self.digest_bytes_max()
@@ -55,8 +60,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && !self.is_amending_narrow()
     }
 
-    /// Whether more of maps may be in memory for snapshots alone than is to be for leaves. Each keeps what of the maps was
-    /// written after it as it was, until a whole checkpoint has that; and a start needs the same memory again.
+    /// Returns true if snapshots may pin more map memory than the leaf cache budget. A snapshot pins the old
+    /// version of every node changed after it until a full checkpoint saves it, and recovery needs the same
+    /// amount of memory again.
     fn snapshots_hold_maps(&self) -> bool {
         let core = self.core();
         let leaves_bytes = self.leaves_max.get() * core.shape.fanout() * size_of::<Entry>();
@@ -64,12 +70,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && core.snapshots.values().next_back().is_some_and(|latest| !latest.settled)
     }
 
-    /// How often the last whole checkpoint can be amended by digests of so many bytes, at least about.
+    /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
+    /// each has a delta of `digest_bytes` bytes.
     pub(super) fn amendments_left(&self, digest_bytes: usize) -> usize {
         if self.base.borrow().is_none() || self.core().has_pending_deletions() {
             return 0;
         }
-        // A segment takes both, twice with one copy; a little more may have changed since.
+        // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
+        // growth.
         let twice = 1 + usize::from(!self.segments.is_replicated());
         let room = self.segments.segment_bytes() as usize / 4 * 3 / twice;
         let kept = self.checkpoints.borrow().as_ref().map_or(0, |place| place.old.len());
@@ -77,9 +85,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         (kept_max + 1).saturating_sub(kept) * (room / (self.base_bytes.get() + digest_bytes).max(1))
     }
 
-    /// What digests may take, in bytes. A whole checkpoint costs by how many leaves have changed, and on a large volume that is one for
-    /// nearly each block that is written at random. There it pays to wait until leaves have several: as long as half the memory for
-    /// leaves holds the changes, and a start, which applies the digests, reads more of the maps than of these.
+    /// Returns the limit on the total size of the metadata deltas, in bytes.
+    ///
+    /// The cost of a full checkpoint is proportional to the number of dirty leaves, and on a large volume
+    /// nearly every random write dirties another leaf. It then pays to wait until leaves have several changes
+    /// each, provided that the changes fit in half of the leaf cache and that recovery reads fewer bytes of
+    /// deltas than of maps.
     pub(super) fn digest_bytes_max(&self) -> usize {
         let core = self.core();
         let mapped: i64 = core.volumes.values().map(|volume| volume.space.mapped.now()).sum();
@@ -91,7 +102,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.config.digest_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
     }
 
-    /// Whether a part of it is on fewer devices than there are for it: a device may have been slow for a moment.
+    /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
+    /// could be placed now, for example because a device was briefly slow.
     fn is_amending_narrow(&self) -> bool {
         if !self.segments.is_replicated() {
             return false;
@@ -102,17 +114,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         needed.any(|segment| self.segments.shards(segment).len() < could)
     }
 
-    /// The next checkpoint is a whole one.
+    /// Invalidates the base, which forces the next checkpoint to be a full one.
     pub(super) fn forget_base(&self) {
         *self.base.borrow_mut() = None;
         self.shared.digest.borrow_mut().end();
     }
 
-    /// Makes what is applied now part of a checkpoint, and deletes what that does not need: by amending the last whole one if
-    /// it can be, else by another whole one. Ready when durable.
+    /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
+    /// are no longer needed. Returns once the checkpoint is durable.
     pub(super) async fn save_log(&self) -> Result<(), LaneError> {
         let position = self.log().settled().await?;
-        // What follows sees the same moment, up to the first await.
+        // The state read below matches `position` until the next await.
         if !self.may_amend() {
             return self.checkpoint().await;
         }
@@ -126,8 +138,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.settle_space(position.segment).await
     }
 
-    /// Amends the last whole checkpoint durably by `digest`, which leads to `position`. Where the checkpoint lies that has it. `pages`:
-    /// the segment that a whole one is writing pages to, and how many bytes of it are durable.
+    /// Durably writes an incremental checkpoint whose delta `digest` leads to log position `position`, and
+    /// returns its address. `pages` is the map segment that a concurrent full checkpoint is writing, with its
+    /// durable length in bytes.
     pub(super) async fn amend_by(
         &self,
         position: Position,
@@ -140,20 +153,25 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (spot, bytes) = match self.write_state(&mut state).await {
             Ok(written) => written,
             Err(error) => {
-                // What the digest said is in the log only.
+                // The delta is lost; its operations are now recorded only in the log.
                 self.forget_base();
                 return Err(error);
             }
         };
         if digest_bytes > 0 {
-            self.checkpoints.borrow_mut().as_mut().expect("none is being written").amending.push(spot);
+            self.checkpoints
+                .borrow_mut()
+                .as_mut()
+                .expect("no checkpoint write is in flight")
+                .amending
+                .push(spot);
         }
         self.base_bytes.set(bytes - digest_bytes);
         self.digested_bytes.set(self.digested_bytes.get() + digest_bytes);
         Ok(spot)
     }
 
-    /// The last whole checkpoint with `digest` on top, which leads to `position`.
+    /// Builds the record of an incremental checkpoint: the base plus `digest`, which leads to `position`.
     fn amended(&self, position: Position, digest: Vec<u8>) -> State {
         let lost = self.lost_now();
         let base = self.base.borrow();
@@ -162,7 +180,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (mut segments, mut gone) = (Vec::new(), Vec::new());
         for (id, segment) in core.table.changed() {
             match segment {
-                // What the digest says is counted again when it is applied.
+                // Record the base's live count: recovery accounts for the deltas when it applies them.
                 Some(segment) => segments.push(segment_state((id, segment))),
                 None => gone.push(id),
             }
@@ -175,16 +193,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             segments,
             gone,
             open: self.open_streams(),
-            earlier: place.as_ref().expect("one checkpoint at a time").amending.clone(),
+            earlier: place.as_ref().expect("no checkpoint write is in flight").amending.clone(),
             digest,
-            ..base.as_ref().expect("there is one to amend").clone()
+            ..base.as_ref().expect("an incremental checkpoint has a base").clone()
         }
     }
 }
 
 impl Core {
-    /// Takes the segments out of their chunks of which nothing is live and that lie before `position`, where the log will be
-    /// replayed from.
+    /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
+    /// table. Log segments from `position` on, where replay starts, are retained.
     fn empty_out(&mut self, position: SegmentId) {
         let is_empty = |id: SegmentId, segment: &super::table::Segment| {
             let replayed = segment.kind == SegmentKind::Log && id >= position;

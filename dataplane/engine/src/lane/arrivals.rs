@@ -1,11 +1,12 @@
-//! Arrivals: what compaction moved to a segment, in short, at its end.
+//! The relocation index: a compact footer that lists the data compaction moved into a segment.
 //!
-//! A start needs to know where compaction put things. The batches of moved blocks say so, with 40 bytes for each block in sixteen
-//! places of a segment; this says the same with two to three bytes, and is read at once. Where it is missing, because the segment
-//! was not finished or what moved there is too much in too many parts, the batches are read.
+//! Recovery needs the new location of all relocated data. The batches record it with 40 bytes per block,
+//! spread over 16 places in a segment; the index has the same information in 2 to 3 bytes per block and takes
+//! one read. Recovery falls back to the batches if the index is missing, because the segment was not finished
+//! or its contents are too fragmented.
 //!
-//! To whoever goes through the batches it is one without items, whose payload ends with the segment. `FORMATS.md` has it field by
-//! field.
+//! To a batch scanner the index is a batch without items whose payload ends the segment. `FORMATS.md`
+//! specifies its fields.
 
 use std::collections::BTreeMap;
 
@@ -20,28 +21,30 @@ use super::runs::{Run, Runs};
 const MAGIC: [u8; 8] = *b"ASHLarr\n";
 const END_BYTES: usize = 16;
 
-/// Blocks of a segment beyond which they are not noted any more: what they take in memory is bounded.
+/// Maximum number of items indexed per segment, which bounds memory use. Beyond it no index is written.
 const NOTED_MAX: usize = 1 << 14;
 
-/// Bytes that a segment of `segment_bytes` keeps for them: a 512th, whole blocks of the device.
+/// Returns the bytes reserved for the index in a segment: 1/512 of `segment_bytes`, rounded up to
+/// `align_bytes`.
 #[must_use]
 pub const fn bytes_max(segment_bytes: u32, align_bytes: usize) -> usize {
     (segment_bytes as usize / 512).next_multiple_of(align_bytes)
 }
 
-/// What has been moved to a segment so far, as it came: of two for one position the later counts.
+/// The relocations into a segment so far, in order. Of two for the same source position, the later wins.
 #[derive(Default)]
 pub struct Arrivals(Vec<(SegmentId, Run)>);
 
 impl Arrivals {
-    /// Notes `item`, which lies in `host` now.
+    /// Records that `item` is now stored in segment `host`.
     pub fn note(&mut self, host: SegmentId, item: &Item) {
         if self.0.len() <= NOTED_MAX {
             self.0.push(arrival(host, item));
         }
     }
 
-    /// The batch that says so, of no more than `bytes_max` bytes, a multiple of `align_bytes`; `None` where that is not enough.
+    /// Encodes the index as a batch padded to a multiple of `align_bytes`. Returns `None` if there are too
+    /// many items or the batch would exceed `bytes_max` bytes.
     #[must_use]
     pub fn encode(
         self,
@@ -74,14 +77,14 @@ impl Arrivals {
     }
 }
 
-/// Which segment `item` came from, which lies in `host` now, and the way from there.
+/// Returns the source segment of `item`, and the run that maps it to its position in `host`.
 #[must_use]
 pub fn arrival(host: SegmentId, item: &Item) -> (SegmentId, Run) {
     let (from, granules) = (item.address.position, u32::from(item.granules));
     (item.address.segment, Run { from, granules, host, to: item.position })
 }
 
-/// Where what each segment held is, by all that moved: of two for one position the later counts.
+/// Groups relocations by source segment. Of two for the same source position, the later wins.
 #[must_use]
 pub fn by_guest(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
     let mut guests = BTreeMap::<_, Vec<_>>::new();
@@ -89,7 +92,8 @@ pub fn by_guest(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
     guests.into_iter().map(|(guest, runs)| (guest, Runs::of(runs))).collect()
 }
 
-/// Where what each segment held is in `host`, which ends with `tail`; `None` where that does not say it, or is damaged.
+/// Decodes the index in `tail`, the last bytes of segment `host`, into the runs of each source segment.
+/// Returns `None` if the index is absent or corrupt.
 #[must_use]
 pub fn decode(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
     let (rest, end) = tail.split_last_chunk::<END_BYTES>()?;
@@ -105,7 +109,8 @@ pub fn decode(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
     (0..guests).map(|_| Some((SegmentId(fields.u32()?), Runs::read(&mut fields, host)?))).collect()
 }
 
-/// The segments of which something came to `host`, which ends with `tail`, and how many granules of each.
+/// Returns the source segments in the index in `tail`, the last bytes of segment `host`, with the granules
+/// relocated from each. Returns `None` if the index is absent or corrupt.
 #[must_use]
 pub fn sources(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
     let granules = |runs: Runs| runs.parts().iter().map(|(_, granules)| granules).sum();
@@ -123,7 +128,7 @@ mod tests {
     const LANE: LaneId = LaneId { group: GroupId(7), lane: 1 };
     const HOST: SegmentId = SegmentId(90);
 
-    /// Blocks of some segments, as if moved one after the other.
+    /// Builds items for `blocks` as if they had been relocated in sequence.
     fn items(blocks: &[(u32, u32, u8)]) -> Vec<Item> {
         let mut position = 8;
         let item = |&(segment, from, granules): &(u32, u32, u8)| {
@@ -157,11 +162,11 @@ mod tests {
             before in 0usize..600,
         ) {
             let items = items(&blocks);
-            let bytes = encoded(&items).expect("it fits");
+            let bytes = encoded(&items).expect("the index fits");
             prop_assert_eq!(batch::peek(&bytes).map(|header| header.bytes()), Some(bytes.len()));
             let mut tail = vec![0xA5; before];
             tail.extend(&bytes);
-            let said = decode(&tail, HOST).expect("whole");
+            let said = decode(&tail, HOST).expect("the index is valid");
             let mut guests = BTreeMap::<_, Vec<_>>::new();
             for item in &items {
                 let (from, granules) = (item.address.position, u32::from(item.granules));
@@ -175,7 +180,7 @@ mod tests {
         #[test]
         fn any_bytes_are_arrivals_or_none(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&bytes, HOST);
-            // With a right end, so that what is before is looked at.
+            // Append a valid trailer, so that the payload gets parsed.
             let payload_bytes = (bytes.len() + END_BYTES) as u32;
             bytes.extend(payload_bytes.to_le_bytes());
             bytes.extend(crc32c(&bytes).to_le_bytes());
@@ -188,7 +193,7 @@ mod tests {
 
     #[test]
     fn every_changed_byte_is_noticed() {
-        let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("it fits");
+        let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("the index fits");
         for at in HEADER_BYTES..bytes.len() {
             bytes[at] ^= 0x20;
             assert_eq!(decode(&bytes, HOST), None, "byte {at}");

@@ -1,4 +1,5 @@
-//! When a lane checkpoints, lets go of what is deleted, and compacts. One task does all of it, one thing at a time.
+//! The lane's background task, which schedules checkpoints, reclamation and compaction and runs them one at a
+//! time.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,46 +10,46 @@ use crate::chunks::Chunks;
 
 use super::{Inner, LaneError};
 
-/// Compaction begins when fewer slots are free, of a store that is large enough.
+/// Compaction starts below this many free slots, or below 1/16 of all slots on a small store.
 const FREE_SLOTS_MIN: u32 = 5;
 
-/// How long to rest when there was not even space for a checkpoint.
+/// Back-off after a round failed for lack of space.
 const FULL_PAUSE: Duration = Duration::from_millis(10);
 
-/// What somebody waits for.
+/// A request to the background task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Want {
-    /// A whole checkpoint of all that was applied before: maps are saved, and counts exact.
+    /// A full checkpoint of all operations applied so far, which saves the maps and makes the counters exact.
     Checkpoint,
-    /// Any checkpoint of all that was applied before: a start replays little.
+    /// A checkpoint of either kind, which shortens log replay.
     Log,
-    /// Space, as much as there is to be had.
+    /// Reclamation of as much space as possible.
     Space,
 }
 
-/// Turns of the background task.
+/// The request state of the background task.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Turns {
-    /// How many were asked for.
+    /// The number of requests made.
     asked: u64,
-    /// How many were begun, and ended.
+    /// The number of requests completed.
     pub ended: u64,
-    /// Whether one of those asked for wants a whole checkpoint, and whether one wants space.
+    /// Whether a pending request wants a full checkpoint, and whether one wants space.
     whole: bool,
     space: bool,
-    /// Whether the last one ended for want of space.
+    /// True if the last round failed for lack of space.
     pub is_full: bool,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Asks for a turn and waits for its end.
+    /// Submits a request to the background task and waits until a round has served it.
     pub(super) async fn turn(&self, want: Want) -> Result<(), LaneError> {
         let mine = self.ask(want);
         self.worked.wait_until(|| self.background.get().ended >= mine || self.check().is_err()).await;
         self.check()
     }
 
-    /// Asks for a turn: its number.
+    /// Submits a request to the background task and returns its number.
     pub(super) fn ask(&self, want: Want) -> u64 {
         let mut turns = self.background.get();
         turns.asked += 1;
@@ -59,7 +60,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         turns.asked
     }
 
-    /// The background task.
+    /// Runs the background task until the lane is closed or has failed.
     pub(super) async fn run(self: Rc<Self>) {
         loop {
             self.shared.work.wait_until(|| self.is_due() || self.check().is_err()).await;
@@ -75,7 +76,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let ended = self.round(whole, space).await;
             let is_full = ended == Err(LaneError::Full);
             match ended {
-                // Full: those who wait find out by themselves.
+                // Out of space is not fatal; the waiters detect it themselves.
                 Ok(()) | Err(LaneError::Full | LaneError::Closed) => {}
                 Err(error) => {
                     self.fail(error);
@@ -86,7 +87,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.background.set(turns);
             self.worked.notify();
             if is_full {
-                // Only others can change that now.
+                // Only other tasks can free space now.
                 self.env.sleep_until(self.env.now().plus(FULL_PAUSE)).await;
             }
         }
@@ -103,7 +104,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             || self.needs_room()
     }
 
-    /// Whether so many leaves are in memory that some should be saved and go.
+    /// Returns true if the leaf cache is more than 25 % over its limit, so that leaves must be saved and
+    /// evicted.
     pub(super) fn has_leaves_to_spare(&self) -> bool {
         self.core().leaves.len() > self.leaves_max.get() + self.leaves_max.get() / 4
     }
@@ -122,12 +124,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let before = self.gained_bytes.get();
         let made = self.make_room(false).await;
         if made == Err(LaneError::Full) {
-            // Until something has changed it would be so again.
+            // A retry would fail in the same way until something changes.
             self.fruitless.set(self.segments.next_number());
         }
         made?;
         if space && self.gained_bytes.get() <= before {
-            // What has been overwritten is known for certain once maps are merged.
+            // Overwritten blocks are only fully accounted for once a full checkpoint has merged the maps.
             self.save_whole().await?;
             self.make_room(true).await?;
         }
@@ -148,18 +150,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Compacts, and deletes what that has emptied.
+    /// Runs a compaction round, then checkpoints to delete the emptied segments.
     async fn make_room(&self, urgent: bool) -> Result<(), LaneError> {
         let moved = self.compact(urgent).await;
-        // What has been moved counts, whatever came then.
+        // Checkpoint the completed relocations even if compaction failed later.
         let saved = self.save_log().await;
-        // Writers wait for this alone, not for what else the round may do.
+        // Throttle writers only for this part, not for the rest of the background round.
         self.pace.end();
         saved.and(moved.map(drop))
     }
 
-    /// Whether so few slots are free that compaction is due: a small part of them, since what is free is of no other use, but
-    /// some, since writers live on them while it runs.
+    /// Returns true if so few slots are free that compaction is due. The threshold is low, because space held
+    /// free has no other use, but not zero, because writers consume free slots while compaction runs.
     fn is_short(&self) -> bool {
         let part = self.config.free_part;
         part > 0

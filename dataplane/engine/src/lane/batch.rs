@@ -1,7 +1,8 @@
-//! Batches: what segments of the map and of moved blocks consist of. Each says of every item what it is, so that
-//! compaction can tell whether it is still needed and where it came from. `FORMATS.md` has them field by field.
+//! Batches: the unit in which map segments and relocation targets are written. A batch describes each of its
+//! items, so that compaction can determine an item's liveness and original address. `FORMATS.md` specifies
+//! the fields.
 //!
-//! The descriptions of the items come last, so that an item's position is known before the batch is complete.
+//! The item descriptors follow the payload, so an item's position is known before the batch is complete.
 
 use ashlar_codec::{crc32c, crc32c_append};
 
@@ -9,84 +10,84 @@ use crate::ids::{GroupId, LaneId, SegmentId};
 use crate::map::Address;
 use crate::wire::{Reader, Writer};
 
-/// Bytes of the header.
+/// Size of the batch header, in bytes.
 pub const HEADER_BYTES: usize = 64;
-/// Bytes of an item's description.
+/// Size of an item descriptor, in bytes.
 pub const ITEM_BYTES: usize = 40;
-/// The most items of a batch.
+/// Maximum number of items in a batch.
 pub const ITEMS_MAX: usize = 8192;
 
 const MAGIC: [u8; 8] = *b"ASHLbat\n";
 const VERSION: u8 = 1;
 const CRC_AT: usize = 40;
 
-/// What an item is.
+/// The type of an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ItemKind {
     /// A block of a volume.
     Block,
-    /// A page of the map, of a node at this level.
+    /// The map page of a node at the given level.
     Page(u8),
 }
 
-/// An item of a batch.
+/// The descriptor of a block or map page in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Item {
-    /// What it is.
+    /// The item's type.
     pub kind: ItemKind,
-    /// Its volume's number in the lane.
+    /// The volume's number in the lane.
     pub volume: u32,
-    /// The block, or the first block below the page.
+    /// The block number, or the first block that the page covers.
     pub block: u64,
-    /// How many granules are stored.
+    /// The stored size, in granules.
     pub granules: u8,
     /// The CRC32C of the stored bytes.
     pub crc: u32,
-    /// The number of the first snapshot that would hold it.
+    /// The number of the first snapshot that would contain the item.
     pub birth: u32,
-    /// The address that the map knows it by.
+    /// The logical address by which the map refers to the item.
     pub address: Address,
-    /// Where it is in this segment, in granules.
+    /// The physical position in this segment, in granules.
     pub position: u32,
 }
 
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The lane.
+    /// The lane that wrote the batch.
     pub lane: LaneId,
     /// The segment the batch was written to.
     pub segment: SegmentId,
-    /// How many items there are.
+    /// The number of items.
     pub items: u32,
-    /// Where the payload begins, in bytes.
+    /// The offset of the payload within the batch, in bytes.
     pub lead_bytes: u32,
-    /// Bytes of the payload.
+    /// The length of the payload, in bytes.
     pub payload_bytes: u32,
 }
 
 impl Header {
-    /// Where the descriptions begin, in bytes.
+    /// Returns the offset of the item descriptors within the batch, in bytes.
     #[must_use]
     pub const fn items_at(&self) -> usize {
         self.lead_bytes as usize + self.payload_bytes as usize
     }
 
-    /// The length of the batch without padding, in bytes.
+    /// Returns the length of the batch without padding, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.items_at() + self.items as usize * ITEM_BYTES
     }
 }
 
-/// The header, and the descriptions that follow the payload.
+/// Encodes the header, and the item descriptors that follow the payload.
 #[must_use]
 pub fn encode(header: &Header, items: &[Item]) -> ([u8; HEADER_BYTES], Vec<u8>) {
     let mut out = Writer(Vec::with_capacity(HEADER_BYTES));
     out.bytes(&MAGIC).u8(VERSION).u8(0).u8(0).u8(0).u32(header.items).u64(header.lane.group.0);
     out.bytes(&header.lane.lane.to_le_bytes()).u8(0).u8(0).u32(header.segment.0);
     out.u32(header.lead_bytes).u32(header.payload_bytes).u32(0).bytes(&[0; HEADER_BYTES - CRC_AT - 4]);
-    let mut fixed: [u8; HEADER_BYTES] = out.0.try_into().expect("the fields above");
+    let mut fixed: [u8; HEADER_BYTES] = out.0.try_into().expect("the header fields fill HEADER_BYTES");
     let mut out = Writer(Vec::with_capacity(items.len() * ITEM_BYTES));
     for item in items {
         let (kind, level) = match item.kind {
@@ -101,7 +102,8 @@ pub fn encode(header: &Header, items: &[Item]) -> ([u8; HEADER_BYTES], Vec<u8>) 
     (fixed, out.0)
 }
 
-/// The header in the first [`HEADER_BYTES`] of a batch; not verified but for its bounds. `None` where it is none.
+/// Parses the header in the first [`HEADER_BYTES`] of `bytes`, checking bounds but not the checksum. Returns
+/// `None` if it is not a batch header.
 #[must_use]
 pub fn peek(bytes: &[u8]) -> Option<Header> {
     let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
@@ -119,8 +121,8 @@ pub fn peek(bytes: &[u8]) -> Option<Header> {
     fits.then_some(Header { lane: LaneId { group, lane }, segment, items, lead_bytes, payload_bytes })
 }
 
-/// The items of the batch whose first bytes are `fixed` and whose descriptions are `bytes`; `None` where the checksum
-/// or a field is wrong.
+/// Decodes the items of a batch from its header `fixed` and its descriptors `bytes`. Returns `None` if the
+/// checksum or a field is invalid.
 #[must_use]
 pub fn decode(fixed: &[u8], bytes: &[u8]) -> Option<Vec<Item>> {
     let header = peek(fixed)?;

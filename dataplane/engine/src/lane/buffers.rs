@@ -1,34 +1,36 @@
-//! The buffers of a lane, by what who holds one may wait for meanwhile.
+//! The buffer pools of a lane, ordered to prevent deadlock.
 //!
-//! Whoever holds a buffer of one pool may wait for one of a pool further down, never for one of the same or further up; and
-//! compaction, which writers wait for, takes from the last alone. So somebody can always go on.
+//! A task that holds a buffer may wait only for a pool later in the order, never for the same or an earlier
+//! one. Compaction, which writers wait for, uses only the last pool. Some task can therefore always make
+//! progress.
 
 use ashlar_env::Env;
 use ashlar_env::buf::{BufPool, PoolPlan};
 
-/// What the pools that are used seldom have less than the others.
+/// Size divisor for the rarely used pools.
 const SELDOM: usize = 4;
 
-/// The pools, in their order.
+/// The pools, in acquisition order.
 pub(super) struct Buffers {
-    /// What is copied as data: held while it is read and written, and while a snapshot keeps writers out.
+    /// For data copies: held across the read and the write, including while a snapshot blocks writers.
     pub copies: BufPool,
-    /// The same of whole blocks, by who is let in already: a snapshot waits for them.
+    /// For data copies of whole blocks by an admitted operation, which a snapshot waits for.
     pub blocks: BufPool,
-    /// Blocks that are written in part: held while they are read, and until the log has them, which may wait for space.
+    /// For read-modify-write of partial blocks: held until the log append completes, which may wait for
+    /// space.
     pub parts: BufPool,
-    /// Compressed blocks: held until the log has them.
+    /// For compressed blocks: held until the log append completes.
     pub packed: BufPool,
-    /// Blocks that are read in part: held while they are read.
+    /// For reads of partial blocks: held during the read.
     pub covers: BufPool,
-    /// What is read from and written to devices; nothing else is waited for meanwhile.
+    /// For device I/O. The holder waits for nothing else.
     pub device: BufPool,
-    /// How many there are in all pools but the last, which hosts alone use.
+    /// The total number of buffers in all pools but the last, which only host operations use.
     hosts: usize,
 }
 
 impl Buffers {
-    /// Pools of `bytes` each, or less; they take memory as they are used.
+    /// Creates pools of at most `bytes` bytes each. Their memory is allocated on demand.
     pub fn new(env: &impl Env, bytes: usize) -> Self {
         let pool = |bytes| env.pool(PoolPlan::for_bytes(bytes));
         let mut buffers = Self {
@@ -51,7 +53,7 @@ impl Buffers {
             .sum()
     }
 
-    /// How many buffers operations of hosts have.
+    /// Returns the number of buffers that host operations hold.
     pub fn held_by_hosts(&self) -> usize {
         self.hosts - self.free_for_hosts()
     }

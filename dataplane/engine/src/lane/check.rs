@@ -1,5 +1,5 @@
-//! Verifying a lane end to end: every page and block that any version holds is read and held against its checksum, and
-//! the counts of the segment table against what was found.
+//! The full consistency check of an idle lane. Reads every page and block that any version references,
+//! verifies its checksum, and compares the segment table's live counts with the references found.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -17,65 +17,66 @@ use super::core::{Core, SnapshotNumber, VolumeNumber};
 use super::walk::Met;
 use super::{Inner, Lane, LaneError};
 
-/// A block that is not what was written.
+/// A corrupt block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DamagedBlock {
     /// The volume's number in the lane.
     pub volume: VolumeNumber,
-    /// The earliest snapshot that holds it; `None` where only the volume itself does.
+    /// The earliest snapshot that references the block; `None` if only the current volume does.
     pub snapshot: Option<SnapshotNumber>,
-    /// Which block.
+    /// The block number.
     pub block: u64,
-    /// The segment in whose chunks it lies, and where there in bytes; `None` where no segment has it.
+    /// The physical segment and byte offset of the block; `None` if its address does not resolve.
     pub place: Option<(SegmentId, u32)>,
 }
 
-/// Checkpoints after which nothing is half let go of any more, if the lane can make any at all.
+/// Maximum checkpoints to wait for pending deletions. They suffice unless the lane cannot checkpoint at all.
 const ROUNDS: usize = 4;
 
-/// How many hold a stored block: as what was written, and as copies.
+/// The references to a stored block: (originals, reflinks).
 pub type Holders = (i64, i64);
 
-/// Blocks, and the granules that they take.
+/// A number of blocks, and the granules that they occupy.
 pub type Amount = (i64, i64);
 
-/// What a verification found.
+/// The findings of a consistency check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckReport {
-    /// Blocks that were read, each once however many versions hold it.
+    /// Blocks read, each counted once however many versions reference it.
     pub blocks: u64,
-    /// Pages of maps that were read.
+    /// Map pages read.
     pub pages: u64,
-    /// What is damaged, for people.
+    /// A human-readable description of each corruption.
     pub damaged: Vec<String>,
-    /// Those of them that are blocks.
+    /// The corruptions that affect data blocks.
     pub blocks_damaged: Vec<DamagedBlock>,
-    /// Some map could not be read to its end: what is below is not verified, and counts tell nothing.
+    /// True if a map was partly unreadable. The blocks under the unreadable pages are unverified, and the
+    /// count comparisons are meaningless.
     pub is_partial: bool,
-    /// Segments whose count of live granules is wrong: segment, count, what was found.
+    /// Segments with a wrong live count: (segment, granules recorded, granules found).
     pub miscounted: Vec<(SegmentId, i64, i64)>,
-    /// Stored blocks whose holders are counted wrongly: where, counts, what was found.
+    /// Stored blocks with wrong reference counts: (address, recorded, found).
     pub miscounted_copies: Vec<(Address, Holders, Holders)>,
 }
 
 impl CheckReport {
-    /// Whether nothing is wrong.
+    /// Returns true if the check found no corruption and no wrong count.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.damaged.is_empty() && self.miscounted.is_empty() && self.miscounted_copies.is_empty()
     }
 }
 
-/// What the maps of all versions say.
+/// The result of scanning the maps of all versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Maps {
-    /// Versions of which more or less is mapped than is told: their names, what is told, and what was found.
+    /// Versions with wrong space usage counters: (name, recorded, found).
     pub miscounted: Vec<(String, Amount, Amount)>,
-    /// The versions by their names, with a sum over what each holds, wherever that lies: the same as long as nobody writes.
+    /// The name and content hash of each version. The hash ignores block locations, so only writes change it.
     pub sums: Vec<(String, u64)>,
 }
 
-/// A version, and the one before it: what both hold is verified with that.
+/// A version and its predecessor. Blocks that they share are verified with the predecessor.
 struct Version {
     volume: VolumeNumber,
     snapshot: Option<SnapshotNumber>,
@@ -84,12 +85,12 @@ struct Version {
     before: Tree,
 }
 
-/// What versions hold.
+/// The references found in all versions.
 #[derive(Default)]
 struct Found {
-    /// Granules by segment, each stored block once.
+    /// Granules by segment, counting each stored block once.
     granules: FxHashMap<SegmentId, i64>,
-    /// Of stored blocks that copies refer to: how often as what was written, and how often as a copy.
+    /// The references to each reflinked block: (originals, reflinks).
     shared: BTreeMap<Address, Holders>,
 }
 
@@ -105,7 +106,7 @@ impl Found {
         *self.granules.entry(entry.address().segment).or_default() += i64::from(entry.granules());
     }
 
-    /// Holds the table of blocks with copies against what was found.
+    /// Compares the recorded reflink reference counts with the references found.
     fn compare_shared(&mut self, core: &Core, report: &mut CheckReport) {
         for (address, original, copies) in core.table.shared.all() {
             let found = self.shared.remove(&address).unwrap_or_default();
@@ -119,13 +120,13 @@ impl Found {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies everything. Nothing should be written meanwhile, or counts may seem wrong.
+    /// Verifies all data, maps and counts of the lane. Concurrent writes may cause spurious count mismatches.
     ///
     /// # Errors
-    /// What a checkpoint or a store says; damage is in the report.
+    /// Any error from a checkpoint or a store. Corruption is not an error; it is listed in the report.
     pub async fn check(&self) -> Result<CheckReport, LaneError> {
         let inner = &*self.0;
-        // Counts are exact once changes are merged, and nothing is half let go of.
+        // Counts are exact only once all changes are merged and no reclamation is pending.
         inner.merge_all().await?;
         let mut rounds = 0;
         while inner.core().has_pending_deletions() {
@@ -158,10 +159,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Goes through the whole map of each volume, as it is and in snapshots. Nothing should be written meanwhile.
+    /// Scans the entire map of each volume and of its snapshots. There must be no concurrent writes.
     ///
     /// # Errors
-    /// What a checkpoint or a read says.
+    /// Any error from a checkpoint or a read.
     pub async fn maps(&self) -> Result<Maps, LaneError> {
         let inner = &*self.0;
         inner.merge_all().await?;
@@ -198,13 +199,13 @@ impl Core {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Makes a whole checkpoint of all that was begun, writes among them whose futures were dropped.
+    /// Writes a full checkpoint of all submitted operations, including writes whose futures were dropped.
     async fn merge_all(&self) -> Result<(), LaneError> {
         self.log_control(Control::Nothing).await?;
         self.turn(Want::Checkpoint).await
     }
 
-    /// All versions, each volume's in the order of their making.
+    /// Returns all versions, with those of each volume in creation order.
     fn versions(&self) -> Vec<Version> {
         let core = self.core();
         let mut last: FxHashMap<VolumeNumber, Tree> = FxHashMap::default();
@@ -266,7 +267,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         for (block, entry) in blocks {
             report.blocks += 1;
-            // A page is read like any other stored bytes.
+            // `page` reads and verifies any stored bytes, including data blocks.
             if let Err(error) = self.page(entry).await {
                 let place = self.core().table.resolve(entry.address());
                 let place = place.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
@@ -278,7 +279,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// Why a block cannot be read; it is fetched like a page, which the error speaks of.
+/// Describes why a block is unreadable. It was read as a page, so the original error would name a map page.
 fn why_not(error: &LaneError) -> String {
     match error {
         LaneError::Damaged(_) => "wrong checksum".into(),

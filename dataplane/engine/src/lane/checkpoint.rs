@@ -1,13 +1,13 @@
-//! Checkpoints: the state from which a lane is recovered by replaying the log after it.
+//! Full checkpoints. A lane recovers by loading a checkpoint and replaying the log after it.
 //!
-//! 1. *Cut.* In one step, without waiting: the log's position, a reference to each map's root, a new generation.
-//!    Writers go on; they copy what the checkpoint holds before they change it.
-//! 2. *Pages.* What is not saved of the maps is written, snapshots before the volumes, leaves before what refers to them.
-//! 3. *State.* Everything else is written as one record, after all pages are durable. This is the moment at which the
-//!    checkpoint exists.
-//! 4. *Space.* Segments of which nothing was live at the cut are deleted.
+//! 1. *Barrier.* Atomically record the log position, take a reference to each map's root and start a new
+//!    generation. Writers continue, and copy on write any node that the checkpoint references.
+//! 2. *Pages.* Write the dirty map pages: snapshots before volumes, children before their parents.
+//! 3. *State.* Once all pages are durable, write the remaining metadata as one record. This is the commit
+//!    point.
+//! 4. *Space.* Delete the segments that had no live data at the barrier.
 //!
-//! Most checkpoints amend the last one that was made like this: see [`super::amend`].
+//! Most checkpoints are incremental on top of the last full one: see [`super::incremental`].
 
 use std::collections::BTreeSet;
 
@@ -30,32 +30,32 @@ use super::state::{HeldState, LeavingState, Root, SegmentState, SnapshotState, S
 use super::table::{Place as DataPlace, Segment};
 use super::{Inner, LaneError};
 
-/// The segment that checkpoints are appended to.
+/// The checkpoint segments of a lane: the one being appended to, and the older ones.
 pub(super) struct Place<C: Chunks> {
     pub writer: Option<SegmentWriter<C>>,
-    /// Segments with older checkpoints, to be deleted after the next.
+    /// Segments with older checkpoints. Each is deleted once the latest checkpoint no longer needs it.
     pub old: Vec<SegmentId>,
-    /// The number of the last one that was begun.
+    /// The sequence number of the last checkpoint write that was started.
     pub sequence: u64,
-    /// The last whole one, and the parts that it needs itself.
+    /// The addresses of the last full checkpoint and of its parts.
     pub parts: Vec<Spot>,
-    /// Those that amend it, with what the log said.
+    /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
     pub amending: Vec<Spot>,
 }
 
 impl<C: Chunks> Place<C> {
-    /// No checkpoints but those in `old`, with numbers up to `sequence`.
+    /// Creates the state for a lane whose checkpoints are all in `old` and are numbered up to `sequence`.
     pub const fn after(sequence: u64, old: Vec<SegmentId>) -> Self {
         Self { writer: None, old, sequence, parts: Vec::new(), amending: Vec::new() }
     }
 
-    /// The segments of what the next checkpoint needs if it amends the last whole one.
+    /// Returns the segments that the next incremental checkpoint would depend on.
     pub fn needed(&self) -> impl Iterator<Item = SegmentId> {
         self.parts.iter().chain(&self.amending).map(|(segment, _)| *segment)
     }
 }
 
-/// A volume at a cut.
+/// A volume as of the checkpoint barrier.
 struct FrozenVolume {
     number: VolumeNumber,
     id: VolumeId,
@@ -65,15 +65,15 @@ struct FrozenVolume {
     tree: Tree,
 }
 
-/// A snapshot at a cut.
+/// A snapshot as of the checkpoint barrier.
 struct FrozenSnapshot {
     number: SnapshotNumber,
     leaving: bool,
-    /// What it holds: volume, size in bytes, map.
+    /// The snapshot's volumes: (volume, size in bytes, map).
     volumes: Vec<(VolumeNumber, u64, Tree)>,
 }
 
-/// A lane at a cut.
+/// A lane as of the checkpoint barrier.
 struct Frozen {
     position: Position,
     birth: u32,
@@ -82,16 +82,17 @@ struct Frozen {
     next_volume: VolumeNumber,
     volumes: Vec<FrozenVolume>,
     snapshots: Vec<FrozenSnapshot>,
-    /// Volume, floor, birth, map.
+    /// Versions that await reclamation: (volume, floor, birth, map).
     leaving: Vec<(VolumeNumber, u32, u32, Tree)>,
-    /// Versions that leaving snapshots are compared with, oldest first: birth at that time, generation, volume, map.
+    /// The volume versions that snapshots under reclamation are compared with, oldest first: (birth when
+    /// reclamation began, generation, volume, map).
     heads: Vec<(u32, u64, VolumeNumber, Tree)>,
     logged_bytes: u64,
     unsaved_bytes: u64,
 }
 
 impl Frozen {
-    /// Returns all maps of the cut.
+    /// Returns all maps captured at the barrier.
     fn trees(&self) -> impl Iterator<Item = &Tree> {
         let held = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
         let heads = self.heads.iter().map(|(.., tree)| tree);
@@ -100,21 +101,22 @@ impl Frozen {
         held.chain(heads).chain(leaving).chain(volumes)
     }
 
-    /// Parts of maps that are to be saved.
+    /// Returns the number of dirty level-1 map nodes, which the write throttle uses as progress steps.
     fn steps(&self) -> usize {
         self.trees().map(|tree| unsaved(tree).get(1).map_or(0, Vec::len)).sum()
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Makes a checkpoint of all that is applied now. Ready when durable.
+    /// Writes a full checkpoint of all operations applied so far. Returns once it is durable.
     pub(super) async fn checkpoint(&self) -> Result<(), LaneError> {
-        // Recovery may begin in the segment of this position, and the cut follows in the same step.
+        // Recovery must be able to start in this position's segment. No await separates this from the
+        // barrier.
         let position = self.log().settled().await?;
         let frozen = self.freeze(position);
-        // For those who wait for room: what changes from here on is saved by the next one.
+        // Wake writers that wait for checkpoint headroom: further changes belong to the next checkpoint.
         self.worked.notify();
-        // What it frees can be had only at its end.
+        // The space that a checkpoint frees becomes available only when it completes.
         let may_log = self.may_log_meanwhile(frozen.logged_bytes).min(self.free_bytes() / 2);
         let is_alone = self.pace.begin_checkpoint(may_log, frozen.steps());
         let written = self.write_checkpoint(&frozen).await;
@@ -141,10 +143,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.settle_space(begins).await
     }
 
-    /// Deletes what only checkpoints before the last need. `begins`: where recovery begins in the log.
+    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `begins` is the
+    /// log segment in which replay starts.
     pub(super) async fn settle_space(&self, begins: SegmentId) -> Result<(), LaneError> {
         if !self.commit_checkpoint(begins).await {
-            // An older checkpoint may be taken for the newest yet: what it needs stays.
+            // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
         self.core().reclaimed_uncommitted = None;
@@ -154,7 +157,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let dead = self.take_dead();
         let gained_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
         unneeded.extend(dead);
-        // Any of them may be there yet after a crash: no checkpoint that counts names them.
+        // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.segments.delete_all(unneeded, self.epoch).await?;
         self.note_gain(gained_bytes);
         Ok(())
@@ -241,7 +244,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.write_whole(state).await
     }
 
-    /// Writes a whole checkpoint durably, after what does not fit its record.
+    /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
     async fn write_whole(&self, mut state: State) -> Result<(), LaneError> {
         let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
         for mut part in state.divide(bytes_max) {
@@ -262,7 +265,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Has the next checkpoint begin a segment of its own; those before go with it, if it is a whole one.
+    /// Makes the next checkpoint start a new segment. If it is a full one, the older segments are then
+    /// deleted.
     pub(super) fn leave_checkpoints(&self) {
         if let Some(place) = &mut *self.checkpoints.borrow_mut()
             && let Some(writer) = place.writer.take()
@@ -271,7 +275,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Writes nothing more to the segments that were being written.
+    /// Stops writing to the open checkpoint, map and relocation segments, and seals the latter two kinds.
     async fn leave_segments(&self) -> Result<(), LaneError> {
         self.leave_checkpoints();
         let pages = self.pages.borrow_mut().take();
@@ -287,7 +291,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// The segments of batches that are not sealed, and how many bytes of each are durable.
+    /// Returns the unsealed batch segments, with the durable length of each in bytes.
     pub(super) fn open_streams(&self) -> Vec<(SegmentId, u32)> {
         let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
         let written = pages.iter().chain(moved.iter().flatten()).map(super::stream::Stream::durable);
@@ -299,7 +303,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         frozen: &Frozen,
         stream: &mut super::stream::Stream<C>,
     ) -> Result<(), LaneError> {
-        // The versions of a node in the order of their making: each page gives way to the next.
+        // Save the versions of a node oldest first, because each page supersedes the previous one.
         let mut heads = frozen.heads.iter().peekable();
         for snapshot in &frozen.snapshots {
             while let Some((_, _, number, tree)) = heads.next_if(|(birth, ..)| *birth <= snapshot.number) {
@@ -321,7 +325,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await
     }
 
-    /// The state at the cut, once all of it is saved.
+    /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
     fn state(&self, frozen: &Frozen) -> State {
         self.core().table.save();
         let lost = self.lost_now();
@@ -330,7 +334,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let held = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
             let held = core.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
             let (mapped, stored) = at_cut(held.map(|held| held.space));
-            // A snapshot that was let go of meanwhile cannot be: one task does both.
+            // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = held.and_then(|held| held.origin);
             let (volume, size_bytes) = (*volume, *size_bytes);
             HeldState { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
@@ -354,7 +358,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         });
         State {
             lane: self.id,
-            // Known once there is room for it.
+            // Set by `append_state`, which chooses the segment.
             segment: SegmentId(0),
             is_part: false,
             lists_apart: false,
@@ -384,14 +388,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Writes `state` durably, under the next number; where it lies, and how many bytes it takes.
+    /// Durably writes `state` under the next sequence number. Returns its address and its size in bytes.
     pub(super) async fn write_state(&self, state: &mut State) -> Result<(Spot, usize), LaneError> {
-        // Without another checkpoint nothing is deleted.
+        // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
         if let Some(what) = self.core().table.damage() {
             return Err(LaneError::Damaged(what.to_owned()));
         }
-        let mut place = self.checkpoints.borrow_mut().take().expect("one checkpoint at a time");
-        // What failed may be whole on a device all the same: no other has its number.
+        let mut place =
+            self.checkpoints.borrow_mut().take().expect("only one checkpoint is written at a time");
+        // Never reuse a sequence number: a failed write may still have reached a device intact.
         place.sequence += 1;
         state.sequence = place.sequence;
         let written = self.append_state(&mut place, state).await;
@@ -399,7 +404,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         written
     }
 
-    /// The segments of checkpoints that the last one does not need, to be deleted.
+    /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
     fn take_old(&self) -> Vec<SegmentId> {
         let mut checkpoints = self.checkpoints.borrow_mut();
         let Some(place) = &mut *checkpoints else { return Vec::new() };
@@ -407,7 +412,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         place.old.extract_if(.., |old| !needed.contains(old)).collect()
     }
 
-    /// Appends `state` to the segment of checkpoints.
+    /// Appends `state` to the checkpoint segment, starting a new segment if it does not fit.
     async fn append_state(
         &self,
         place: &mut Place<C>,
@@ -415,7 +420,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(Spot, usize), LaneError> {
         state.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
         let mut bytes = state.encode();
-        // With a digest it takes milliseconds.
+        // Encoding a metadata delta takes milliseconds.
         yield_now().await;
         let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
         if len > self.segments.segment_bytes() as usize {
@@ -423,7 +428,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 "what the lane's state takes beside its lists, {len} bytes, is more than a segment holds"
             )));
         }
-        // See `find`.
+        // With 1 replica the record is written twice, to survive corruption of one copy: see `find`.
         let has_twin = !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
         let is_known = std::mem::replace(&mut state.has_twin, has_twin) == has_twin;
         let room = len * (1 + usize::from(has_twin));
@@ -438,8 +443,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !fits || !is_known {
             bytes = state.encode();
         }
-        let writer = place.writer.as_mut().expect("made above");
-        // All of them are needed at once, however many that is.
+        let writer = place.writer.as_mut().expect("a checkpoint segment is open");
+        // Use a dedicated pool: all buffers are needed at once, however many there are.
         let pool = self.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
         let mut pieces = Vec::new();
         for start in (0..len).step_by(MAX_BYTES) {
@@ -458,28 +463,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(((state.segment, offset), len))
     }
 
-    /// The checkpoint is durable.
+    /// Updates the in-memory state after the checkpoint has become durable.
     fn thaw(&self, frozen: &Frozen) {
         let mut core = self.core();
-        let cut = core.frozen.expect("a checkpoint runs");
+        let cut = core.frozen.expect("a checkpoint is running");
         let dead: Vec<_> = core.dead_at_cut(frozen.position.segment);
         core.dead.extend(dead);
         core.settle(cut);
         drop(core);
-        // Others have it if there were any since.
+        // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.meanwhile.borrow().since.is_empty() {
             self.shared.logged_bytes.set(self.shared.logged_bytes.get() - frozen.logged_bytes);
         }
     }
 
-    /// The checkpoint was not made; the next one sees what this one would have.
+    /// Rolls back a failed checkpoint, so that the next one includes its changes.
     fn give_up(&self, frozen: &Frozen) {
         let mut core = self.core();
         core.frozen = None;
         core.unsaved_bytes += frozen.unsaved_bytes;
         core.settle_counts();
         drop(core);
-        // Some pages may have given way to others already.
+        // Some pages of the last full checkpoint may already have been superseded.
         self.forget_base();
     }
 
@@ -490,9 +495,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// Where `tree`, which is saved, has its root.
+/// Returns the root of `tree`, which must have been saved.
 fn root_of(tree: &Tree) -> Root {
-    let page = tree.root().saved().expect("all of it has been saved");
+    let page = tree.root().saved().expect("the map has been saved");
     Root { level: tree.level() as u8, page }
 }
 
@@ -500,8 +505,9 @@ fn at_cut(space: Option<Space>) -> (i64, i64) {
     space.map_or((0, 0), |space| (space.mapped.at_cut(), space.stored.at_cut()))
 }
 
-/// A segment as checkpoints have it: with its hosts as long as something of it is live or was at the last whole one, for what nobody
-/// names may be deleted as soon as the checkpoint is durable.
+/// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
+/// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
+/// checkpoint is durable.
 pub(super) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentState {
     let is_named = segment.saved > 0 || segment.live.now() > 0;
     SegmentState {
@@ -520,7 +526,7 @@ pub(super) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentStat
     }
 }
 
-/// The segments that hold what others held of which something was live at the cut of the last whole checkpoint.
+/// Returns the relocation targets of all segments that had live data at the last full checkpoint's barrier.
 pub(super) fn hosts_of_live(core: &Core) -> BTreeSet<SegmentId> {
     let live = core.table.all().filter(|(_, segment)| segment.saved > 0);
     let hosted = live.filter_map(|(_, segment)| match &segment.place {

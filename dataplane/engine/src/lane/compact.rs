@@ -1,14 +1,15 @@
-//! Compaction: what is still live of some segments moves together into another, and their chunks become free.
+//! Compaction (garbage collection): relocates the live data of victim segments, so that their chunks can be
+//! freed.
 //!
-//! Nothing in any map changes: the segment table says where what was in a victim is now. Whether a block is live is asked
-//! of one version of its volume only. Between two snapshots a block's address is held by a run of versions without gaps,
-//! from the first after its birth on; so if the earliest version that could hold it does not, none does.
+//! Maps do not change; the segment table records where a victim's data is now. Liveness is decided by one
+//! version of the block's volume. The versions that reference an address form a contiguous range starting
+//! with the first one after the block's birth, so if that version does not reference it, none does.
 //!
-//! Victims are chosen by what they gain and how old they are, and what moves is divided by its own age ([`Streams`]): what is
-//! overwritten often and what hardly ever is do not lie together, so that some segments empty by themselves and others are
-//! left alone.
+//! Victims are chosen by reclaimable space and age, and relocated data is separated by its own age
+//! ([`Streams`]). Hot and cold data thus end up in different segments: hot segments empty on their own, and
+//! cold ones are rarely compacted again.
 //!
-//! A victim's chunks are deleted after the next checkpoint, which knows the new places.
+//! A victim's chunks are deleted after the next checkpoint, which records the new locations.
 
 use std::collections::BTreeMap;
 
@@ -27,46 +28,46 @@ use super::stream::Stream;
 use super::table::Place;
 use super::{Inner, LaneError};
 
-/// Segments with less than this part (of 256) to gain are left alone.
+/// Minimum reclaimable share of a victim, in units of 1/256 of a segment.
 const GAIN_MIN: i64 = 16;
 
-/// Segments that are compacted together at least.
+/// Lower bound on a round's victim limit when few slots are free.
 const VICTIMS_MIN: usize = 2;
 
-/// Segments that are scored before others get their turn.
+/// Segments scored between yields.
 const SCORED: usize = 1024;
 
-/// The best segments that are kept in mind for the next rounds.
+/// Number of runner-up segments cached for the following rounds.
 const CANDIDATES: usize = 256;
 
-/// Items that are looked at before others get their turn.
+/// Items processed between yields.
 const TOGETHER: usize = 32;
 
-/// What is done with a victim: it is read, looked through, verified, and moved; about as much work each.
+/// Write throttle steps per victim, of about equal cost: read, check liveness, verify, relocate.
 const VICTIM_STEPS: usize = 4;
 
-/// What the checkpoint after it is worth in such steps.
+/// Write throttle steps for the checkpoint that ends a round.
 const CHECKPOINT_STEPS: usize = 2;
 
-/// Most streams that what moves is divided over.
+/// Maximum number of relocation streams.
 pub(super) const STREAMS_MAX: usize = 3;
 
-/// Versions that have been looked into, so that their pages are read once for a victim.
+/// Cache of the map versions consulted so far, so that their pages are read only once per victim.
 pub(super) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize), Tree>;
 
-/// Where what moves is written: a stream for each age, so that what is written again soon does not lie among what stays.
+/// The relocation streams, one per age class, which keep hot data apart from cold data.
 pub(super) type Streams<C> = [Option<Stream<C>>; STREAMS_MAX];
 
-/// What is on its way out of a victim.
+/// The working state of a compaction round.
 struct Moving<C: Chunks> {
     streams: Streams<C>,
-    /// The bytes of a segment: memory that is used again.
+    /// Buffer for the contents of one victim, reused for the next.
     bytes: Vec<u8>,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Moves what is live out of the segments where that gains most; `urgent`: soonest, whatever it costs later. Whether it moved
-    /// any.
+    /// Runs one compaction round and returns true if it emptied a victim. With `urgent`, chooses the victims
+    /// that free space soonest, regardless of long-term write amplification.
     pub(super) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
         assert!(!self.core().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
         let victims = self.victims(urgent).await;
@@ -78,7 +79,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let streams = std::mem::take(&mut *self.moved.borrow_mut());
         let mut moving = Moving { streams, bytes: Vec::new() };
         let moved = self.compact_all(&victims, &mut moving).await;
-        // Also what a victim left behind that could not be emptied: a checkpoint takes all that was written for durable.
+        // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
         let mut landed = Ok(());
         for stream in moving.streams.iter_mut().flatten() {
             landed = landed.and(self.finish_stream(stream).await);
@@ -92,31 +93,32 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (at, victim) in victims.iter().enumerate() {
             self.pace.reach(at * VICTIM_STEPS);
             let live = match self.read_live(*victim, &mut moving.bytes).await {
-                // What cannot be read stays where it is, and its segment with it; everything else goes on.
+                // Unreadable data stays in place and pins its segment. Continue with the other victims.
                 Err(error) if error.is_of_data() => {
                     self.immovable.borrow_mut().insert(*victim);
                     continue;
                 }
                 live => live?,
             };
-            // Where it fails, what has been moved so far counts.
+            // On failure, the relocations completed so far remain valid.
             self.move_out(*victim, &live, moving).await?;
             moved = true;
         }
         Ok(moved)
     }
 
-    /// Slots that are free, on the store that has least.
+    /// Returns the number of free slots on the fullest store.
     fn free_slots(&self) -> u32 {
         self.segments.stores().iter().map(|store| store.info().free).min().unwrap_or(0)
     }
 
-    /// Bytes of these, but for the one that the log takes ahead.
+    /// Returns the free bytes on the fullest store, excluding the slot that the log preallocates.
     pub(super) fn free_bytes(&self) -> u64 {
         u64::from(self.free_slots().saturating_sub(1)) * u64::from(self.segments.segment_bytes())
     }
 
-    /// The segments to compact, best first. On a large store not all are looked at each time: what was good lately is good yet.
+    /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
+    /// scores all segments, because a recent good candidate is still a good one.
     async fn victims(&self, urgent: bool) -> Vec<SegmentId> {
         let is_large = self.segments.store(0).info().slots as usize > SCORED;
         let known = self.candidates.take();
@@ -130,7 +132,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.best_of(all, urgent, is_large).await
     }
 
-    /// The best of `segments`, as many as are compacted together; with `keeps` the next best are candidates.
+    /// Returns the best of `segments`, as many as one round compacts. With `keeps`, caches the runners-up.
     async fn best_of(&self, segments: Vec<SegmentId>, urgent: bool, keeps: bool) -> Vec<SegmentId> {
         let mut scored = Vec::new();
         for some in segments.chunks(SCORED) {
@@ -140,7 +142,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
-        // What they take can be had when all are done: the fewer slots are free, the sooner.
+        // Space is freed only at the end of a round, so keep rounds short when few slots are free.
         let together = self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize));
         let mut best = scored.into_iter().map(|(_, id)| id);
         let victims = best.by_ref().take(together).collect();
@@ -150,8 +152,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         victims
     }
 
-    /// Adds those of `segments` that can be compacted, and what that is worth. With `urgent`, the worth is
-    /// the negated number of granules that the live data would take elsewhere.
+    /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. With
+    /// `urgent`, the score is the negated number of granules that the live data would occupy after
+    /// relocation.
     pub(super) fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
         let core = self.core();
         let position = self.log().position().segment;
@@ -167,7 +170,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if self.immovable.borrow().contains(&id) {
                 continue;
             }
-            // What it would take elsewhere: more, for the descriptions that go with it.
+            // The size after relocation, including the overhead of batch headers and items.
             let live = (core.table.live_in(id).max(0) * batch / payload).min(capacity);
             if (capacity - live) * 256 < capacity * GAIN_MIN {
                 continue;
@@ -177,13 +180,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// The bytes of a batch of moved blocks, and how many of them are blocks.
+    /// Returns the size of a relocation batch and the size of its block payload, both in bytes.
     fn packing(&self) -> (i64, i64) {
         let blocks = (self.config.batch_bytes - self.align_bytes) / (BLOCK_BYTES + ITEM_BYTES);
         (self.config.batch_bytes as i64, (blocks.max(1) * BLOCK_BYTES) as i64)
     }
 
-    /// Which stream `item` goes to: the longer ago it was written, the longer it is likely to stay.
+    /// Returns the index of the stream for `item`. The older the data, the longer it is likely to stay live.
     fn stream_for(&self, item: &Item) -> usize {
         let slots = self.segments.store(0).info().slots;
         let streams = (slots / self.config.slots_per_stream.max(1)) as usize;
@@ -192,7 +195,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         by_age.min(streams).min(STREAMS_MAX - 1)
     }
 
-    /// Reads `victim` into `bytes`, if anything in it may be live: what is, verified.
+    /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
+    /// segment has no live data.
     async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
         if self.core().table.live_in(victim) == 0 {
             return Ok(Vec::new());
@@ -207,7 +211,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(live)
     }
 
-    /// Moves `live`, which is all that is live in `victim`, out of it.
+    /// Relocates `live`, which must be all live items of `victim`, and queues the victim for deletion.
     async fn move_out(
         &self,
         victim: SegmentId,
@@ -227,7 +231,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if stream.is_none() {
                 *stream = Some(self.stream(SegmentKind::Moved).await?);
             }
-            let to = self.push(stream.as_mut().expect("made above"), *item, stored).await?;
+            let to = self.push(stream.as_mut().expect("the stream is open"), *item, stored).await?;
             let (from, granules) = (item.address.position, u32::from(item.granules));
             let run = Run { from, granules, host: to.segment, to: to.position };
             moves.entry(item.address.segment).or_default().push(run);
@@ -251,7 +255,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Holds `live`, which lies in `victim`, against its checksums. Nothing has moved yet when that fails.
+    /// Verifies the checksums of the items `live` of `victim`. Runs before any of them is relocated.
     async fn verify(&self, victim: SegmentId, live: &[Item], bytes: &[u8]) -> Result<(), LaneError> {
         for (at, item) in live.iter().enumerate() {
             if at % TOGETHER == 0 {
@@ -270,7 +274,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Those of `items` of `victim` that some version still holds.
+    /// Returns the `items` of `victim` that some version still references.
     async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
         let mut live = Vec::new();
         let mut versions = Versions::new();
@@ -288,7 +292,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(live)
     }
 
-    /// `item`, which lies in `segment`, under the address that some version still holds it by.
+    /// Returns `item`, which is stored in `segment`, with the address by which a version references it, or
+    /// `None` if it is dead.
     pub(super) async fn live_item(
         &self,
         segment: SegmentId,
@@ -296,7 +301,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         versions: &mut Versions,
     ) -> Result<Option<Item>, LaneError> {
         let here = Address { segment, position: item.position };
-        // A move that was given up half-way leaves copies of what is elsewhere.
+        // An aborted relocation leaves stale duplicates of data that is stored elsewhere.
         let is_here = self.core().table.resolve(item.address) == Some(here);
         if is_here && self.is_live(item, versions).await? {
             return Ok(Some(*item));
@@ -309,7 +314,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(self.is_live(&readdressed, versions).await?.then_some(readdressed))
     }
 
-    /// Whether some version still holds `item`.
+    /// Returns true if a version or a reflink still references `item`.
     pub(super) async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         loop {
             let generation = self.core().generation;
@@ -320,14 +325,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 self.activity.note(|activity| activity.moved_for_copies += 1);
                 return Ok(true);
             }
-            // While a page was read, a snapshot may have been cut that holds it, and the volume have been written again.
+            // Retry if, during a page read, a snapshot may have captured the item before the volume overwrote
+            // it.
             if self.core().generation == generation {
                 return Ok(false);
             }
         }
     }
 
-    /// Whether a version of those that there are at the call holds it.
+    /// Returns true if one of the versions that exist at the time of the call references `item`.
     async fn is_held(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         let candidates = self.core().candidates(item, self.config.planted.forget_snapshots);
         for candidate in candidates {
@@ -363,23 +369,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// How much it is worth to compact a segment that is `age` segments old: space gained for bytes read and written, and more
-/// where little is likely to be overwritten soon. By the root of the age: by the age itself (as in Rosenblum and Ousterhout's LFS)
-/// old segments with little to gain go too early.
+/// Returns the cost-benefit score of compacting a segment that is `age` segments old: space reclaimed per
+/// byte read and written, weighted towards cold data. The weight is the square root of the age; with the age
+/// itself (as in Rosenblum and Ousterhout's LFS), old segments with little garbage are compacted too early.
 fn worth(live: i64, capacity: i64, age: u32) -> f64 {
     let used = live as f64 / capacity as f64;
     (1.0 - used) / (1.0 + used) * f64::from(age).sqrt()
 }
 
-/// A version that could hold an item.
+/// A version that could reference an item.
 pub(super) enum Candidate {
-    /// The volume as it is.
+    /// The current version of the volume.
     Head,
-    /// A snapshot's or a leaving version, with a key to know it by.
+    /// A version in a snapshot or awaiting reclamation, with its key in [`Versions`].
     Version((VolumeNumber, Option<SnapshotNumber>, usize), Tree),
 }
 
-/// Whether `tree` holds `item` at its address.
+/// Returns true if `tree` references `item` at the item's address.
 fn look(tree: &Tree, item: &Item) -> Result<bool, Missing> {
     let found = match item.kind {
         ItemKind::Block => {
@@ -394,8 +400,8 @@ fn look(tree: &Tree, item: &Item) -> Result<bool, Missing> {
 }
 
 impl Core {
-    /// Whether it takes but one look to say that no version holds `item`, which lies in `segment`. So it is with most of what
-    /// was overwritten.
+    /// Returns true if a single in-memory lookup proves that `item`, stored in `segment`, is dead. This fast
+    /// path covers most overwritten blocks.
     fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
@@ -411,8 +417,9 @@ impl Core {
         })
     }
 
-    /// The versions that could hold `item`: if none of these does, no version does. What leaves after a restore is beside the
-    /// line of versions: a later snapshot tells nothing of it.
+    /// Returns the versions that decide whether `item` is live: if none of them references it, no version
+    /// does. Versions discarded by a restore are always included, because they branch off the snapshot chain
+    /// and later snapshots say nothing about them.
     fn candidates(&self, item: &Item, forget: bool) -> Vec<Candidate> {
         let volume = item.volume;
         let first_from = |birth: u32| {
@@ -424,8 +431,9 @@ impl Core {
         };
         let mut all = vec![first_from(item.birth)];
         if matches!(item.kind, ItemKind::Page(_)) {
-            // Where snapshots were cut in another order (see `is_late`), earlier versions gave what they wrote next the birth of one that
-            // has not got it. Of blocks the log tells; pages are few.
+            // After out-of-order snapshots (see `is_late`), earlier releases gave subsequent writes the birth
+            // of a snapshot that does not contain them. The log has the right birth for blocks; pages are
+            // few, so check the next version as well.
             all.push(first_from(item.birth.saturating_add(1)));
         }
         let leaving = self.leaving.iter().enumerate().filter(|(_, version)| version.volume == volume);
@@ -435,13 +443,14 @@ impl Core {
         all
     }
 
-    /// All that is live of `victim` is where `moves` say now, for each segment whose contents it held.
+    /// Records that the live data of `victim` has been relocated, and queues its chunks for deletion. `moves`
+    /// has the new locations for each source segment whose data the victim stored.
     pub(super) fn moved_out(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
         let mut guests = self.table.guests(victim).to_vec();
         guests.push(victim);
         for guest in guests {
             let mut runs = moves.remove(&guest).unwrap_or_default();
-            // What moved nowhere is live no more; what is in other hosts stays there.
+            // Data that was not relocated is dead. Data in other relocation targets stays there.
             if let Some(Place::Hosted { runs: before, .. }) =
                 self.table.get(guest).map(|segment| &segment.place)
             {
@@ -449,7 +458,7 @@ impl Core {
             }
             self.table.move_to(guest, Runs::of(runs));
         }
-        debug_assert!(moves.is_empty(), "all that moved was in the victim");
+        debug_assert!(moves.is_empty(), "all relocated data came from the victim");
         self.dead.push(victim);
     }
 }

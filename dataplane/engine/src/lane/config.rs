@@ -1,45 +1,48 @@
-//! A lane's sizes and bounds.
+//! The sizes and limits of a lane.
 
 use crate::log::LogConfig;
 use crate::map::Shape;
 
-/// Sizes and bounds of a lane. Tests make them tiny, so that rare turns become common.
+/// The sizes and limits of a lane. Tests make them tiny, so that rare code paths run often.
 #[derive(Clone, Copy, Debug)]
 pub struct LaneConfig {
-    /// The log's.
+    /// The configuration of the log.
     pub log: LogConfig,
-    /// The shape of the maps. Fixed when the lane is made.
+    /// The shape of the maps. Fixed when the lane is created.
     pub shape: Shape,
-    /// A checkpoint begins when so many bytes have been logged since the last: it bounds the replay after a crash.
+    /// Bytes logged since the last checkpoint at which the next one starts. Bounds log replay after a crash.
     pub checkpoint_bytes: u64,
-    /// Writers wait when so many have been logged.
+    /// Bytes logged since the last checkpoint at which writers stall.
     pub checkpoint_bytes_max: u64,
-    /// Leaves of maps in memory (8 KiB each).
+    /// Maximum number of map leaves cached in memory (8 KiB each).
     pub leaves_max: usize,
-    /// Buffers of the lane's own, in bytes, of each of its pools at most.
+    /// Maximum size of each of the lane's private buffer pools, in bytes.
     pub scratch_bytes: usize,
-    /// The largest batch of pages or of moved blocks, in bytes: what a device is given at once beside what hosts wait for.
+    /// Maximum size of a batch of map pages or relocated blocks, in bytes. This is the largest background
+    /// write that competes with host I/O on a device.
     pub batch_bytes: usize,
-    /// What digests may take, in bytes, before a whole checkpoint is made: a start applies them, some million writes a second.
+    /// Total size of metadata deltas, in bytes, at which a full checkpoint is due; large volumes may exceed
+    /// it. Recovery applies them at a few million writes per second.
     pub digest_bytes_max: usize,
-    /// Compaction begins when fewer slots than this part (per 256) of the stores are free; 0 turns it off.
+    /// Compaction starts when less than this share of a store's slots is free, in units of 1/256; 0 disables
+    /// it.
     pub free_part: u32,
-    /// Segments compacted before a checkpoint lets go of them.
+    /// Maximum number of segments compacted before a checkpoint frees them.
     pub victims_max: usize,
-    /// For so many slots compaction divides what it moves over one more segment, by its age.
+    /// Compaction uses one additional age-separated relocation stream per this many slots.
     pub slots_per_stream: u32,
-    /// For each segment with chunks the table may have so many without: beyond that, what compaction has moved is readdressed before
-    /// whole checkpoints.
+    /// Maximum number of relocated segments in the table per segment with chunks. Above it, relocated blocks
+    /// are readdressed before full checkpoints.
     pub hosted_part: usize,
-    /// The largest part of the segment table, or of the volumes and snapshots, in one record of a checkpoint, in bytes; never more than a
-    /// quarter of a segment.
+    /// Maximum size of the segment table, or of the volume and snapshot lists, in one checkpoint record, in
+    /// bytes. Capped at 1/4 of a segment.
     pub table_bytes_max: usize,
-    /// What scrubbing reads, in bytes a second, of all groups of a node together; 0 turns it off.
+    /// The scrub read rate for all groups of a node together, in bytes per second; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
-    /// Blocks that copies may refer to, beyond which a copy copies data: each takes memory (about 64 bytes) and 13 bytes of
-    /// every checkpoint, which must fit a segment.
+    /// Maximum number of reflinked blocks; beyond it, copies fall back to copying data. Each takes about 64
+    /// bytes of memory and 13 bytes in every checkpoint, which must fit in a segment.
     pub shared_blocks_max: usize,
-    /// Bugs for the tests to find.
+    /// Deliberate bugs that the tests must detect.
     #[doc(hidden)]
     pub planted: Planted,
 }
@@ -67,20 +70,20 @@ impl Default for LaneConfig {
     }
 }
 
-/// Bugs planted on purpose: the tests must find them.
+/// Deliberate bugs that the tests must detect.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Planted {
-    /// Chunks are deleted before the checkpoint that lets go of them is durable.
+    /// Deletes chunks before the checkpoint that frees them is durable.
     pub delete_early: bool,
-    /// Compaction takes what snapshots hold for dead.
+    /// Makes compaction treat blocks that only snapshots reference as dead.
     pub forget_snapshots: bool,
-    /// Blocks are read without a look at their checksums.
+    /// Skips checksum verification on reads.
     pub skip_checksums: bool,
-    /// Compaction takes what only copies hold for dead.
+    /// Makes compaction treat blocks that only reflinks reference as dead.
     pub forget_copies: bool,
-    /// A change whose future is dropped gives up its place while what it logged is under way.
+    /// Releases the range lock of a dropped operation while its log records are still in flight.
     pub leave_early: bool,
-    /// A checkpoint claims to have seen more of the log than it has.
+    /// Makes a checkpoint record a log position beyond the operations that it includes.
     pub position_ahead: bool,
 }

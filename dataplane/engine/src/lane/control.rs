@@ -1,5 +1,5 @@
-//! What the log says beside data: changes of volumes and snapshots. Each is one record's opaque bytes, a code and fields
-//! in little endian.
+//! Control operations: the log entries that change volumes and snapshots. The log treats each as opaque
+//! bytes, which are a code followed by little-endian fields.
 
 use std::rc::Rc;
 
@@ -13,82 +13,82 @@ use crate::wire::{Reader, Writer};
 
 use super::pack::Compression;
 
-/// A change of a lane's volumes and snapshots.
+/// A control operation on a lane's volumes and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// 1: a volume begins, empty.
+    /// Code 1: creates an empty volume.
     Create {
-        /// its number in the lane
+        /// The volume's number in the lane.
         volume: u32,
-        /// its identity
+        /// The volume's UUID.
         id: VolumeId,
-        /// its size in bytes
+        /// Size in bytes.
         size_bytes: u64,
-        /// its whole size has space; the code is then 11
+        /// True if space is reserved for the full size. The code is then 11.
         thick: bool,
     },
-    /// 2: a volume begins as what another was in a snapshot.
+    /// Code 2: creates a volume as a clone of a volume in a snapshot.
     Clone {
-        /// its number in the lane
+        /// The new volume's number in the lane.
         volume: u32,
-        /// its identity
+        /// The new volume's UUID.
         id: VolumeId,
-        /// the snapshot
+        /// The source snapshot.
         snapshot: u32,
-        /// the volume in that snapshot
+        /// The source volume in that snapshot.
         of: u32,
     },
-    /// 3: a volume has another size.
+    /// Code 3: resizes a volume.
     Resize {
-        /// its number
+        /// The volume's number.
         volume: u32,
-        /// its new size in bytes
+        /// The new size in bytes.
         size_bytes: u64,
     },
-    /// 4: a volume ends. What snapshots hold of it stays.
+    /// Code 4: deletes a volume. Its data in snapshots is retained.
     Delete {
-        /// its number
+        /// The volume's number.
         volume: u32,
     },
-    /// 5: a snapshot of all volumes is cut.
+    /// Code 5: takes a snapshot of all volumes.
     Snapshot {
-        /// its number, which is the birth of what was written last before it
+        /// The snapshot's number, which equals the birth of the last writes before it.
         number: u32,
     },
-    /// 6: a snapshot ends.
+    /// Code 6: deletes a snapshot.
     DeleteSnapshot {
-        /// its number
+        /// The snapshot's number.
         number: u32,
     },
-    /// 7: the volumes become again what they were in the latest snapshot.
+    /// Code 7: rolls the volumes back to the latest snapshot.
     Restore {
-        /// its number
+        /// The snapshot's number.
         number: u32,
     },
-    /// 8: blocks are compressed from now on, or not any more.
+    /// Code 8: sets the compression method for future writes.
     Compress {
-        /// as [`Compression::code`] says; the code of the change is 12 for those that came after LZ4, so that what does not
-        /// know them refuses the log
+        /// Encoded as [`Compression::code`]. Methods newer than LZ4 use operation code 12, so that releases
+        /// without them reject the log.
         method: Compression,
     },
-    /// 9: blocks refer to what others hold.
+    /// Code 9: maps blocks to existing data by reference (reflink).
     Copy {
-        /// the volume they are in
+        /// The destination volume.
         volume: u32,
-        /// the first of them
+        /// The first destination block.
         first: u64,
-        /// what each refers to; holes where the source had none
+        /// The source's map entry for each block; empty where the source has a hole.
         entries: Rc<[Entry]>,
     },
-    /// 10: nothing; whoever logs it waits for what came before it.
+    /// Code 10: a no-op, logged to wait until all earlier operations are applied.
     Nothing,
-    /// 13: all lanes of the group are about to be restored to their latest snapshot. Said by the first of them, which is
-    /// restored last: a start that finds this goes on with it ([`super::together`]).
+    /// Code 13: all lanes of the group are about to be restored to their latest snapshot. Logged by the first
+    /// lane, which is restored last, so that recovery can resume the restore ([`super::together`]).
     Restoring,
 }
 
 impl Control {
-    /// The bytes.
+    /// Encodes the operation.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::default();
@@ -115,7 +115,8 @@ impl Control {
         out.0
     }
 
-    /// The change that `bytes` begin with (padding may follow); `None` where they are none.
+    /// Decodes the operation at the start of `bytes`, ignoring trailing padding. Returns `None` if it is
+    /// invalid.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut fields = Reader(bytes);
@@ -152,7 +153,7 @@ impl Control {
     }
 }
 
-/// Whether an entry can be a block's: pages of maps take more.
+/// Returns true if `entry` is valid for a data block. Only map pages can be larger than a block.
 fn is_block(entry: &Entry) -> bool {
     let end = entry.address().position + u32::from(entry.granules());
     entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX

@@ -1,12 +1,13 @@
-//! Copying within a lane: the copy refers to what its source holds, and no data moves.
+//! Reflink copies within a lane: the destination references the source's blocks, and no data moves.
 //!
-//! What the source names is read from its map and logged, so the log alone tells what a copy refers to. Until that is
-//! applied the source must not let go of it: the copy holds the source's blocks alone meanwhile ([`super::ranges`]), as
-//! well as the gate that keeps out restores. Only what a volume shows is copied, never what only a snapshot holds: what
-//! is being let go of gets no new holders. Which stored blocks have copies is in [`super::shared`].
+//! The source's map entries are logged, so the log alone determines what a copy references. Until the record
+//! is applied the source must not release those blocks, so the copy holds an exclusive range lock on them
+//! ([`super::ranges`]) and the gate that excludes restores. Only blocks visible in a volume are copied, never
+//! those that only a snapshot references, so blocks under reclamation gain no new references.
+//! [`super::shared`] has the reference counts.
 //!
-//! Blocks that are not whole, or lie differently within blocks in source and target, are copied as data; so is all once too
-//! many blocks have copies.
+//! Partial blocks, and ranges whose source and destination are aligned differently within a block, are copied
+//! as data. So is everything once the limit on reflinked blocks is reached.
 
 use std::rc::Rc;
 
@@ -25,13 +26,13 @@ use super::ranges::Range;
 use super::write::Clear;
 use super::{Inner, Lane, LaneError};
 
-/// Blocks that one operation of the log copies.
+/// Maximum number of blocks reflinked by one log operation.
 const TOGETHER: u64 = 256;
 
-/// The most bytes that are copied as data at once.
+/// Maximum size of one data copy, in bytes.
 const DATA_BYTES_MAX: u64 = 256 << 10;
 
-/// A piece of a copy, in bytes.
+/// A contiguous part of a copy. Offsets and length are in bytes.
 #[derive(Clone, Copy)]
 struct Piece {
     from: VolumeNumber,
@@ -42,12 +43,15 @@ struct Piece {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Copies ranges of bytes of volume `from`, one after the other, to volume `to` from byte `at` on. Ranges are multiples
-    /// of 512 bytes. The target must not overlap the sources. What other writers do to the sources meanwhile is copied or
-    /// not, block by block; after a crash blocks of the target are the old or the new ones.
+    /// Copies the byte ranges `sources` of volume `from`, concatenated, to volume `to` starting at byte `at`.
+    ///
+    /// Ranges must be multiples of 512 bytes, and the destination must not overlap a source. The copy is
+    /// atomic per block only: a concurrent write to a source block may or may not be included, and after a
+    /// crash each destination block is either old or new.
     ///
     /// # Errors
-    /// [`LaneError::NoVolume`], [`LaneError::OutOfRange`] (also for a target that overlaps a source), or what the log says.
+    /// [`LaneError::NoVolume`], [`LaneError::OutOfRange`] (also if the destination overlaps a source), or any
+    /// error from the log.
     pub async fn copy(
         &self,
         from: VolumeNumber,
@@ -72,7 +76,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Copies as references what can be, and its edges as data.
+    /// Reflinks the aligned whole blocks of `piece`, and copies the rest as data.
     async fn copy_range(this: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
         let block = BLOCK_BYTES as u64;
         if piece.start % block != piece.at % block {
@@ -117,7 +121,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
         let thick = self.core().is_thick(piece.from) || self.core().is_thick(piece.to);
-        // What is readdressed has no name yet that would outlive a crash.
+        // A readdressed block's new address is not yet durable, so the log must not refer to it.
         if thick
             || self.is_readdressing.get()
             || self.core().table.shared.len() + entries.len() > self.config.shared_blocks_max
@@ -148,7 +152,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// How many bytes are copied as data at once: a record of the log holds them, with parts of blocks on either side.
+    /// Returns the size of one data copy in bytes, which fits in a log record even with a partial block at
+    /// each end.
     fn data_bytes(&self) -> u64 {
         let half = (self.config.log.record_bytes_max / 2) as u64;
         (half.min(DATA_BYTES_MAX) & !(BLOCK_BYTES as u64 - 1)).max(BLOCK_BYTES as u64)
@@ -169,7 +174,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 }
 
 impl Piece {
-    /// Leaves out the first `bytes` bytes.
+    /// Skips the first `bytes` bytes.
     const fn advance(&mut self, bytes: u64) {
         self.start += bytes;
         self.at += bytes;

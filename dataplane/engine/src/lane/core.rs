@@ -1,5 +1,5 @@
-//! The state of a lane in memory, and how the log changes it. Nothing here waits: what the log says is applied at
-//! once, in its order.
+//! The in-memory state of a lane, and how log operations change it. Nothing here blocks: operations are
+//! applied synchronously, in log order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,60 +15,61 @@ use super::state::{HeldState, Root, SnapshotState, VolumeState};
 use super::table::{Released, Table};
 use super::thick::Thick;
 
-/// A volume's number in its lane, from 1.
+/// A volume's number within its lane, starting at 1.
 pub type VolumeNumber = u32;
 
-/// A snapshot's number: the birth of what was written last before it.
+/// A snapshot's number, which equals the birth of the last writes before the snapshot.
 pub type SnapshotNumber = u32;
 
 /// A volume.
 pub struct Volume {
-    /// Its identity.
+    /// The volume's UUID.
     pub id: VolumeId,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Its map.
+    /// The block map.
     pub tree: Tree,
-    /// The snapshot, and the volume in it, that it is a clone of.
+    /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
-    /// How much is mapped.
+    /// Space usage.
     pub space: Space,
-    /// Its whole size has space.
+    /// Space reservation state; `None` for a thin volume.
     pub thick: Option<Thick>,
 }
 
-/// How much of a volume is mapped.
+/// The space usage of a volume.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Space {
-    /// Blocks.
+    /// Mapped blocks.
     pub mapped: Counter,
-    /// Granules that they take.
+    /// Granules that the mapped blocks occupy.
     pub stored: Counter,
-    /// Changes of generations up to this one are of a version that left: a restore set the counts to what they are without
-    /// them, and what they replaced may become known later.
+    /// Changes of generations up to this one are ignored: they belong to a version that a restore discarded.
+    /// The restore reset the counters, but the entries those changes replaced may only be discovered later.
     since: u64,
 }
 
-/// A volume as a snapshot holds it.
+/// A volume's state within a snapshot.
 #[derive(Clone)]
 pub struct Held {
-    /// The snapshot, and the volume in it, that the volume is a clone of.
+    /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// Its map.
+    /// The block map.
     pub tree: Tree,
-    /// How much is mapped.
+    /// Space usage.
     pub space: Space,
 }
 
 /// A snapshot.
 pub struct Snapshot {
-    /// What it holds.
+    /// The volumes that the snapshot contains.
     pub volumes: BTreeMap<VolumeNumber, Held>,
-    /// The last generation before its cut. Changes of generations up to it are in it even when they are merged later.
+    /// The last generation that the snapshot includes. Changes up to this generation belong to the snapshot
+    /// even if they are merged into the map later.
     pub generation: u64,
-    /// Whether a checkpoint has been completed since the cut.
+    /// True once a full checkpoint has persisted the snapshot.
     pub settled: bool,
     /// Whether it was deleted, and how far its reclamation is.
     pub phase: SnapshotPhase,
@@ -101,35 +102,36 @@ impl Snapshot {
     }
 }
 
-/// A snapshot's way out: what it alone held is let go of at once in the end, so that a crash half-way changes nothing.
+/// The state of a snapshot's reclamation. The snapshot's exclusive blocks are released in one step at the
+/// end, so a crash part-way through changes nothing.
 pub struct Departure {
-    /// The last generation for which the snapshot counts as there.
+    /// The last generation in which the snapshot still counts as existing.
     pub generation: u64,
-    /// The birth at that time: snapshots of lower numbers were there.
+    /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
     pub birth: u32,
-    /// The volumes as they were at that time.
+    /// The maps of the volumes when reclamation began.
     pub heads: BTreeMap<VolumeNumber, Tree>,
-    /// Whether a checkpoint has saved these.
+    /// True once a checkpoint has saved `heads`.
     pub saved: bool,
-    /// What has been replaced since and would have been let go of already.
+    /// Entries overwritten since reclamation began, whose release is deferred until it ends.
     pub released: Released,
 }
 
-/// A version that is neither volume nor snapshot any more.
+/// A volume version that awaits reclamation: a deleted volume, or the version that a restore replaced.
 pub struct Leaving {
-    /// The volume.
+    /// The volume's number.
     pub volume: VolumeNumber,
-    /// What was born up to here belongs to others.
+    /// Blocks and pages with a birth up to this value belong to other versions.
     pub floor: u32,
-    /// The birth at the time it left: snapshots of lower numbers were there.
+    /// The lane's birth when the version was discarded. Only snapshots with lower numbers existed then.
     pub birth: u32,
-    /// Its map.
+    /// The block map.
     pub tree: Tree,
-    /// Whether a checkpoint has saved it.
+    /// True once a checkpoint has saved the map.
     pub saved: bool,
 }
 
-/// The state.
+/// The in-memory metadata of a lane: volumes, snapshots and the segment table.
 pub struct Core {
     /// The shape of all maps.
     pub shape: Shape,
@@ -140,44 +142,45 @@ pub struct Core {
     /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the
     /// last committed checkpoint.
     pub reclaimed_uncommitted: Option<SnapshotNumber>,
-    /// Versions to be let go of.
+    /// Volume versions that await reclamation.
     pub leaving: Vec<Leaving>,
-    /// The segments.
+    /// The segment table.
     pub table: Table,
-    /// The snapshots that volumes are clones of, those of deleted ones as well: what was born up to them is not the
-    /// clone's.
+    /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
+    /// up to its origin.
     pub origins: BTreeMap<VolumeNumber, SnapshotNumber>,
-    /// The birth of what is written next, above the numbers of all snapshots.
+    /// The birth assigned to new writes; greater than every snapshot number.
     pub birth: u32,
-    /// The lowest number that no snapshot was given yet.
+    /// The lowest snapshot number not yet assigned.
     pub next_snapshot: SnapshotNumber,
-    /// What has to be saved of the maps for what has changed since the last checkpoint's cut, in bytes.
+    /// Dirty map bytes: what a full checkpoint must write for the changes since the last one's barrier.
     pub unsaved_bytes: u64,
-    /// Counts up with each cut of any kind.
+    /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
     pub generation: u64,
-    /// The last generation that the running checkpoint sees.
+    /// The last generation that the running full checkpoint includes; `None` if none is running.
     pub frozen: Option<u64>,
-    /// Where in the log its cut lies: what is written at lower addresses it sees.
+    /// The log address of that checkpoint's barrier. The checkpoint includes the writes at lower addresses.
     pub frozen_at: Address,
     /// The number of the next volume.
     pub next_volume: VolumeNumber,
-    /// How blocks are compressed.
+    /// The compression method for new blocks.
     pub compression: Compression,
-    /// All lanes of the group are being restored: see [`super::together`].
+    /// True while a restore of all lanes of the group is in progress: see [`super::together`].
     pub restoring: bool,
-    /// Pages from here on have a place but are perhaps not durable: they cannot be read back yet.
+    /// Map pages at or after this address may not be durable yet, so they cannot be read back.
     pub volatile_from: Option<Address>,
-    /// Versions of thick volumes of which it was counted what they alone hold, and the generation after each.
+    /// Versions of thick volumes whose exclusive blocks have been counted, each with the generation that
+    /// follows it.
     pub counted: Vec<(u64, Tree)>,
-    /// Segments whose chunks are to be deleted.
+    /// Segments whose chunks await deletion.
     pub dead: Vec<SegmentId>,
-    /// Leaves that came into memory, the one longest there first.
+    /// Map leaves cached in memory, oldest first.
     pub leaves: VecDeque<(VolumeNumber, u64)>,
-    /// Whether there were too many of them even after some were given up, the last time that was tried.
+    /// True if the last eviction pass left more leaves cached than the limit allows.
     pub is_crowded: bool,
 }
 
-/// The books for the changes of one volume.
+/// Space accounting for changes to one volume's map.
 pub struct Books<'a> {
     number: VolumeNumber,
     floor: u32,
@@ -186,9 +189,9 @@ pub struct Books<'a> {
     space: Option<&'a mut Space>,
     thick: Option<&'a mut Thick>,
     snapshots: &'a mut BTreeMap<SnapshotNumber, Snapshot>,
-    /// Where to note leaves that take memory; none for versions that are not kept.
+    /// The eviction queue for cached leaves; `None` for versions that are only loaded temporarily.
     leaves: Option<&'a mut VecDeque<(VolumeNumber, u64)>>,
-    /// Leaves that are saved in a page before this one take no memory for a change but the change itself.
+    /// Under memory pressure: a leaf whose page lies before this address keeps only its changes in memory.
     wanted_back: Option<Address>,
 }
 
@@ -197,14 +200,14 @@ impl Books<'_> {
         self.frozen.is_none_or(|frozen| generation <= frozen)
     }
 
-    /// Up to which birth what the volume holds others hold as well.
+    /// Returns the highest birth up to which the volume shares its blocks with a snapshot or its origin.
     fn held_up_to(&self) -> SnapshotNumber {
         let mut holding = self.snapshots.iter().rev();
         let latest = holding.find(|(_, snapshot)| snapshot.volumes.contains_key(&self.number));
         latest.map_or(self.floor, |(number, _)| self.floor.max(*number))
     }
 
-    /// `old` gave way to what was born at `birth`: let go of it unless a snapshot holds it.
+    /// Releases `old`, which an entry born at `birth` has replaced, unless a snapshot still references it.
     pub fn release(&mut self, old: Entry, birth: u32, generation: u64) {
         if old.is_empty() || old.birth() <= self.floor {
             return;
@@ -218,7 +221,8 @@ impl Books<'_> {
                     continue;
                 }
                 match &mut snapshot.phase {
-                    // The one that is let go of last: until then it is in the way of a crash.
+                    // Defer to the snapshot that is reclaimed last: crash recovery needs the entry until
+                    // then.
                     SnapshotPhase::Reclaiming(departure) if generation > departure.generation => {
                         let later = |last: &&mut Departure| last.generation > departure.generation;
                         if !last.as_ref().is_some_and(later) {
@@ -274,14 +278,14 @@ impl Counts for Books<'_> {
     }
 }
 
-/// Blocks that `size_bytes` bytes take, the last perhaps in part.
+/// Returns the number of blocks that cover `size_bytes` bytes, rounded up.
 #[must_use]
 pub const fn blocks_of(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(BLOCK_BYTES as u64)
 }
 
 impl Core {
-    /// The state of a lane without volumes.
+    /// Creates the state of an empty lane.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
         Self {
@@ -309,17 +313,17 @@ impl Core {
         }
     }
 
-    /// The number of volume `id`.
+    /// Returns the number of the volume with UUID `id`, if it exists.
     #[must_use]
     pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {
         self.volumes.iter().find(|(_, volume)| volume.id == id).map(|(number, _)| *number)
     }
 
-    /// Writes `entries` to the blocks of `volume` from `first` on. Granules of data count as live from now on. Blocks
-    /// beyond the end (the volume shrank meanwhile) are let go of at once.
+    /// Maps the blocks of `volume` starting at `first` to `entries`, and counts their granules as live.
+    /// Entries beyond the end of the volume (it shrank after the write was submitted) are dropped.
     ///
     /// # Errors
-    /// An inner page that is missing; what came before its leaf has been changed.
+    /// [`Missing`] if an inner page is not in memory. The preceding leaves have been updated by then.
     pub fn write(&mut self, volume: VolumeNumber, first: u64, entries: &[Entry]) -> Result<(), Missing> {
         let fanout = self.shape.fanout() as u64;
         let mut done = 0;
@@ -334,7 +338,7 @@ impl Core {
         Ok(())
     }
 
-    /// Makes the blocks of `volume` from `first` on copies of what `entries` name.
+    /// Maps the blocks of `volume` starting at `first` to the data of `entries`, by reference (reflink).
     ///
     /// # Errors
     /// As for [`Self::write`].
@@ -346,7 +350,7 @@ impl Core {
         let within = self.frozen.is_none_or(|frozen| self.generation <= frozen);
         let mut copies = Vec::with_capacity(inside);
         for &entry in &entries[..inside] {
-            // Before what was there is let go of: it may be the same.
+            // Take the reference before the old entry is released: both may point to the same block.
             let written_within = self.frozen.is_none() || self.was_at_cut(entry.address());
             self.table.take_copy(entry, within, written_within);
             copies.push(entry.copied(self.birth));
@@ -354,13 +358,14 @@ impl Core {
         self.write(volume, first, &copies)
     }
 
-    /// Whether the running checkpoint's cut came after what is at `address`. Nothing is named by where it was moved to while one runs.
+    /// Returns true if the data at `address` was written before the running checkpoint's barrier. Blocks are
+    /// never readdressed while a checkpoint runs.
     fn was_at_cut(&self, address: Address) -> bool {
         let is_log = self.table.get(address.segment).is_none_or(|segment| segment.kind == SegmentKind::Log);
         !is_log || address < self.frozen_at
     }
 
-    /// Makes `count` blocks of `volume` from `first` on holes.
+    /// Turns `count` blocks of `volume`, starting at `first`, into holes.
     ///
     /// # Errors
     /// As for [`Self::write`].
@@ -370,7 +375,7 @@ impl Core {
         let mut block = first;
         while let Some(found) = self.volumes.get(&volume) {
             let end = blocks_of(found.size_bytes).min(first.saturating_add(count));
-            // A large volume has millions of leaves, most of which may never have been written.
+            // Skip unmapped subtrees: a large volume has millions of leaves, most of them never written.
             block = found.tree.behind_nothing(block);
             if block >= end {
                 break;
@@ -416,13 +421,13 @@ impl Core {
         Ok(())
     }
 
-    /// Applies `control`. What it asks of the log's reader (pages, positions) has been seen to before.
+    /// Applies a control operation. The caller has already met its preconditions (pages, log positions).
     ///
     /// # Errors
-    /// An inner page that is missing, for a copy.
+    /// [`Missing`] if a copy needs an inner page that is not in memory.
     pub fn control(&mut self, control: &Control) -> Result<(), Missing> {
         match *control {
-            // Two were asked for at once, and the first has it.
+            // Two concurrent requests used the same UUID; the first one wins.
             Control::Create { volume, id, .. } | Control::Clone { volume, id, .. }
                 if self.number_of(id).is_some() =>
             {
@@ -448,7 +453,7 @@ impl Core {
                 }
             }
             Control::Snapshot { number } => self.snapshot(number),
-            // A clone was made after whoever deletes the snapshot had looked: it needs the snapshot.
+            // A clone was created after the deletion was validated, and it depends on the snapshot.
             Control::DeleteSnapshot { number } if self.has_clones(number) => {}
             Control::DeleteSnapshot { number } => {
                 if let Some(snapshot) = self.snapshots.get_mut(&number).filter(|found| !found.is_deleted()) {
@@ -479,7 +484,7 @@ impl Core {
         snapshot: SnapshotNumber,
         of: VolumeNumber,
     ) {
-        // One that is being deleted lets go of what the clone would need.
+        // A deleted snapshot cannot be cloned: its reclamation releases blocks that the clone would need.
         let there = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
         let Some(held) = there.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
         self.origins.insert(number, snapshot);
@@ -494,15 +499,17 @@ impl Core {
         self.add(number, volume);
     }
 
-    /// Whether snapshot `number`, which the log has after later ones, can be what the next of these is. Earlier versions gave numbers
-    /// to snapshots that then waited, and one that was asked for later could be cut first. Since each was asked for before the next,
-    /// nothing that was written between the two cuts has to be in it.
+    /// Returns true if snapshot `number` was logged after a higher-numbered one and can alias its successor.
+    ///
+    /// Earlier releases assigned the number before a snapshot waited for its turn, so a later request could
+    /// be logged first. Aliasing is correct because the snapshot was requested before its successor, and so
+    /// need not contain the writes between the two log records.
     #[must_use]
     pub fn is_late(&self, number: SnapshotNumber) -> bool {
         number > 0 && self.snapshots.range(number..).next().is_some_and(|(next, _)| *next > number)
     }
 
-    /// Has snapshot `number` be what the one after it is.
+    /// Creates snapshot `number` with the same contents as its successor.
     fn snapshot_late(&mut self, number: SnapshotNumber) {
         let Some((_, next)) = self.snapshots.range(number..).next() else { return };
         let volumes = next.volumes.iter().map(|(volume, held)| (*volume, held.clone())).collect();
@@ -524,7 +531,7 @@ impl Core {
         let snapshot =
             Snapshot { volumes, generation: self.generation, settled: false, phase: SnapshotPhase::Live };
         self.snapshots.insert(number, snapshot);
-        // All of it may be overwritten and stay.
+        // Every block is now shared with the snapshot, so overwriting it frees no space.
         for volume in self.volumes.values_mut().filter(|volume| volume.thick.is_some()) {
             volume.thick = Some(Thick::NOTHING);
         }
@@ -564,7 +571,7 @@ impl Core {
             })
             .collect();
         for (number, size_bytes, tree, space) in restored {
-            let before = self.volumes.remove(&number).expect("filtered above");
+            let before = self.volumes.remove(&number).expect("only existing volumes are restored");
             let (id, origin) = (before.id, before.origin);
             let thick = before.thick.map(|_| Thick::nothing_after(self.generation));
             self.leave(number, before);
@@ -573,9 +580,10 @@ impl Core {
         self.generation += 1;
     }
 
-    /// What `gone` alone held is to be let go of.
+    /// Queues the version `gone` of volume `number` for reclamation of its exclusive blocks.
     fn leave(&mut self, number: VolumeNumber, gone: Volume) {
-        // A snapshot that is leaving was compared with the volume when it began to: what both hold is the volume's.
+        // Ignore snapshots under reclamation: they are compared with the volume as it was when their
+        // reclamation began, which leaves the shared blocks to the volume.
         let holds =
             |snapshot: &Snapshot| snapshot.departure().is_none() && snapshot.volumes.contains_key(&number);
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
@@ -586,7 +594,7 @@ impl Core {
         self.generation += 1;
     }
 
-    /// Puts a page into memory that volume `number`'s map missed.
+    /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.
     pub fn install(&mut self, number: VolumeNumber, missing: Missing, bytes: &[u8]) -> bool {
         let Self { volumes, snapshots, table, leaves, frozen, .. } = self;
         let Some(volume) = volumes.get_mut(&number) else { return true };
@@ -604,7 +612,8 @@ impl Core {
         volume.tree.install(missing, bytes, &mut books).is_ok()
     }
 
-    /// The books of volume `number`, which may be deleted already, for versions of it that are not kept in memory.
+    /// Returns the space accounting for a temporarily loaded version of volume `number`, whose leaves are not
+    /// queued for eviction. The volume may already be deleted.
     pub fn quiet(&mut self, number: VolumeNumber) -> Books<'_> {
         let Self { volumes, snapshots, table, frozen, .. } = self;
         let volume = volumes.get_mut(&number);
@@ -626,13 +635,12 @@ impl Core {
         }
     }
 
-    /// Pages before this one can be read back.
+    /// Returns the address below which map pages are durable and can be read back.
     fn durable_before(&self) -> Address {
         self.volatile_from.unwrap_or(Address::LAST)
     }
 
-    /// Gives back the memory of leaves until no more than `leaves_max` are held, as far as they are saved, or `tries_max` were looked
-    /// at.
+    /// Evicts saved leaves until at most `leaves_max` are cached or `tries_max` have been examined.
     pub fn shrink(&mut self, leaves_max: usize, tries_max: usize) {
         let mut tries = tries_max.min(self.leaves.len() * 2);
         while self.leaves.len() > leaves_max && tries > 0 {
@@ -662,10 +670,11 @@ impl Core {
         self.snapshots.values().any(|snapshot| snapshot.departure().is_some())
     }
 
-    /// The first snapshot that leaves, if it can be let go of.
+    /// Returns the next snapshot of the reclamation batch, if it is ready to be reclaimed.
     #[must_use]
     pub fn next_departure(&self) -> Option<SnapshotNumber> {
-        // In the order in which they joined the batch: each is compared with those that were there then.
+        // Keep the order in which they joined the batch: each is compared with the snapshots that existed
+        // then.
         let began = |snapshot: &Snapshot| snapshot.departure().map(|departure| departure.generation);
         let leaving = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
         let (_, (number, snapshot)) = leaving.min_by_key(|(generation, _)| *generation)?;
@@ -673,13 +682,15 @@ impl Core {
         (saved && snapshot.settled).then_some(*number)
     }
 
-    /// Lets go of what was noted.
+    /// Releases the entries collected in `released`.
     pub fn release_all(&mut self, released: &Released) {
         self.table.release_all(released, self.frozen.is_none());
     }
 
-    /// Takes out of the table the segments of which nothing is live, and was not at the cut, and that were sealed before
-    /// `position`, where the log is replayed from. The segments whose chunks may be deleted.
+    /// Removes dead segments from the table and returns those that have chunks to delete.
+    ///
+    /// A segment is dead if it is sealed and has no live data, neither now nor at the checkpoint barrier. Log
+    /// segments from `position` on, where replay starts, are retained.
     pub fn dead_at_cut(&mut self, position: SegmentId) -> Vec<SegmentId> {
         if self.is_reclaiming_snapshots() {
             return Vec::new();
@@ -705,7 +716,7 @@ impl Core {
         chunks
     }
 
-    /// A checkpoint that saw generation `cut` is durable.
+    /// Updates the state after the full checkpoint that includes generation `cut` has become durable.
     pub fn settle(&mut self, cut: u64) {
         self.frozen = None;
         self.settle_counts();
@@ -724,7 +735,7 @@ impl Core {
         }
     }
 
-    /// Counts of changes after a cut count like all others.
+    /// Folds the changes made after the checkpoint barrier into the base value of every counter.
     pub fn settle_counts(&mut self) {
         self.table.settle();
         self.volumes.values_mut().for_each(|volume| volume.space.settle());
@@ -733,8 +744,8 @@ impl Core {
         }
     }
 
-    /// Up to which birth what `version` holds belongs to others, for a start that deletes the snapshots anew that are
-    /// leaving now.
+    /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
+    /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
     #[must_use]
     pub fn floor_of(&self, version: &Leaving) -> u32 {
         let before = self.snapshots.range(..version.birth).rev();
@@ -742,7 +753,7 @@ impl Core {
         holding.next().map_or(version.floor, |(number, _)| version.floor.max(*number))
     }
 
-    /// Whether any clone hangs on snapshot `number`.
+    /// Returns true if a clone depends on snapshot `number`.
     #[must_use]
     pub fn has_clones(&self, number: SnapshotNumber) -> bool {
         let hangs =
@@ -753,9 +764,9 @@ impl Core {
     }
 }
 
-/// The map of `held` with nodes of its own: what becomes of them is no business of the snapshot's.
+/// Returns the map of `held` with no in-memory nodes shared, so that changes do not affect the snapshot.
 fn fresh(shape: Shape, held: &Held) -> Tree {
-    let root = held.tree.root().saved().expect("a settled snapshot is saved");
+    let root = held.tree.root().saved().expect("a checkpointed snapshot has a saved root");
     Tree::at_level(shape, held.tree.level(), root)
 }
 
@@ -772,7 +783,7 @@ impl From<&HeldState> for Space {
 }
 
 impl Space {
-    /// Counts a change of `generation`, if it is of this version.
+    /// Accounts for a change made in `generation`, unless it belongs to a version that a restore discarded.
     const fn add(&mut self, mapped: i64, stored: i64, generation: u64, within: bool) {
         if generation > self.since {
             self.mapped.add(mapped, within);
@@ -780,20 +791,20 @@ impl Space {
         }
     }
 
-    /// A checkpoint that saw the cut is durable.
+    /// Folds the changes made after the checkpoint barrier into the counters' base values.
     pub const fn settle(&mut self) {
         self.mapped.settle();
         self.stored.settle();
     }
 }
 
-/// The map at `root`.
+/// Returns the map rooted at `root`, with no pages loaded.
 #[must_use]
 pub fn tree_of(shape: Shape, root: Root) -> Tree {
     Tree::at_level(shape, u32::from(root.level), root.page)
 }
 
-/// A snapshot as a checkpoint knows it.
+/// Builds the in-memory snapshot from its checkpoint record.
 #[must_use]
 pub fn snapshot_of(shape: Shape, state: &SnapshotState) -> Snapshot {
     let held = |held: &HeldState| {

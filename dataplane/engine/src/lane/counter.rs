@@ -1,7 +1,7 @@
-//! Counts that a checkpoint can write down as they were when it began, although they go on changing.
+//! Counters whose value at a checkpoint barrier stays available while they continue to change.
 
-/// A count in two parts: what the checkpoint that runs (or, while none runs, the next one) sees, and what came after
-/// its cut.
+/// A counter in two parts: the base value, which the running checkpoint (or the next one, if none is running)
+/// includes, and the changes after its barrier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counter {
     within: i64,
@@ -9,13 +9,13 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// A count as a checkpoint wrote it.
+    /// Creates a counter from a checkpointed value.
     #[must_use]
     pub const fn of(value: i64) -> Self {
         Self { within: value, after: 0 }
     }
 
-    /// Adds `by` on the one or the other side of the cut.
+    /// Adds `by`, before the barrier if `within` is true and after it otherwise.
     pub const fn add(&mut self, by: i64, within: bool) {
         if within {
             self.within += by;
@@ -24,19 +24,20 @@ impl Counter {
         }
     }
 
-    /// The count now.
+    /// Returns the current value.
     #[must_use]
     pub const fn now(self) -> i64 {
         self.within + self.after
     }
 
-    /// The count at the cut, once all that belongs before it has been counted.
+    /// Returns the value at the barrier. It is exact once all changes before the barrier have been accounted
+    /// for.
     #[must_use]
     pub const fn at_cut(self) -> i64 {
         self.within
     }
 
-    /// The checkpoint is durable: what came after its cut belongs to the next one.
+    /// Folds the changes after the barrier into the base value, for the next checkpoint.
     pub const fn settle(&mut self) {
         *self = Self::of(self.within + self.after);
     }

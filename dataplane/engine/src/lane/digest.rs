@@ -1,8 +1,10 @@
-//! What the log has said since the last whole checkpoint, without the data: it takes some 30 bytes for a write, where
-//! saving the pages of the maps that it changes takes up to 8 KiB. So most checkpoints only *amend* the last whole one by a
-//! digest (`amend`); a start applies it before the log that follows.
+//! The metadata delta: the operations logged since the last full checkpoint, without their data.
 //!
-//! `FORMATS.md` has its codes and their fields.
+//! A write takes about 30 bytes in a delta, whereas saving the map pages that it dirties takes up to 8 KiB.
+//! Most checkpoints are therefore incremental (`incremental`) and carry only a delta, which recovery applies
+//! before it replays the log.
+//!
+//! `FORMATS.md` specifies the codes and their fields.
 
 use smallvec::SmallVec;
 
@@ -14,44 +16,44 @@ use crate::wire::{Reader, Writer};
 
 use super::control::Control;
 
-/// Bytes of a block in a digest.
+/// Bytes per block in a delta: its granule count and checksum.
 const SUM_BYTES: usize = 5;
 
-/// What the log says, outliving the log's buffers.
+/// An owned log event, which outlives the log's buffers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// A segment of the log begins.
+    /// A log segment was opened.
     Opened(SegmentId),
-    /// One is sealed, at so many bytes.
+    /// A log segment was sealed at the given length in bytes.
     Sealed(SegmentId, u32),
-    /// Blocks with data.
+    /// Blocks were written.
     Data {
-        /// the volume's number in the lane
+        /// The volume's number in the lane.
         volume: u32,
-        /// the first block
+        /// The first block.
         first: u64,
-        /// one for each block
+        /// The stored size and checksum of each block.
         sums: SmallVec<[BlockSum; 1]>,
-        /// where they are
+        /// The location of the data in the log.
         place: Place,
     },
-    /// Blocks without data.
+    /// Blocks were zeroed or unmapped.
     Clear {
-        /// the volume's number in the lane
+        /// The volume's number in the lane.
         volume: u32,
-        /// the first block
+        /// The first block.
         first: u64,
-        /// how many blocks
+        /// The number of blocks.
         count: u32,
     },
-    /// A change of volumes or snapshots.
+    /// A control operation on volumes or snapshots.
     Control(Control),
-    /// A change that this version does not know, or none.
+    /// A control operation that is invalid or unknown to this release.
     Unknown,
 }
 
 impl Told {
-    /// What a recovery of the log finds.
+    /// Converts an event from log recovery into its owned form.
     pub fn of(event: Event<'_>) -> Self {
         match event {
             Event::Opened(segment) => Self::Opened(segment),
@@ -73,7 +75,7 @@ impl Told {
     }
 }
 
-/// A digest that is being written. Nothing is gathered before the first [`Digest::begin`].
+/// Accumulates a metadata delta. Records nothing before the first [`Digest::begin`].
 #[derive(Default)]
 pub(super) struct Digest {
     out: Writer,
@@ -81,28 +83,28 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    /// Takes what was gathered, and gathers from now on in any case.
+    /// Enables recording, and takes the delta recorded so far.
     pub fn begin(&mut self) -> Vec<u8> {
         self.gathers = true;
         self.take()
     }
 
-    /// Gathers nothing until the next [`Self::begin`].
+    /// Discards the delta and disables recording until the next [`Self::begin`].
     pub fn end(&mut self) {
         *self = Self::default();
     }
 
-    /// What was gathered, in bytes.
+    /// Returns the size of the recorded delta, in bytes.
     pub fn len(&self) -> usize {
         self.out.0.len()
     }
 
-    /// Takes what was gathered, and goes on.
+    /// Takes the delta recorded so far. Recording continues.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out.0)
     }
 
-    /// Notes what the log says.
+    /// Appends `event` to the delta, if recording is enabled.
     pub fn add(&mut self, event: Event<'_>) {
         if !self.gathers {
             return;
@@ -126,7 +128,7 @@ impl Digest {
     }
 }
 
-/// What a digest says, in order; `None` where the bytes are none.
+/// Decodes a metadata delta into its events, in log order. Returns `None` if `bytes` is malformed.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> Option<Vec<Told>> {
     let mut fields = Reader(bytes);
@@ -166,7 +168,7 @@ fn told(fields: &mut Reader<'_>) -> Option<Told> {
     })
 }
 
-/// Whether blocks can lie there.
+/// Returns true if blocks of the sizes in `sums` can be stored at `place`.
 fn is_place(place: Place, sums: &[BlockSum]) -> bool {
     let end = sums.iter().fold(u64::from(place.granule), |end, sum| end + u64::from(sum.granules));
     let are_blocks = sums.iter().all(|sum| (1..=BLOCK_GRANULES).contains(&sum.granules));
@@ -198,7 +200,7 @@ mod tests {
         ];
         let mut digest = Digest::default();
         digest.add(events[0]);
-        assert_eq!(digest.len(), 0, "nothing is gathered before it is begun");
+        assert_eq!(digest.len(), 0, "nothing is recorded before begin()");
         digest.begin();
         events.iter().for_each(|event| digest.add(*event));
         let bytes = digest.take();

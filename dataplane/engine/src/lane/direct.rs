@@ -1,7 +1,7 @@
-//! The short ways of reads, for blocks that are stored as they are, with a map that is in memory. What the device has in
-//! memory is copied, and verified while the processor's cache has it, by the call itself. What else lies together comes
-//! from the device straight into the caller's buffer. Whatever is not so, or does not come well, takes the long way
-//! ([`super::read`]).
+//! The read fast paths, for uncompressed blocks whose map entries are in memory. Data that the device holds
+//! in memory is copied synchronously and verified while it is still in the CPU cache. Other contiguous data
+//! is read from the device directly into the caller's buffer. All other reads, and any that fail, take the
+//! general path ([`super::read`]).
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
@@ -15,26 +15,27 @@ use super::Inner;
 use super::core::VolumeNumber;
 use super::reuse::List;
 
-/// Where a look at some blocks has found them.
+/// The result of a fast-path lookup.
 pub(super) enum Found<K> {
-    /// In memory: they have been read.
+    /// The blocks were in memory and have been read.
     Now,
-    /// Together in a chunk.
+    /// The blocks are contiguous in one chunk.
     Together(Direct<K>),
 }
 
-/// Blocks that lie together, stored as they are.
+/// A run of contiguous, uncompressed blocks.
 pub(super) struct Direct<K> {
     segment: SegmentId,
     chunk: K,
     offset: u32,
-    /// What they are known by, one for each.
+    /// The checksum of each block.
     sums: List<u32>,
     trusts: bool,
 }
 
 impl<K: Chunk> Direct<K> {
-    /// Reads them. Fails where the bytes do not come, or not as they were written: with the buffer, if it has it.
+    /// Reads and verifies the blocks. On an I/O error or a checksum mismatch, returns the buffer if it is
+    /// still available.
     async fn read(&self, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
         let read = match self.chunk.read_near(self.offset, buf) {
             Ok(read) => read.await,
@@ -48,8 +49,9 @@ impl<K: Chunk> Direct<K> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Looks once at whole blocks within the volume, as many as `out` takes, and fills that with what is in memory. `None`
-    /// where there is more to be done; then, and where they lie in a chunk, `out` holds anything.
+    /// Looks up the whole blocks at byte `start` that fill `out`, which must lie within the volume, and
+    /// copies them if they are in memory. Returns `None` if the general path is needed. The contents of `out`
+    /// are unspecified unless the result is [`Found::Now`].
     pub(super) fn read_or_find(
         &self,
         volume: VolumeNumber,
@@ -94,7 +96,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Some(Found::Together(Direct { segment: start.segment, chunk, offset: offset(start), sums, trusts }))
     }
 
-    /// See [`Direct::read`]. One that takes too long fails, too, where another replica can be read.
+    /// Runs [`Direct::read`]. On a replicated lane it also fails on a timeout, so that another replica is
+    /// tried.
     pub(super) async fn read_direct(
         &self,
         direct: Direct<C::Chunk>,
@@ -107,14 +110,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         read.unwrap_or(Err(None))
     }
 
-    /// Whether whole blocks can be read from there on without what lies beside them.
+    /// Returns true if whole blocks at `place` meet the device's read alignment.
     fn is_aligned(&self, place: Address) -> bool {
         (offset(place) as usize).is_multiple_of(self.align_bytes)
             && BLOCK_BYTES.is_multiple_of(self.align_bytes)
     }
 }
 
-/// Where it is in its chunk, in bytes.
+/// Returns the byte offset of `place` in its chunk.
 const fn offset(place: Address) -> u32 {
     place.position * GRANULE_BYTES as u32
 }

@@ -1,7 +1,8 @@
-//! A volume as a disk: what the layers above serve to hosts.
+//! A volume exposed as a disk, which the upper layers serve to hosts.
 //!
-//! Every write is durable when it completes, so a flush has nothing to do. A write of up to 1 MiB of whole blocks (4 KiB) is
-//! all or nothing; one that begins or ends within a block reads that block first, alone.
+//! Every write is durable on completion, so a flush is a no-op. A write of up to 1 MiB of whole 4 KiB blocks
+//! is atomic. A write that starts or ends inside a block does a read-modify-write under an exclusive range
+//! lock.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -24,17 +25,17 @@ use super::reuse::Begun;
 use super::write::Clear;
 use super::{Inner, Lane, LaneError};
 
-/// The largest write that is promised to be all or nothing, in bytes, of a volume with blocks of `block_bytes`: one record
-/// of the log holds it, also where it begins and ends within blocks.
+/// Returns the largest write, in bytes, that is guaranteed to be atomic on a volume with a logical block size
+/// of `block_bytes`. It fits in one log record even if it starts and ends inside 4 KiB blocks.
 const fn atomic_bytes(block_bytes: u32) -> u32 {
     let whole = MAX_BYTES as u32;
     if block_bytes == BLOCK_BYTES as u32 { whole } else { whole / 2 }
 }
 
-// With the blocks in which it begins and ends it is still one operation of the log.
+// An atomic write padded to whole blocks at both ends must still be a single log operation.
 const _: () = assert!(atomic_bytes(512) as usize + 2 * BLOCK_BYTES <= MAX_BYTES);
 
-/// A volume of a lane. Cloning gives the same volume.
+/// A disk handle to a volume of a lane. Clones refer to the same volume.
 pub struct VolumeDisk<E: Env, C: Chunks> {
     lane: Lane<E, C>,
     volume: VolumeNumber,
@@ -48,7 +49,7 @@ impl<E: Env, C: Chunks> Clone for VolumeDisk<E, C> {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// A volume as a disk of blocks of `block_bytes`, 512 or 4096.
+    /// Returns `volume` as a disk with a logical block size of `block_bytes`, which is 512 or 4096.
     #[must_use]
     pub fn disk(&self, volume: VolumeNumber, block_bytes: u32) -> VolumeDisk<E, C> {
         VolumeDisk { lane: self.clone(), volume, block_bytes }
@@ -69,7 +70,7 @@ pub(crate) const fn disk_info(size_bytes: u64, block_bytes: u32) -> DiskInfo {
     }
 }
 
-/// What a lane's error means for whoever uses a disk.
+/// Converts a lane error to the error that a disk's user sees.
 pub(crate) fn disk_error(error: LaneError) -> DiskError {
     match error {
         LaneError::Full => DiskError::NoSpace,
@@ -77,7 +78,7 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
         LaneError::Closed | LaneError::NoVolume => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,
         LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
-        // It may come back, and with it all that was acknowledged.
+        // The device may return, with all acknowledged writes intact.
         LaneError::Log(LogError::Failed(ShardError { error: StoreError::Disk(DiskError::Gone), .. })) => {
             DiskError::Gone
         }
@@ -106,7 +107,7 @@ const fn is_whole(start: u64, len: usize) -> bool {
     start.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES)
 }
 
-/// The blocks that the bytes from `start` to before `end` lie in: first, and the one after the last.
+/// Returns the half-open range of blocks that covers the bytes `start..end`.
 const fn blocks(start: u64, end: u64) -> (u64, u64) {
     (start >> BLOCK_SHIFT, end.div_ceil(BLOCK_BYTES as u64))
 }
@@ -135,7 +136,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(buf)
     }
 
-    /// Writes bytes: whole blocks together with others that write, parts of blocks alone.
+    /// Writes `data` at byte `start`. Takes a shared range lock for whole blocks, and an exclusive one
+    /// otherwise.
     pub(super) async fn write_bytes(
         this: &Rc<Self>,
         volume: VolumeNumber,
@@ -144,7 +146,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let (first, end) = blocks(start, start + data.len() as u64);
         if (end - first) << BLOCK_SHIFT > MAX_BYTES as u64 {
-            // Too long for one operation with its edges: in two.
+            // Padded to whole blocks, the write exceeds one log operation, so split it.
             let half = (((first + 1) << BLOCK_SHIFT) - start) as usize;
             let (head, tail) = (data.slice(0, half), data.slice(half, data.len() - half));
             Box::pin(Self::write_bytes(this, volume, start, head)).await?;
@@ -156,18 +158,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         place.end(written)
     }
 
-    /// Writes up to [`MAX_BYTES`] bytes of blocks for which the caller has a place.
+    /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
     async fn write_inside(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
         let _inside = self.admitted().await?;
         self.check_inside(volume, start, data.len() as u64)?;
         if is_whole(start, data.len()) {
             return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
         }
-        // Rare, and long: what waits for whole blocks need not have room for it.
+        // Boxed because this future is large and rare; it would otherwise enlarge that of every whole-block
+        // write.
         Box::pin(self.write_part(volume, start, &data)).await
     }
 
-    /// Writes what begins or ends within a block, for whoever is admitted and has a place alone.
+    /// Does a read-modify-write for data that starts or ends inside a block. The caller must be admitted and
+    /// hold an exclusive range lock.
     async fn write_part(&self, volume: VolumeNumber, start: u64, data: &[u8]) -> Result<(), LaneError> {
         let (first, end) = blocks(start, start + data.len() as u64);
         let cover = self.buffers.parts.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
@@ -177,7 +181,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.write_blocks(volume, first, cover.freeze()).await
     }
 
-    /// Whether the volume has these bytes now.
+    /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
     pub(super) fn check_inside(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
         let core = self.core();
         let size_bytes = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
@@ -185,7 +189,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if inside { Ok(()) } else { Err(LaneError::OutOfRange) }
     }
 
-    /// Makes the bytes from `start` to before `end` zero.
+    /// Zeroes the bytes `start..end`.
     async fn clear_bytes(
         this: &Rc<Self>,
         volume: VolumeNumber,
@@ -193,7 +197,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         end: u64,
         how: Clear,
     ) -> Result<(), LaneError> {
-        // Parts of blocks are changed alone, so whole blocks between them have a place of their own.
+        // Lock the partial blocks separately, because only they need an exclusive lock.
         let (whole, whole_end) = whole_blocks(start, end);
         for (start, end) in [(start, whole), (whole, whole_end), (whole_end, end)] {
             if start < end {
@@ -218,7 +222,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.clear_inside(volume, start, end, how).await
     }
 
-    /// The same as [`Self::clear_bytes`] for whoever is admitted and has a place alone.
+    /// Zeroes the bytes `start..end`. The caller must be admitted and hold an exclusive range lock.
     pub(super) async fn clear_inside(
         &self,
         volume: VolumeNumber,
@@ -236,7 +240,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// Where the whole blocks of the bytes from `start` to before `end` begin and end; both `end` where there are none.
+/// Returns the byte range of the whole blocks within `start..end`, or `(end, end)` if there are none.
 const fn whole_blocks(start: u64, end: u64) -> (u64, u64) {
     let block = BLOCK_BYTES as u64;
     let (whole, whole_end) = (start.next_multiple_of(block), end / block * block);

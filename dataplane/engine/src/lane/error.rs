@@ -1,4 +1,4 @@
-//! Why a lane did not do what it was asked.
+//! The error type of lane operations.
 
 use ashlar_env::disk::DiskError;
 
@@ -6,56 +6,57 @@ use crate::chunks::StoreError;
 use crate::log::LogError;
 use crate::segment::ShardError;
 
-/// Why a lane did not do what it was asked.
+/// An error from a lane operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LaneError {
-    /// no such volume
+    /// The volume does not exist.
     #[error("there is no such volume")]
     NoVolume,
-    /// no such snapshot
+    /// The snapshot does not exist.
     #[error("there is no such snapshot")]
     NoSnapshot,
-    /// something hangs on it
+    /// A clone or a later snapshot prevents the operation.
     #[error("{0}")]
     InUse(String),
-    /// it exists already
+    /// A volume with this UUID already exists.
     #[error("a volume of this identity exists already")]
     Exists,
-    /// the range reaches beyond the end
+    /// The range extends beyond the end of the volume.
     #[error("the range reaches beyond the end of the volume")]
     OutOfRange,
-    /// no space
+    /// The stores are out of space.
     #[error("no space is left; nothing stored was lost. Delete or unmap data, or add a device")]
     Full,
-    /// no space can be reserved
+    /// A space reservation was refused.
     #[error("{bytes} bytes cannot be reserved, so that {what}, only {bytes_max}; nothing was changed")]
     Unreserved {
-        /// what for
+        /// The purpose of the reservation.
         what: &'static str,
-        /// how much, in bytes
+        /// The requested size, in bytes.
         bytes: u64,
-        /// how much could be now, in bytes
+        /// The size that could be reserved now, in bytes.
         bytes_max: u64,
     },
-    /// stored data or metadata is not what was written
+    /// Stored data or metadata is corrupt.
     #[error("stored data is damaged: {0}; nothing wrong was returned")]
     Damaged(String),
-    /// data that the group needs is unreachable for now
+    /// Data that the group needs is temporarily unreachable.
     #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
     Absent(String),
-    /// a store failed
+    /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// the log failed
+    /// The log failed.
     #[error(transparent)]
     Log(LogError),
-    /// the lane was closed
+    /// The lane is closed.
     #[error("the group is closed")]
     Closed,
 }
 
 impl LaneError {
-    /// Whether it says of what was to be read that it is not there, or not what was written: all else can be used.
+    /// Returns true if the error means that the requested data is missing or corrupt. Other data remains
+    /// usable.
     pub(super) const fn is_of_data(&self) -> bool {
         matches!(
             self,

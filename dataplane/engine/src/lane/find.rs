@@ -1,8 +1,9 @@
-//! Finding checkpoints again.
+//! Locates the newest valid checkpoint during recovery.
 //!
-//! Where a lane has one copy only, each checkpoint is written twice, the second right behind the first: else damage to the
-//! newest would look like the end of the list, an older one would be taken, and what it needs is gone. So where no checkpoint
-//! can be read, its twin is looked for. One that takes more than half a segment has none.
+//! A lane with 1 replica writes each checkpoint twice, back to back. Otherwise corruption of the newest
+//! record would look like the end of the list, and recovery would choose an older checkpoint whose segments
+//! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate (*twin*). A
+//! record larger than half a segment has no duplicate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +21,11 @@ use super::core::Core;
 use super::state::{Spot, State};
 use super::{Inner, LaneError};
 
-/// How far a twin is looked for at least, in bytes, where nothing tells the length of the checkpoint: a start does so once for
-/// each lane, behind its last checkpoint.
+/// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
+/// this once per lane, after the last checkpoint.
 const SEARCHED_BYTES: usize = 1 << 20;
 
-/// Why there is no checkpoint to go on with.
+/// Why the search for a checkpoint failed.
 enum Trouble {
     Store(StoreError),
     Newer,
@@ -47,21 +48,23 @@ impl From<Trouble> for LaneError {
     }
 }
 
-/// What was found in the segments that hold checkpoints.
+/// The result of scanning the checkpoint segments.
 pub(super) struct Found {
-    /// The newest whole checkpoint.
+    /// The newest valid checkpoint.
     pub state: State,
-    /// Whether a newer one was begun: a crash came before it was whole, or it is damaged.
+    /// True if a newer checkpoint was started but is torn by a crash or corrupt.
     pub is_torn: bool,
-    /// The segments.
+    /// All checkpoint segments.
     pub places: Vec<SegmentId>,
-    /// The stores that have the segment of the newest without that: their devices failed, or a crash came first.
+    /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
+    /// crash.
     pub behind: ShardSet,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Refuses a checkpoint that was not the newest, once its maps were to be `applied`: a newer one is not whole, and segments are gone
-    /// that this one needs. With one copy nothing is deleted before a checkpoint is durable that does not need it.
+    /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
+    /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
+    /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
     pub(super) fn refuse_older(
         &self,
         found: &Found,
@@ -70,7 +73,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !found.is_torn || self.segments.is_replicated() {
             return applied;
         }
-        // Where a host is gone nobody knows any more what lay in it: what the checkpoint says of it counts.
+        // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
+        // targets.
         let with_guests = found.state.segments.iter().filter(|segment| segment.live > 0);
         let hosts = with_guests.flat_map(|segment| segment.hosts.iter().flatten().copied());
         let is_whole = || {
@@ -88,7 +92,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         )))
     }
 
-    /// Whether all segments of the log from `segment` on are there, as far as each names the next.
+    /// Returns true if the chain of log segments that starts at `segment` has no missing link.
     fn has_log_from(&self, mut segment: SegmentId) -> bool {
         let all = self.segments.list();
         let log = all.iter().filter(|(_, stat)| stat.id.kind == SegmentKind::Log);
@@ -102,13 +106,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         false
     }
 
-    /// How many segments in which something is live, or that are among `hosts`, are on no store, [`u16::MAX`] at most. Not counted
-    /// where there are several copies: what counts there is known otherwise.
+    /// Counts the segments without a chunk that have live data or are among `hosts`, capped at [`u16::MAX`].
+    /// Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
     fn lost(&self, hosts: impl FnOnce(&Core) -> BTreeSet<SegmentId>) -> u16 {
         if self.segments.is_replicated() { 0 } else { self.needed(&self.without_chunk(), hosts) }
     }
 
-    /// The same for the next checkpoint.
+    /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
+    /// lane.
     pub(super) fn lost_now(&self) -> u16 {
         if self.segments.is_replicated() {
             return 0;
@@ -140,7 +145,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// The last whole checkpoint of a segment, and the highest number of what was begun there.
+/// The last valid checkpoint in a segment, and the highest sequence number whose write was started there.
 #[derive(Default)]
 struct Last {
     state: Option<State>,
@@ -156,7 +161,7 @@ fn is_abandoned(state: &State, committed: Option<CheckpointMin>) -> bool {
 /// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane.
 ///
 /// # Errors
-/// [`LaneError::Damaged`] where there is none; what a store says that might have the newest.
+/// [`LaneError::Damaged`] if there is none, or the error of a store that might hold the newest one.
 pub(super) async fn newest<C: Chunks>(
     segments: &Segments<C>,
     committed: Option<CheckpointMin>,
@@ -172,9 +177,10 @@ pub(super) async fn newest<C: Chunks>(
         let list = List { segments, segment: stat.id.segment, chunk: &chunk };
         let last = match list.last(committed).await {
             Ok(last) => last,
-            // Another replica has it.
+            // Rely on the other replicas.
             Err(Trouble::Store(_)) if segments.is_replicated() => Last::default(),
-            // It might be the newest: what only an older one needs is gone.
+            // This segment might hold the newest checkpoint, and the segments that only older ones need are
+            // gone.
             Err(error) => return Err(error.into()),
         };
         let sequence = |last: &Last| last.state.as_ref().map(|state| state.sequence);
@@ -203,7 +209,7 @@ pub(super) async fn newest<C: Chunks>(
     Ok(Found { is_torn: begun > state.sequence, state, places: places.into_iter().collect(), behind })
 }
 
-/// The digests of the checkpoints that `state` needs, and its own, in order.
+/// Reads the metadata deltas that `state` depends on, followed by its own, oldest first.
 pub(super) async fn digests_of<C: Chunks>(
     segments: &Segments<C>,
     state: &State,
@@ -216,7 +222,7 @@ pub(super) async fn digests_of<C: Chunks>(
     Ok(all)
 }
 
-/// The checkpoint at `spot`, which another needs, from any replica that has it.
+/// Reads the record at `spot`, which another checkpoint depends on, from any replica that has it.
 async fn state_at<C: Chunks>(segments: &Segments<C>, spot: Spot) -> Result<State, LaneError> {
     let (segment, at) = spot;
     for Replica { chunk, .. } in segments.replicas(segment) {
@@ -232,16 +238,16 @@ fn part_lost((segment, at): Spot) -> LaneError {
     LaneError::Damaged(format!("a part of the checkpoint, in segment {} at byte {at}", segment.0))
 }
 
-/// What is at a place where a checkpoint may be.
+/// The contents of an offset at which a checkpoint may start.
 enum Seen {
-    /// A checkpoint, and where the next may begin.
+    /// A valid checkpoint, and the offset at which the next one may start.
     Whole(Box<State>, usize),
-    /// One with this number that is not whole, nor is its twin.
+    /// An invalid checkpoint with this sequence number, without a valid duplicate.
     Begun(u64),
     Nothing,
 }
 
-/// A segment's list of checkpoints, as one chunk has it.
+/// The list of checkpoints in one replica of a segment.
 struct List<'a, C: Chunks> {
     segments: &'a Segments<C>,
     segment: SegmentId,
@@ -270,11 +276,12 @@ impl<C: Chunks> List<'_, C> {
         }
     }
 
-    /// The checkpoint at byte `at`, or its twin where that cannot be read. `len`: what the one before took, in bytes.
+    /// Reads the checkpoint at byte `at`, falling back to its duplicate. `len` is the size of the preceding
+    /// checkpoint in bytes, which extends the search distance.
     async fn one_of_two(&self, at: usize, len: usize) -> Result<Seen, Trouble> {
         let mut first = self.checkpoint_at(at).await;
         if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(Trouble::Store(_))) {
-            // The device may have given something else, once. Where nothing is found an older one is taken.
+            // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
             first = self.checkpoint_at(at).await;
         }
         if let Ok(Some((state, len))) = first {
@@ -292,12 +299,12 @@ impl<C: Chunks> List<'_, C> {
         }
         match self.twin_of(at, len).await? {
             whole @ Seen::Whole(..) => Ok(whole),
-            // What is behind something that cannot be read does not tell what that was.
+            // Keep the read error: the data after an unreadable record does not show what that record was.
             seen => first.map(|_| seen),
         }
     }
 
-    /// The twin of what begins at byte `at` where that still tells its own length.
+    /// Reads the duplicate of the record at byte `at`, if that record's header still gives its length.
     async fn twin_behind(&self, at: usize) -> Option<Seen> {
         let align = self.segments.align_bytes() as usize;
         if at + align > self.segments.segment_bytes() as usize {
@@ -309,7 +316,8 @@ impl<C: Chunks> List<'_, C> {
         (state.has_twin && start == at + len).then(|| Seen::Whole(Box::new(state), start + len))
     }
 
-    /// Looks for the twin of what begins at byte `at`: a checkpoint that is as long as it is far from there.
+    /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
+    /// from `at`.
     async fn twin_of(&self, at: usize, len: usize) -> Result<Seen, Trouble> {
         let align = self.segments.align_bytes() as usize;
         let end = (at + SEARCHED_BYTES + 2 * len).min(self.segments.segment_bytes() as usize) / align * align;
@@ -317,7 +325,7 @@ impl<C: Chunks> List<'_, C> {
         let (mut from, mut seen) = (at, Seen::Nothing);
         while from < end {
             let len = (end - from).min(MAX_BYTES);
-            // A part that cannot be read is passed over.
+            // Skip unreadable sectors.
             let mut bytes = Vec::with_capacity(len);
             read_around(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes).await?;
             for (page, nth) in bytes.chunks_exact(align).zip(0..) {
@@ -326,7 +334,7 @@ impl<C: Chunks> List<'_, C> {
                 if start > at && start - at == own_len.next_multiple_of(align) {
                     match self.checkpoint_at(start).await {
                         Ok(Some((state, len))) => return Ok(Seen::Whole(Box::new(state), start + len)),
-                        // It is whole, and an older one must not be taken in its place.
+                        // The record is intact, so an older checkpoint must not be used in its place.
                         Err(Trouble::Newer) => return Err(Trouble::Newer),
                         _ => {}
                     }
@@ -338,7 +346,8 @@ impl<C: Chunks> List<'_, C> {
         Ok(seen)
     }
 
-    /// The checkpoint at byte `at`, and what it takes there in bytes; `None` where there is none.
+    /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no
+    /// valid one.
     async fn checkpoint_at(&self, at: usize) -> Result<Option<(State, usize)>, Trouble> {
         let (align, limit) = (self.segments.align_bytes() as usize, self.segments.segment_bytes() as usize);
         if at + align > limit {
@@ -359,13 +368,14 @@ impl<C: Chunks> List<'_, C> {
         Ok(State::decode(&bytes).map(|state| (state, len)))
     }
 
-    /// Whether a checkpoint belongs here: what follows the last one may be from an earlier life of the slot.
+    /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale
+    /// data from an earlier use of the slot.
     fn is_own(&self, bytes: &[u8]) -> bool {
         State::place(bytes) == Some((self.segments.lane(), self.segment))
     }
 }
 
-/// Bytes of a chunk.
+/// Reads `len` bytes of `chunk` starting at byte `at`.
 async fn read<K: Chunk>(chunk: &K, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
     let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
     let mut bytes = Vec::with_capacity(len);

@@ -1,10 +1,10 @@
-//! Keeps writers out while the volumes are restored.
+//! An asynchronous reader-writer lock that blocks a lane's writers during a restore.
 
 use std::cell::Cell;
 
 use crate::signal::Signal;
 
-/// Writers pass together; whoever closes the gate waits until none is inside and is then alone.
+/// Writers hold the gate in shared mode. Closing it waits for them to leave and then grants exclusive access.
 #[derive(Default)]
 pub struct Gate {
     inside: Cell<usize>,
@@ -12,14 +12,14 @@ pub struct Gate {
     changed: Signal,
 }
 
-/// A writer inside.
+/// The shared guard of a writer.
 pub struct Inside<'a>(&'a Gate);
 
-/// The only one inside.
+/// The exclusive guard.
 pub struct Alone<'a>(&'a Gate);
 
 impl Gate {
-    /// Goes in, as soon as the gate is open.
+    /// Acquires shared access, waiting until the gate is open.
     pub async fn enter(&self) -> Inside<'_> {
         if self.closed.get() {
             self.changed.wait_until(|| !self.closed.get()).await;
@@ -28,12 +28,12 @@ impl Gate {
         Inside(self)
     }
 
-    /// How many are inside.
+    /// Returns the number of shared guards.
     pub fn inside(&self) -> usize {
         self.inside.get()
     }
 
-    /// Closes the gate, and waits until nobody is inside.
+    /// Acquires exclusive access: closes the gate and waits until all shared guards are dropped.
     pub async fn close(&self) -> Alone<'_> {
         self.changed.wait_until(|| !self.closed.get()).await;
         self.closed.set(true);

@@ -1,4 +1,5 @@
-//! What operations of hosts hold of a lane. Once all have ended that is nothing, which tests see to.
+//! Leak detection for tests: the lane resources that host operations hold. None may remain once all have
+//! ended.
 
 use ashlar_env::Env;
 
@@ -7,7 +8,7 @@ use crate::chunks::Chunks;
 use super::Lane;
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// What operations hold now: names, and how much of each.
+    /// Returns the name and amount of each resource that operations currently hold.
     #[doc(hidden)]
     #[must_use]
     pub fn held(&self) -> Vec<(&'static str, u64)> {

@@ -1,4 +1,4 @@
-//! Space for other lanes that share the stores, and from them: see [`Chunks::ask_others`].
+//! Cross-lane GC requests between lanes that share stores: see [`Chunks::ask_others`].
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -14,11 +14,11 @@ use super::Inner;
 use super::background::Want;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Makes space when others ask for it, until the lane is closed or has failed.
+    /// Reclaims space at the request of other lanes, until this lane is closed or has failed.
     pub(super) async fn help_others(self: Rc<Self>) {
         let store = self.segments.store(0);
         let mut help = Help::None;
-        // Where the log ended when there was nothing to gain: as long as it ends there, nothing has become garbage.
+        // The log position at which GC last made no progress. There is no new garbage until the log advances.
         let mut barren: Option<Position> = None;
         while self.unless_ended(store.asked(self.id, help)).await {
             let position = self.log().position();
@@ -30,13 +30,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         store.asked(self.id, Help::Over).await;
     }
 
-    /// Has the background task make as much space as it can. Whether it gained any.
+    /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.
     pub(super) async fn gains_space(&self) -> bool {
         let before = self.gained_bytes.get();
         self.turn(Want::Space).await.is_ok() && self.gained_bytes.get() > before
     }
 
-    /// Waits for `event`, or until the lane is closed or has failed. Whether it is neither.
+    /// Waits for `event`. Returns false if the lane is closed or fails first.
     pub(super) async fn unless_ended(&self, event: impl Future<Output = ()>) -> bool {
         let mut event = pin!(event);
         let mut ended = pin!(self.worked.wait_until(|| self.check().is_err()));

@@ -1,5 +1,5 @@
-//! A checkpoint some time after writers have begun, even if they wrote little: then a restart replays little. Once they have
-//! stopped it is a whole one: what is reported of space is exact then.
+//! Timed checkpoints. A checkpoint follows some time after any write, however small, to keep log replay
+//! short. If the writers have gone idle it is a full checkpoint, which makes the reported space usage exact.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::ids::SegmentKind;
 use super::background::Want;
 use super::{Inner, Lane};
 
-/// How long after the first write that the last whole checkpoint has not seen, less [`QUIET`].
+/// Delay from the first write not covered by a full checkpoint to the start of the [`QUIET`] period.
 const AFTER: Duration = Duration::from_secs(9);
 
-/// Writers have stopped when they have written nothing for so long.
+/// Writers count as idle after this long without a write.
 const QUIET: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Lane<E, C> {
@@ -29,14 +29,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             log.any(|(_, segment)| segment.sealed == Some(0)) && !core.has_pending_deletions()
         };
         if is_due && self.0.config.free_part > 0 {
-            // If this fails, the lane reports the failure.
+            // The lane records a failure itself.
             let _ = self.0.turn(Want::Checkpoint).await;
         }
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Asks for checkpoints until the lane is closed or has failed. Sleeps without a timer while nothing is written.
+    /// Requests timed checkpoints until the lane is closed or has failed. Arms no timer while nothing is
+    /// written.
     pub(super) async fn keep_short(self: Rc<Self>) {
         loop {
             let is_behind = || self.shared.logged_bytes.get() > 0 || self.digested_bytes.get() > 0;
@@ -49,13 +50,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             if is_behind() {
                 let quiet = self.log().position() == position;
-                // What it says, others are told as well.
+                // The lane records a failure itself.
                 let _ = self.turn(if quiet { Want::Checkpoint } else { Want::Log }).await;
             }
         }
     }
 
-    /// Waits for a time, or until the lane has ended.
+    /// Sleeps for `time`, or until the lane is closed or has failed.
     async fn rest(&self, time: Duration) {
         self.unless_ended(self.env.sleep_until(self.env.now().plus(time))).await;
     }

@@ -1,4 +1,5 @@
-//! Who looks after reads that wait for a device, where another has what they want: see [`crate::segment::Segments`].
+//! The watchdog for reads that wait on an unresponsive device while another replica has the data: see
+//! [`crate::segment::Segments`].
 
 use std::rc::Rc;
 
@@ -10,7 +11,8 @@ use crate::segment::own_memory;
 use super::Inner;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Has reads go on elsewhere, until the lane is closed or has failed.
+    /// Fails slow reads over to other replicas and probes their devices, until the lane is closed or has
+    /// failed.
     pub(super) async fn watch_reads(self: Rc<Self>) {
         let mut silent = Vec::new();
         while self.unless_ended(async { silent = self.segments.silent().await }).await {
@@ -20,7 +22,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Reads a little of a device that has not answered: when that ends it is read like others again.
+    /// Probes an unresponsive device with a small read. Once that completes, the device is used for reads
+    /// again.
     async fn ask_again(self: Rc<Self>, chunk: C::Chunk) {
         let buf = own_memory(self.align_bytes).await;
         let _ = chunk.read(0, buf).await;

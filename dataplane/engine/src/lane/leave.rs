@@ -45,7 +45,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (volume, this, next, floor) in neighbours {
             self.gather(volume, &this, &next, floor, &mut released).await?;
         }
-        // Pages that the last checkpoint names go as well.
+        // This releases pages that the last full checkpoint references.
         self.forget_base();
         let mut core = self.core();
         let phase = core.snapshots.remove(&number).map(|snapshot| snapshot.phase);
@@ -64,8 +64,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Notes what `this` has, `next` has not, and was born after `floor`. Of a large volume that takes minutes, so checkpoints are made
-    /// in between: writers would wait for them.
+    /// Collects in `released` the entries born after `floor` that `this` references and `next` does not. This
+    /// takes minutes on a large volume, so it pauses for checkpoints, which writers would otherwise wait for.
     async fn gather(
         &self,
         volume: VolumeNumber,
@@ -83,7 +83,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while let Some(start) = from {
             let see = |seen: Seen<'_>| {
                 match seen {
-                    // What leads to the leaf that this begins with was seen on the way to those before it.
+                    // After a resume, the pages above the first leaf have already been collected.
                     Seen::Page { page, saved: true, first, .. } if first >= start => note(page),
                     Seen::Page { .. } => {}
                     Seen::Leaf { first, this, other } => {
@@ -96,7 +96,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 ControlFlow::Continue(())
             };
             from = match self.walk_from(start, volume, this, next, floor, see).await {
-                // What nobody can read any more counts as live, until compaction looks who holds it.
+                // Entries below an unreadable page stay counted as live until compaction checks their
+                // references.
                 Err(broken) if broken.error.is_of_data() => Some(broken.end),
                 walked => walked.map_err(|broken| broken.error)?,
             };
@@ -126,8 +127,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 }
 
 impl Core {
-    /// For each volume of snapshot `number`: the volume, its map in the snapshot, that in the next version (of those that were
-    /// there when it began to leave), and the number of the snapshot before.
+    /// Returns, for each volume of snapshot `number`: the volume, its map in the snapshot, its map in the
+    /// next version (among those that existed when reclamation began), and the number of the preceding
+    /// snapshot.
     pub(super) fn neighbours_of(
         &self,
         number: SnapshotNumber,

@@ -1,8 +1,11 @@
-//! What is logged while a whole checkpoint is made. Of a large volume that takes minutes, and a start should not have to replay all of
-//! it; so the last whole checkpoint is amended meanwhile, as between the two.
+//! Interim checkpoints: incremental checkpoints written while a full checkpoint is in progress.
 //!
-//! The digest is divided where the new one was cut. What was said before belongs to the last one alone; what is said after it
-//! belongs to both: to the last one while the new one is not durable, and then to that.
+//! A full checkpoint of a large volume takes minutes, and recovery should not have to replay everything
+//! logged in that time. Incremental checkpoints therefore continue on top of the previous full checkpoint.
+//!
+//! The metadata delta is split at the new checkpoint's barrier. Operations before the barrier apply to the
+//! previous base only. Operations after it apply to both: to the previous base until the new checkpoint is
+//! durable, and to the new one from then on.
 
 use ashlar_env::Env;
 
@@ -15,39 +18,41 @@ use super::state::Spot;
 use super::stream::Stream;
 use super::{Inner, LaneError};
 
-/// The digest since the cut of the whole checkpoint that is made, as far as others have it.
+/// Tracks the interim checkpoints written since the barrier of the running full checkpoint.
 #[derive(Default)]
 pub(super) struct Meanwhile {
-    /// Where the cut lies, and what was said before it and is in no checkpoint.
+    /// The log position of the barrier, and the delta before it that no checkpoint contains yet.
     cut: Position,
     before: Vec<u8>,
-    /// The checkpoints with what was said since, where that leads, and how many bytes it takes.
+    /// The checkpoints with deltas after the barrier, the log position that they lead to, and the total size
+    /// of those deltas in bytes.
     pub since: Vec<Spot>,
     pub position: Position,
     pub digest_bytes: usize,
 }
 
 impl Meanwhile {
-    /// A whole checkpoint is cut at `cut`; `before` is what the last one had not been amended by.
+    /// Starts tracking at the barrier `cut`. `before` is the delta up to it that has not been checkpointed.
     pub const fn after(cut: Position, before: Vec<u8>) -> Self {
         Self { cut, before, since: Vec::new(), position: cut, digest_bytes: 0 }
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// How much may be logged while a whole checkpoint is made, in bytes, where `logged` were before.
+    /// Returns how many bytes may be logged during a full checkpoint, given `logged` bytes awaiting it.
     pub(super) fn may_log_meanwhile(&self, logged: u64) -> u64 {
-        // Less than would stop writers: they go on while the last of it is written.
+        // Stay below the limit that stalls writers, so that they continue while the checkpoint finishes.
         let unsaved = self.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
         let digest_bytes =
             (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DIGEST_BYTES).max(DIGEST_BYTES);
-        // The one after this is due when digests take so much: not at once.
+        // Use only half of the delta budget, so that the next full checkpoint is not due immediately.
         let wanted = self.digest_bytes_max() / 2 / digest_bytes;
         let amendments = self.amendments_left(digest_bytes).min(wanted) as u64;
         unsaved.max(amendments * self.config.checkpoint_bytes)
     }
 
-    /// Amends the last whole checkpoint while the next one, whose pages go to `pages`, is made, if a start should not replay more.
+    /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
+    /// running full checkpoint writes its map pages to.
     pub(super) async fn save_meanwhile(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
         let pending = self.shared.digest.borrow().len().max(self.meanwhile.borrow().before.len());
         let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
@@ -64,7 +69,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.amend_by(cut, before, Some(pages)).await?;
         }
         let position = self.log().settled().await?;
-        // What follows sees the same moment, up to the first await.
+        // The state read below matches `position` until the next await.
         let logged = self.shared.logged_bytes.get();
         let digest = self.shared.digest.borrow_mut().take();
         let digest_bytes = digest.len();

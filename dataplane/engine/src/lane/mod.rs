@@ -1,9 +1,13 @@
 //! A lane: one reactor's share of a volume group, with its own log, maps, snapshots and checkpoints.
 //!
-//! Files: `core` is the state in memory and how the log changes it; `read`, `direct`, `write` and `disk` the data path; `checkpoint`,
-//! `amend`, `room`, `digest`, `find`, `open`, `replay` and `state` what makes it durable; `snapshots`, `leave` and `compact` what makes and frees space; `background`
-//! decides when; `together` changes several lanes at one moment; `check` verifies all of it at rest, `verify` beside its writers, and `scrub` what rests on the devices,
-//! little by little.
+//! * In-memory state, and how log operations change it: `core`, `table`.
+//! * Data path: `read`, `direct`, `write`, `disk`; write throttling: `throttle`.
+//! * Checkpoints: `checkpoint`, `incremental`, `interim`, `headroom`, `digest`, `state`.
+//! * Recovery: `open`, `find`, `replay`.
+//! * Snapshots and space reclamation: `snapshots`, `reclaim`, `compact`, scheduled by `background`.
+//! * Atomic changes across lanes: `together`.
+//! * Integrity: `check` verifies an idle lane, `verify` runs concurrently with writers, and `scrub`
+//!   incrementally verifies the data on the devices.
 
 mod activity;
 mod allocation;
@@ -92,10 +96,10 @@ pub use self::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::scrub::{ScrubDamage, ScrubProgress, ScrubReport};
 pub use self::verify::{Damage, DamagedPlace, Verified};
 
-/// What an operation counts for beside its data, in bytes, where it is counted what a start would replay.
+/// Replay cost charged per log operation in addition to its data, in bytes.
 const OPERATION_BYTES: u64 = 512;
 
-/// A lane. Cloning gives the same lane.
+/// A handle to a lane. Clones refer to the same lane.
 pub struct Lane<E: Env, C: Chunks>(Rc<Inner<E, C>>);
 
 impl<E: Env, C: Chunks> Clone for Lane<E, C> {
@@ -109,86 +113,91 @@ struct Inner<E: Env, C: Chunks> {
     id: LaneId,
     epoch: Epoch,
     config: LaneConfig,
-    /// Leaves of maps that may be in memory.
+    /// Maximum number of map leaves cached in memory.
     leaves_max: Cell<usize>,
     segments: Segments<C>,
-    /// The alignment of reads, in bytes.
+    /// Read alignment, in bytes.
     align_bytes: usize,
     shared: Rc<Shared>,
     log: OnceCell<Log<E, C, Rc<Shared>>>,
-    /// Who decides that a replica, or an old checkpoint, counts no more.
+    /// Commits the decisions that invalidate a replica or an older checkpoint.
     coordinator: OnceCell<Rc<dyn Coordinator>>,
     repair: repair::Repair,
-    /// Where checkpoints are written.
+    /// The checkpoint segments; `None` while a checkpoint record is being written.
     checkpoints: RefCell<Option<checkpoint::Place<C>>>,
-    /// Where pages of the map are written.
+    /// The stream that map pages are written to.
     pages: RefCell<Option<stream::Stream<C>>>,
-    /// Where compaction writes what it moves.
+    /// The streams that compaction writes relocated data to.
     moved: RefCell<compact::Streams<C>>,
-    /// Segments of batches that were found damaged and not sealed, and how many bytes of each were durable.
+    /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
+    /// bytes.
     left_open: RefCell<Vec<(SegmentId, u32)>>,
-    /// The last whole checkpoint, as long as it can be amended, without its segments; what a checkpoint that amends it takes in bytes
-    /// beside its digest; and how many bytes of digests do.
+    /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
+    /// the next checkpoint must be full. `base_bytes` is the size of an incremental checkpoint excluding its
+    /// metadata delta; `delta_bytes` is the total size of the deltas written on top of the base.
     base: RefCell<Option<state::State>>,
     base_bytes: Cell<usize>,
     digested_bytes: Cell<usize>,
-    /// What there may be to save of maps before a whole checkpoint is due, in bytes, by what was free when that was last asked.
+    /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
     unsaved_bytes_max: Cell<u64>,
-    /// The last checkpoint found no space.
+    /// True if the last full checkpoint failed for lack of space.
     has_no_room: Cell<bool>,
-    /// What is logged while a whole checkpoint is made.
+    /// The incremental checkpoints written while the current full checkpoint is in progress.
     meanwhile: RefCell<meanwhile::Meanwhile>,
-    /// Buffers of the lane's own, so that it never waits for those of its callers.
+    /// Private buffer pools, so that the lane never waits for buffers that its callers hold.
     buffers: buffers::Buffers,
     zstd: RefCell<zstd::Zstd>,
     /// Buffers for batches.
     batches: BufPool,
-    /// Wakes those who wait for the background task.
+    /// Wakes tasks that wait for progress of the background task.
     worked: Signal,
     /// Writes in flight.
     ranges: ranges::Ranges,
-    /// Changes whose futures were dropped.
+    /// Modifying operations whose futures were dropped before completion.
     orphans: RefCell<place::Orphans>,
     orphaned: Signal,
-    /// Keeps writers out during a restore.
+    /// Excludes writers during a restore.
     gate: gate::Gate,
-    /// Keeps writers at the pace of compaction.
+    /// Throttles writers to the progress of compaction and full checkpoints.
     pace: pace::Pace,
     background: Cell<background::Turns>,
-    /// Segments that the stores have promised, for thick volumes.
+    /// Segments reserved on the stores for thick volumes.
     promised: Cell<u32>,
-    /// Bytes of these that are about to be written.
+    /// Bytes of the space reservation claimed by writes in flight.
     held_bytes: Cell<u64>,
-    /// A snapshot is being cut, which will hold what thick volumes alone hold now.
+    /// True while a snapshot is being taken. It will share the blocks that thick volumes now own exclusively.
     is_cutting: Cell<bool>,
-    /// The stores are being asked for a promise: one at a time.
+    /// True while a space reservation request to the stores is in flight. Only one runs at a time.
     asking: Cell<bool>,
     asked: Signal,
-    /// Bytes of segments that were deleted, less what was written to streams: a round may gain less than a segment.
+    /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
+    /// because a compaction round may reclaim less than a segment.
     gained_bytes: Cell<i64>,
-    /// The number of the next segment after compaction gained nothing: it is not tried again before another was written.
+    /// The next segment number at the time compaction last made no progress. Compaction is not retried until
+    /// another segment has been created.
     fruitless: Cell<u32>,
     closed: Cell<bool>,
-    /// The next checkpoint begins new segments.
+    /// True if the next full checkpoint must start new segments.
     renew: Cell<bool>,
-    /// The last checkpoint is durable and knows all that compaction has moved.
+    /// True if the last checkpoint is durable and records every relocation by compaction.
     is_settled: Cell<bool>,
-    /// Maps name blocks by addresses that the last checkpoint does not know them by.
+    /// True if maps contain rewritten block addresses that no checkpoint has persisted yet.
     is_readdressing: Cell<bool>,
-    /// Up to where blocks have been readdressed.
+    /// Where the next readdressing pass resumes.
     readdressed: Cell<readdress::Cursor>,
-    /// What compaction may choose next, on a large store.
+    /// Cached victim candidates for the next compaction rounds, on a large store.
     candidates: RefCell<Vec<SegmentId>>,
-    /// Segments without a chunk, once a checkpoint has looked for them: none of ours goes by itself.
+    /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
+    /// chunks do not disappear on their own.
     lost: RefCell<Option<Vec<SegmentId>>>,
-    /// Segments in which compaction met damage: they are left alone until the lane is opened anew.
+    /// Segments in which corruption was found. Compaction skips them until the lane is reopened.
     immovable: RefCell<std::collections::BTreeSet<SegmentId>>,
-    /// How far scrubbing has come.
+    /// Scrub progress.
     scrub: RefCell<scrub::Scrub>,
-    /// Whether the background task has not ended.
+    /// True until the background task exits.
     running: Cell<bool>,
     activity: activity::Counts,
-    /// Memory of reads and writes in flight.
+    /// Reusable allocations for reads and writes in flight.
     directs: Rc<reuse::Rooms>,
     reads: Rc<reuse::Rooms>,
     writes: Rc<reuse::Rooms>,
@@ -197,14 +206,14 @@ struct Inner<E: Env, C: Chunks> {
     runs: Rc<reuse::Lists<read::Run>>,
 }
 
-/// What the log tells: the state that it changes, and how long the log has become.
+/// The state that the lane shares with its log, which applies completed operations to it.
 pub(crate) struct Shared {
     core: RefCell<Core>,
-    /// What the log says, for the next checkpoint that amends another.
+    /// The metadata delta for the next incremental checkpoint.
     digest: RefCell<digest::Digest>,
-    /// Bytes of data logged since the last checkpoint's cut.
+    /// Bytes logged since the last checkpoint barrier.
     logged_bytes: Cell<u64>,
-    /// What cannot be mended: the lane takes no more writes.
+    /// The first unrecoverable error. Once it is set, the lane rejects writes.
     failed: RefCell<Option<LaneError>>,
     grown: Signal,
     /// Wakes the background task.
@@ -212,8 +221,8 @@ pub(crate) struct Shared {
 }
 
 impl Sink for Rc<Shared> {
-    /// Looks at the block's entry. One change after the other would wait for memory; looks do so together, as the processor
-    /// begins the next before the last has ended.
+    /// Prefetches the map entry of the operation's first block. Applying operations one by one would stall on
+    /// each cache miss; back-to-back lookups let the CPU overlap the misses.
     fn is_next(&self, op: &Op) {
         if let Op::Data { volume, first, .. } = op
             && let Some(volume) = self.core.borrow().volumes.get(volume)
@@ -226,7 +235,7 @@ impl Sink for Rc<Shared> {
         self.digest.borrow_mut().add(Event::Applied(*op));
         let applied = self.apply(op);
         if applied.is_err() {
-            // Inner pages of volumes are in memory before the volume is open.
+            // Not expected: a volume's inner map pages are loaded before the volume is opened.
             self.failed
                 .borrow_mut()
                 .get_or_insert(LaneError::Damaged("an inner page is not in memory".into()));
@@ -242,7 +251,7 @@ impl Sink for Rc<Shared> {
             core.table.add(segment, crate::ids::SegmentKind::Log, birth);
         }
         drop(core);
-        // A slot less is free.
+        // The new segment took a free slot, so compaction may be due.
         self.work.notify();
     }
 
@@ -298,19 +307,19 @@ impl Shared {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     fn log(&self) -> &Log<E, C, Rc<Shared>> {
-        self.log.get().expect("a lane has its log once it is open")
+        self.log.get().expect("an open lane has a log")
     }
 
     fn core(&self) -> std::cell::RefMut<'_, Core> {
         self.shared.core.borrow_mut()
     }
 
-    /// Counts bytes of stores that were given back, or taken.
+    /// Adds `bytes` to the net space reclaimed. A negative value records space consumed.
     fn note_gain(&self, bytes: i64) {
         self.gained_bytes.set(self.gained_bytes.get() + bytes);
     }
 
-    /// Nothing is written any more once a failure could not be mended.
+    /// Returns an error if the lane has failed or is closed; nothing may be written then.
     fn check(&self) -> Result<(), LaneError> {
         match &*self.shared.failed.borrow() {
             Some(error) => Err(error.clone()),

@@ -43,7 +43,7 @@ use super::table::{Place as DataPlace, Segment};
 use super::thick::Thick;
 use super::{Inner, Lane, LaneConfig, LaneError, replay};
 
-/// Segments whose batches are read at once.
+/// Relocation targets whose indexes are read concurrently.
 const TOGETHER: usize = 16;
 
 /// Segment numbers set aside for each epoch since the last checkpoint, when a lane opens while devices are
@@ -53,14 +53,14 @@ const SEGMENTS_PER_EPOCH: u32 = 4096;
 /// Bounds the segment numbers that one recovery skips after a long series of failed ones.
 const SKIPPED_EPOCHS_MAX: u64 = 1024;
 
-/// What a recovery found.
+/// Statistics of a lane's recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
-    /// The checkpoint's sequence number.
+    /// The sequence number of the checkpoint that was loaded.
     pub checkpoint: u64,
-    /// Operations that were replayed.
+    /// The number of log operations replayed.
     pub replayed: u64,
-    /// Chunks that nothing refers to, deleted.
+    /// The number of unreferenced chunks deleted.
     pub orphans: u64,
 }
 
@@ -84,7 +84,8 @@ impl From<RecoverError> for LaneError {
         match error {
             RecoverError::Full => Self::Full,
             RecoverError::Store(failed) => failed.into(),
-            // A device gave a record once and then no more: the next try does without it.
+            // A record that was readable before could not be read again. The next attempt does without that
+            // device.
             error @ RecoverError::Interrupted { .. } => {
                 Self::Store(StoreError::Disk(DiskError::Medium(error.to_string())))
             }
@@ -94,18 +95,18 @@ impl From<RecoverError> for LaneError {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Makes a lane without volumes, with a replica on each of `stores`.
+    /// Creates an empty lane with a replica on each of `stores`.
     ///
     /// # Errors
-    /// What the stores say. What was begun is deleted by [`Self::discard`].
+    /// Any error from the stores. Call [`Self::discard`] to delete the partially created lane.
     pub async fn create(env: E, stores: Vec<C>, id: LaneId, config: LaneConfig) -> Result<Self, LaneError> {
         Self::create_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
     }
 
-    /// The same with a coordinator of the caller's, which several replicas need.
+    /// Creates an empty lane on `stores` with the given coordinator, which a replicated lane requires.
     ///
     /// # Errors
-    /// As [`Self::create`].
+    /// As for [`Self::create`].
     pub async fn create_with(
         env: E,
         stores: Vec<C>,
@@ -120,19 +121,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), Core::new(config.shape));
         *inner.checkpoints.borrow_mut() = Some(Place::after(0, Vec::new()));
-        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "set once");
+        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&inner.shared)).await?;
-        assert!(inner.log.set(log).is_ok(), "set once");
+        assert!(inner.log.set(log).is_ok(), "the log is set once");
         inner.checkpoint().await?;
         Ok(Self::start(inner))
     }
 
-    /// Opens a lane that is on `stores`.
+    /// Opens and recovers the lane on `stores`.
     ///
     /// # Errors
-    /// [`LaneError::Damaged`] where it has no whole checkpoint, or where the log or a page cannot be read; what the
-    /// stores say. Nothing that a checkpoint or the log holds is changed then.
+    /// [`LaneError::Damaged`] if there is no valid checkpoint, or if the log or a map page is unreadable;
+    /// otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
     pub async fn open(
         env: E,
         stores: Vec<C>,
@@ -202,9 +203,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let core = core_of(state, shape);
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), core);
         let digests = digests_of(&segments, state).await?;
-        // All that a start reads there has been read: from now on they do not count.
+        // Recovery has finished reading this segment, so its lagging replicas can be dropped.
         segments.leave(state.segment, found.behind);
-        // Never one that somebody has used who was here before, and whose checkpoint is on a device that is away.
+        // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
+        // device.
         let sequence = state.sequence.max(epoch.0 << 32);
         *inner.checkpoints.borrow_mut() = Some(Place::after(sequence, found.places.clone()));
         if inventory == Inventory::Partial {
@@ -216,12 +218,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.take_over(state, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing device.
-        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "set once");
+        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
         if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
             return Err(LaneError::Absent("the control state cannot be written".into()));
         }
         if segments.is_replicated() {
-            // Which replicas are read from now on depends on it.
+            // Must come first: it determines which replicas are read from now on.
             inner.seal_open(state, inventory).await?;
         }
         let applied = inner.apply(digests).await;
@@ -231,7 +233,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !segments.is_replicated() {
             inner.seal_open(state, inventory).await?;
         }
-        // It is bounded by the digests' length, and no reason to keep writers waiting.
+        // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         inner.shared.logged_bytes.set(0);
 
         let unfinished = inner.delete_unfinished().await?;
@@ -241,7 +243,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let recovered = recover(&env, &segments, &*coordinator, epoch, from, &config.log, each).await?;
         let mut recovery = Recovery { checkpoint: state.sequence, ..Recovery::default() };
         for event in events {
-            // That a segment begins or ends is told even where nothing is in it.
+            // Open and seal events are reported even for empty segments, so they do not count as operations.
             recovery.replayed += u64::from(!matches!(event, Told::Opened(_) | Told::Sealed(..)));
             inner.replay(event).await?;
         }
@@ -250,7 +252,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         recovery.orphans = unfinished + inner.delete_orphans(recovered.position.segment).await?;
         let shared = Rc::clone(&inner.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
-        assert!(inner.log.set(log).is_ok(), "set once");
+        assert!(inner.log.set(log).is_ok(), "the log is set once");
         Ok((Self::start(inner), recovery))
     }
 
@@ -270,7 +272,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Deletes all chunks of a lane that is not open.
     ///
     /// # Errors
-    /// What the stores say; what is left is found by the next call.
+    /// Any error from the stores. Calling it again deletes the remaining chunks.
     pub async fn discard(stores: Vec<C>, id: LaneId) -> Result<(), LaneError> {
         for store in &stores {
             for stat in store.list(Some(id.group)).into_iter().filter(|stat| stat.id.lane == id) {
@@ -280,15 +282,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
-    /// Ends all segments that are being written and goes on in new ones, so that a device can be taken out.
+    /// Closes all open segments and continues in new ones, so that a device can be removed.
     ///
     /// # Errors
-    /// What the log or a checkpoint says.
+    /// Any error from the log or from a checkpoint.
     pub async fn roll(&self) -> Result<(), LaneError> {
         self.0.roll().await
     }
 
-    /// Ends the lane's tasks, for a group that is to be deleted.
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted.
     pub async fn abandon(&self) {
         self.0.closed.set(true);
         self.0.shared.work.notify();
@@ -297,16 +299,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.orphaned.notify();
         self.0.repair.wanted.notify();
         self.0.worked.wait_until(|| !self.0.running.get()).await;
-        // Whoever waits to write learns that it is closed.
+        // Let blocked writers see that the lane is closed.
         self.0.gate.reopen();
-        // Giving back what was promised is never refused.
+        // Releasing a space reservation is never refused.
         let _ = self.0.segments.store(0).promise(self.0.id, Promise::default(), false).await;
     }
 
-    /// Makes a last checkpoint, so that the next start replays nothing, and ends the lane's tasks.
+    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
     ///
     /// # Errors
-    /// What the checkpoint says; nothing acknowledged is lost.
+    /// The checkpoint's error. No acknowledged write is lost.
     pub async fn close(&self) -> Result<(), LaneError> {
         let saved = self.0.turn(Want::Checkpoint).await;
         self.abandon().await;
@@ -314,18 +316,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 }
 
-/// Deletes a chunk of a lane that is not open, whoever wrote it last.
+/// Deletes a chunk of a lane that is not open, regardless of the epoch that last wrote it.
 pub(crate) async fn delete_chunk<C: Chunks>(store: &C, stat: &ChunkStat) -> Result<(), StoreError> {
     let epoch = Epoch(stat.epoch.0.max(1));
     let mut deleted = store.delete(stat.id, epoch).await;
     if let Err(StoreError::Fenced { fence }) = deleted {
         deleted = store.delete(stat.id, Epoch(fence)).await;
     }
-    // What the lane made ahead may go at the same time by itself.
+    // The lane's preallocated segment may be deleting itself concurrently.
     if deleted == Err(StoreError::NotFound) { Ok(()) } else { deleted }
 }
 
-/// The segments of a lane. With several stores one that does not answer is not waited for longer than the log would.
+/// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
 fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &LaneConfig) -> Segments<C> {
     let segments = Segments::new(id, stores);
     let (env, time) = (env.clone(), config.log.answer_max);
@@ -333,10 +335,11 @@ fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &
     segments
 }
 
-/// The state in memory as a checkpoint knew it.
+/// Builds the in-memory state from a checkpoint.
 fn core_of(state: &State, shape: Shape) -> Core {
     let mut core = Core::new(shape);
-    // The last one that was cut has not always had the highest number: see `Core::is_late`. What is written from now on is in none.
+    // The last snapshot taken may not have the highest number (see `Core::is_late`). New writes must be born
+    // after all of them.
     core.birth = state.snapshots.iter().fold(state.birth, |birth, snapshot| birth.max(snapshot.number + 1));
     core.next_snapshot = core.birth;
     core.next_volume = state.next_volume;
@@ -369,12 +372,12 @@ fn core_of(state: &State, shape: Shape) -> Core {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// See [`Lane::roll`].
     pub(super) async fn roll(&self) -> Result<(), LaneError> {
-        // The one made ahead lies on the old device, too.
+        // Roll twice: the preallocated next segment is on the old device too.
         self.log().roll().await?;
         self.log().roll().await?;
         self.renew.set(true);
         self.turn(Want::Checkpoint).await?;
-        // The segment of the checkpoint before is deleted with the next one.
+        // The second checkpoint deletes the previous checkpoint segment.
         self.turn(Want::Checkpoint).await
     }
 
@@ -387,31 +390,32 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 None => {
                     let shards = self.complete(id, kind, sealed);
                     if self.segments.open(id, kind, shards) == 0 {
-                        // What was live in it cannot be read; the rest of the group can.
+                        // The segment's live data is unreadable, but the rest of the group stays available.
                         self.segments.leave(id, ShardSet::first(crate::segment::SHARDS_MAX));
                     }
                     DataPlace::Here
                 }
                 Some(hosts) => {
                     all_hosts.extend(hosts.iter().copied());
-                    // How much of it each took is read from them.
+                    // Placeholder sizes; the real ones are read from the targets below.
                     let parts = hosts.into_iter().map(|host| (host, 1)).collect();
                     DataPlace::Hosted { parts, runs: Rc::default() }
                 }
             };
-            // Of the last birth is what was written after the last cut: see `core_of`.
+            // A segment with the checkpoint's birth was written after the last snapshot: see `core_of`.
             let birth = if birth == state.birth { self.core().birth } else { birth };
             let segment = Segment { kind, sealed, birth, live: Counter::of(live), saved: live, place };
             self.core().table.restore(id, segment);
         }
         self.check_reachable(state, inventory)?;
         let mut moves = BTreeMap::<_, Vec<_>>::new();
-        // Behind what was durable at the checkpoint lies what a later compaction had only begun to move.
+        // Anything beyond the durable length at the checkpoint belongs to an unfinished later compaction.
         let durable =
             |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let all_hosts: Vec<_> = all_hosts.into_iter().collect();
         for hosts in all_hosts.chunks(TOGETHER) {
-            // A block takes five times as much before they are packed, and a large lane has hundreds of millions.
+            // Pack the runs in small groups: unpacked they take 5x the memory per block, and a large lane has
+            // hundreds of millions of blocks.
             for moved in join(hosts.iter().map(|host| self.moves_to(*host, durable(*host), inventory))).await
             {
                 moved?.into_iter().for_each(|(guest, runs)| moves.entry(guest).or_default().push(runs));
@@ -444,7 +448,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Seals the segments of batches that were being written.
+    /// Seals the batch segments that were open at the checkpoint.
     async fn seal_open(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
         let durable =
             |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
@@ -460,7 +464,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// The stores whose replicas of a segment are to be used: of a segment that is complete, those that were sealed so.
+    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
+    /// all replicas if there are none.
     fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ShardSet {
         let all = self.segments.all();
         let Some(len) = sealed.filter(|_| self.segments.is_replicated()) else { return all };
@@ -510,7 +515,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(arrivals::by_guest(moved))
     }
 
-    /// What `host`, which has `end` bytes, says at its end of what moved there, if a replica does.
+    /// Reads the relocation index at the end of `host`, which is `end` bytes long. Returns `None` if no
+    /// replica has a valid one.
     async fn arrivals(&self, host: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.arrivals_bytes_max().min(end as usize);
         for nth in 0..self.segments.shards(host).len() {
@@ -523,13 +529,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         None
     }
 
-    /// The bytes that a segment of moved blocks keeps for where they came from.
+    /// Returns the bytes that a relocation target reserves for its relocation index.
     pub(super) fn arrivals_bytes_max(&self) -> usize {
         let align = self.segments.align_bytes() as usize;
         arrivals::bytes_max(self.segments.segment_bytes(), align).min(self.config.batch_bytes)
     }
 
-    /// Goes through the batches of a segment that end before byte `limit`; gives where they end.
+    /// Calls `each` with the items of every batch of `segment` that ends within `limit` bytes. Returns the
+    /// byte offset at which those batches end.
     async fn each_batch(
         &self,
         segment: SegmentId,
@@ -541,7 +548,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut at = 0;
         while at + align <= limit {
             let mut found = Ok(None);
-            // Where there is one copy it is read twice: the device may have given something else, once, and what lies behind would be lost.
+            // Read a single replica twice: one transient bad read would otherwise lose all following batches.
             for nth in 0..self.segments.shards(segment).len().max(2) {
                 match self.batch_at(segment, nth, at, limit).await {
                     // Keep an earlier read error: that replica may have the batch.
@@ -559,7 +566,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(at as u32)
     }
 
-    /// The header and the items of the batch at byte `at` of a replica; `None` where there is none.
+    /// Reads the header and items of the batch at byte `at` of replica `nth`; `None` if there is no valid
+    /// batch.
     async fn batch_at(
         &self,
         segment: SegmentId,
@@ -575,7 +583,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             own && at + header.bytes() <= limit
         });
         let Some(header) = header else { return Ok(None) };
-        let head: [u8; HEADER_BYTES] = first[..HEADER_BYTES].try_into().expect("a page is longer");
+        let head: [u8; HEADER_BYTES] =
+            first[..HEADER_BYTES].try_into().expect("an aligned read covers the header");
         drop(first);
         let start = at + header.items_at();
         let (from, to) = self.cover(start, start + header.items as usize * ITEM_BYTES);
@@ -585,7 +594,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(items.map(|items| (header, items)))
     }
 
-    /// How long a segment can be: what a replica was sealed at, if one was.
+    /// Returns an upper bound on a segment's length in bytes: the sealed length of a replica, if any is
+    /// sealed.
     fn length_max(&self, segment: SegmentId) -> u32 {
         let kind = self.core().table.get(segment).map(|segment| segment.kind);
         let shards = self.segments.shards(segment);
@@ -593,14 +603,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         sealed.unwrap_or_else(|| self.segments.segment_bytes())
     }
 
-    /// At what length a replica was sealed, in bytes, if it was.
+    /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
     fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> Option<u32> {
         let stat = self.segments.store(shard).stat(self.segments.find(segment, kind, shard));
         stat?.sealed.map(|seal| seal.length)
     }
 
-    /// Seals a segment of batches of which at least `least` bytes are durable, and no more than `durable` count: its writer is
-    /// gone. Where it is damaged before that, what lies behind is read by its addresses, and compaction keeps off.
+    /// Seals a batch segment whose writer is gone. At least `least` bytes are durable, and at most `durable`
+    /// bytes count. If the segment is corrupt before `least`, the data after the corruption stays readable by
+    /// address and compaction skips the segment.
     async fn seal_batches(
         &self,
         segment: SegmentId,
@@ -627,7 +638,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             self.immovable.borrow_mut().insert(segment);
             if self.segments.is_replicated() {
-                // A device that is away may have it whole.
+                // A missing device may have an intact replica.
                 self.left_open.borrow_mut().push((segment, least));
                 return Ok(());
             }
@@ -636,11 +647,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (shards, mut failed, mut last) = (self.segments.shards(segment), ShardSet::EMPTY, Ok(()));
         for shard in shards.iter() {
             let store = self.segments.store(shard);
-            // Its own fence comes first: an older writer must not go on after the seal.
+            // Fence first, so that an older writer cannot append after the seal.
             store.fence(self.id.group, self.epoch).await?;
             let Some(chunk) = store.open(self.segments.find(segment, kind, shard)) else { continue };
             match chunk.seal(self.epoch, Seal { length, next: None }).await {
-                // A device that takes no writes: the others do without it, as long as there is one.
+                // This device rejects writes. Drop its replica, provided that another one remains.
                 Err(error) if self.segments.is_replicated() && error.is_of_device() => {
                     failed = failed.with(ShardSet::of(shard));
                     last = Err(error);
@@ -658,8 +669,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Of a segment of batches that was being written uses the replicas that go furthest, up to `limit`, if these go to `least`:
-    /// one that was left behind ends earlier. How far they go, in bytes.
+    /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
+    /// `least` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
     async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, least: u32, limit: u32) -> u32 {
         let mut ends = Vec::new();
         for shard in self.segments.shards(segment).iter() {
@@ -718,20 +729,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Deletes what a compaction or a checkpoint had begun and no checkpoint knows, and what the last checkpoint has elsewhere: on a
-    /// full store the log has no room before. How many chunks.
+    /// Deletes the chunks of unfinished compactions and checkpoints, and of segments that the last checkpoint
+    /// records as relocated. Runs before log recovery, which needs the space on a full store. Returns the
+    /// number of chunks deleted.
     async fn delete_unfinished(&self) -> Result<u64, LaneError> {
         let unfinished: Vec<_> = {
             let core = self.core();
             let is_unknown = |id: ChunkId| match core.table.get(id.segment) {
                 None => matches!(id.kind, SegmentKind::Map | SegmentKind::Moved),
-                // With several copies an older checkpoint may still be taken for the newest.
+                // With several replicas, a later recovery could still choose an older checkpoint.
                 Some(_) => !self.segments.is_replicated() && !core.table.is_here(id.segment),
             };
             self.segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
         };
         if !unfinished.is_empty() {
-            // Whoever wrote them must not go on.
+            // Fence the previous writer before its chunks are deleted.
             for store in self.segments.stores() {
                 match store.fence(self.id.group, self.epoch).await {
                     Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
@@ -746,7 +758,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn delete_all(&self, chunks: &[(u8, ChunkStat)]) -> Result<(), LaneError> {
         for (shard, stat) in chunks {
             match self.segments.store(*shard).delete(stat.id, self.epoch).await {
-                // It is found again when the device works.
+                // The chunk is found again once the device works.
                 Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
                 deleted => deleted?,
             }
@@ -754,7 +766,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Deletes chunks that nothing knows of. How many.
+    /// Deletes unreferenced chunks and stale replicas. Returns the number of chunks deleted.
     async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let orphans: Vec<_> = {
             let core = self.core();

@@ -1,37 +1,38 @@
-//! Writers keep pace with compaction while slots are short: what they may log grows as victims are moved, so they slow down
-//! a little at a time instead of stopping when the last slot is taken. So they do with whole checkpoints, which may take seconds for a
-//! large map: a start must not have to replay more than so much.
+//! The write throttle. When free slots are scarce, the writers' budget grows with the progress of compaction,
+//! so that they slow down gradually instead of stalling when the last slot is taken. Full checkpoints, which
+//! can take seconds for a large map, throttle writers in the same way to bound the log that recovery must
+//! replay.
 //!
-//! What a round of compaction gains can be had only at its end, so writers live on the slots that are free when it begins: they
-//! may log as much of these as the round is done. Where that is more than rounds gain, fewer slots are free the next time; so the
-//! two meet.
+//! A compaction round frees space only at its end, so the budget is the space that is free when the round
+//! begins, released in proportion to its progress. If writers consume more than a round reclaims, the next
+//! round starts with a smaller budget, so the two rates converge.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// What may be logged at once, in bytes, at the beginning of a round and each time that it has come further: writers that are rare do not
-/// notice it.
+/// Burst allowance at the start of a round, and the minimum increment of the budget, in bytes. Occasional
+/// writers never notice the throttle.
 const BURST_BYTES: u64 = 256 << 10;
 
-/// The pace of a lane's writers.
+/// The write throttle of a lane.
 #[derive(Default)]
 pub struct Pace {
-    /// What writers have logged or are about to, in bytes.
+    /// Total bytes that writers have logged or have asked to log.
     logged: Cell<u64>,
-    /// Up to where they may go on; no bound outside of rounds.
+    /// The value of `logged` up to which writers may proceed; `None` outside a round.
     bound: Cell<Option<u64>>,
-    /// What was logged when the round began, and what may be until its end.
+    /// The value of `logged` at the start of the round, and the round's budget in bytes.
     begun: Cell<(u64, u64)>,
-    /// How many steps of it are done, and how many there are.
+    /// Completed and total steps of the round.
     steps: Cell<(u64, u64)>,
-    /// Who waits, by what had been logged before.
+    /// Waiting writers, keyed by the value of `logged` at their arrival.
     waiting: RefCell<BTreeMap<u64, Waker>>,
 }
 
 impl Pace {
-    /// Waits until `bytes` more may be logged; who came first goes first.
+    /// Waits until `bytes` more may be logged. Writers are admitted in FIFO order.
     pub async fn keep(&self, bytes: u64) {
         let at = self.logged.get();
         self.logged.set(at + bytes);
@@ -45,7 +46,7 @@ impl Pace {
         .await;
     }
 
-    /// A round of so many steps begins, with `free` bytes of free slots.
+    /// Starts a round of `steps` steps with a budget of `free` bytes.
     pub fn begin(&self, free: u64, steps: usize) {
         let from = self.logged.get();
         self.begun.set((from, free));
@@ -54,8 +55,8 @@ impl Pace {
         self.wake();
     }
 
-    /// A checkpoint of so many steps begins, until the end of which `bytes` may be logged: no more than a round allows that it is part
-    /// of. Whether it is none.
+    /// Limits writers to `bytes` during a checkpoint of `steps` steps, capped by the remaining budget of the
+    /// enclosing compaction round. Returns true if no round was active.
     pub fn begin_checkpoint(&self, bytes: u64, steps: usize) -> bool {
         let is_alone = self.bound.get().is_none();
         let (from, free) = self.begun.get();
@@ -64,43 +65,43 @@ impl Pace {
         is_alone
     }
 
-    /// So many steps are done.
+    /// Sets the number of completed steps to `done`.
     pub fn reach(&self, done: usize) {
         self.steps.set((done as u64, self.steps.get().1));
         self.within_step(0, 1);
     }
 
-    /// A step is done.
+    /// Completes one step.
     pub fn step(&self) {
         self.reach(self.steps.get().0 as usize + 1);
     }
 
-    /// Of the next step `part` of `of` are done.
+    /// Reports that the fraction `part / of` of the current step is complete.
     pub fn within_step(&self, part: usize, of: usize) {
         let Some(before) = self.bound.get() else { return };
         let ((from, free), (done, all)) = (self.begun.get(), self.steps.get());
         let (done, all) = (done * of as u64 + part as u64, all * of as u64);
         let more = u128::from(free) * u128::from(done.min(all)) / u128::from(all.max(1));
         let bound = from.saturating_add(BURST_BYTES).saturating_add(more as u64);
-        // Writers that are let go one by one get a record each, and those are short.
+        // Release writers in bursts: released one by one, each would get a short log record of its own.
         if done >= all || bound >= before.saturating_add(BURST_BYTES) {
             self.bound.set(Some(bound));
             self.wake();
         }
     }
 
-    /// No round runs.
+    /// Ends the round and releases all writers.
     pub fn end(&self) {
         self.bound.set(None);
         self.wake();
     }
 
-    /// Wakes those who may go on, and nobody else: there are as many as hosts have writes in flight.
+    /// Wakes only the writers that may proceed, because there is one waiter for every host write in flight.
     fn wake(&self) {
         let mut waiting = self.waiting.borrow_mut();
         let stay = self.bound.get().map_or_else(BTreeMap::new, |bound| waiting.split_off(&bound));
         let woken = std::mem::replace(&mut *waiting, stay);
-        // A waker may run code that waits again.
+        // Release the borrow first: a waker may run code that waits again.
         drop(waiting);
         woken.into_values().for_each(Waker::wake);
     }
@@ -118,7 +119,7 @@ mod tests {
     fn writers_go_as_far_as_the_round_is_done() {
         let pace = Pace::default();
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pin!(pace.keep(1 << 40)).as_mut().poll(&mut cx).is_ready(), "without a round nobody waits");
+        assert!(pin!(pace.keep(1 << 40)).as_mut().poll(&mut cx).is_ready(), "no throttling outside a round");
         pace.begin(1 << 20, 4);
         assert!(pin!(pace.keep(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
         let mut first = pin!(pace.keep(256 << 10));
@@ -126,9 +127,9 @@ mod tests {
         assert!(first.as_mut().poll(&mut cx).is_pending());
         assert!(second.as_mut().poll(&mut cx).is_pending());
         pace.within_step(1, 2);
-        assert!(first.as_mut().poll(&mut cx).is_pending(), "not for so little");
+        assert!(first.as_mut().poll(&mut cx).is_pending(), "progress is less than one burst");
         pace.step();
-        assert!(second.as_mut().poll(&mut cx).is_pending(), "who came first goes first");
+        assert!(second.as_mut().poll(&mut cx).is_pending(), "writers are admitted in FIFO order");
         assert!(first.as_mut().poll(&mut cx).is_ready());
         pace.reach(9);
         assert!(second.as_mut().poll(&mut cx).is_ready());
@@ -155,7 +156,7 @@ mod tests {
     fn a_checkpoint_is_kept_pace_with_within_what_its_round_allows() {
         let pace = Pace::default();
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pace.begin_checkpoint(4 << 20, 2), "it is part of no round");
+        assert!(pace.begin_checkpoint(4 << 20, 2), "no round is active");
         assert!(pin!(pace.keep(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
         let mut waits = pin!(pace.keep(2 << 20));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
@@ -164,7 +165,7 @@ mod tests {
         let mut waits = pin!(pace.keep(1));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
         pace.step();
-        assert!(waits.as_mut().poll(&mut cx).is_pending(), "half of it is used up");
+        assert!(waits.as_mut().poll(&mut cx).is_pending(), "half of the budget is used up");
         pace.end();
         pace.begin(1 << 20, 4);
         assert!(!pace.begin_checkpoint(1 << 30, 1));

@@ -1,8 +1,9 @@
-//! Blocks as they are stored: as they are, or compressed.
+//! The stored form of blocks: uncompressed or compressed.
 //!
-//! A compressed block is a length (2 bytes, little endian), as many bytes, and zeros up to whole granules. The length's highest bit
-//! tells what the bytes are: LZ4's block format, or with the bit a frame of zstd. So each block is read as it was written, whatever
-//! its group has become. A block is kept compressed only where that saves an eighth, so that reading it is worth the work.
+//! A compressed block is a 2-byte little-endian length, that many bytes, and zero padding to a whole granule.
+//! The top bit of the length selects the format: clear for an LZ4 block, set for a zstd frame. Each block is
+//! thus self-describing, whatever the group's current setting. A block is stored compressed only if that
+//! saves at least 1/8 of its size, which justifies the cost of decompression.
 
 use ashlar_codec::crc32c;
 use ashlar_env::buf::{Buf, BufMut};
@@ -14,44 +15,44 @@ use crate::log::BlockSum;
 
 use super::zstd::Zstd;
 
-/// Granules at and below which a compressed block is worth it.
+/// Maximum size of a block that is stored compressed, in granules.
 const GRANULES_MAX: usize = BLOCK_GRANULES as usize * 7 / 8;
 const PREFIX_BYTES: usize = 2;
-/// What a block takes compressed at worst, in bytes.
+/// Worst-case size of a block after LZ4 compression, in bytes.
 const ROOM_BYTES: usize = lz4_flex::block::get_maximum_output_size(BLOCK_BYTES);
 
-/// In a block's length: it is a frame of zstd. No length needs this bit.
+/// The flag in the length prefix that marks a zstd frame. No valid length uses this bit.
 const IS_ZSTD: u16 = 1 << 15;
 
-/// How blocks are compressed.
+/// The compression method for blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
-    /// By LZ4.
+    /// LZ4.
     Lz4,
-    /// By zstd: smaller, and more work.
+    /// zstd: a better ratio than LZ4 at a higher CPU cost.
     Zstd,
 }
 
 impl Compression {
-    /// All there are.
+    /// All methods, in the order of their codes.
     pub const ALL: [Self; 3] = [Self::None, Self::Lz4, Self::Zstd];
 
-    /// The number that the log and checkpoints have for it: 0, 1 and 2.
+    /// Returns the method's code in the log and in checkpoints: 0, 1 or 2.
     #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// What has that number.
+    /// Returns the method with the given code, if there is one.
     #[must_use]
     pub fn of(code: u8) -> Option<Self> {
         Self::ALL.get(usize::from(code)).copied()
     }
 
-    /// Its name.
+    /// Returns the method's name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -61,14 +62,15 @@ impl Compression {
         }
     }
 
-    /// Whether the first releases do not know it, and must not take its blocks for damaged ones.
+    /// Returns true if the first releases do not support the method. They must not mistake its blocks for
+    /// corrupt ones.
     #[must_use]
     pub const fn is_later(self) -> bool {
         self.code() > Self::Lz4.code()
     }
 }
 
-/// The sums of blocks stored as they are.
+/// Computes the checksum of each block of `data`, for storing it uncompressed.
 #[must_use]
 pub fn sums_of(data: &[u8]) -> SmallVec<[BlockSum; 4]> {
     data.chunks_exact(BLOCK_BYTES)
@@ -76,15 +78,15 @@ pub fn sums_of(data: &[u8]) -> SmallVec<[BlockSum; 4]> {
         .collect()
 }
 
-/// Whether all bytes are zero.
+/// Returns true if all bytes are zero.
 #[must_use]
 pub fn is_zero(data: &[u8]) -> bool {
     let (words, rest) = data.as_chunks::<16>();
     words.iter().all(|word| u128::from_le_bytes(*word) == 0) && rest.iter().all(|byte| *byte == 0)
 }
 
-/// How many of the blocks of `data` are zero, and how many at most in a row. Looks no further into a block than its first word that is
-/// not.
+/// Returns the number of all-zero blocks in `data` and the length of their longest run. Stops scanning a
+/// block at its first non-zero word.
 #[must_use]
 pub fn zeros_in(data: &[u8]) -> (usize, usize) {
     let (mut all, mut longest, mut row) = (0, 0, 0);
@@ -96,23 +98,23 @@ pub fn zeros_in(data: &[u8]) -> (usize, usize) {
     (all, longest)
 }
 
-/// Blocks on their way into a buffer, packed. Zeros are left out.
+/// Compresses blocks into a buffer, omitting all-zero blocks.
 pub struct Packing {
     out: BufMut,
     end: usize,
     sums: SmallVec<[BlockSum; 4]>,
-    /// Whether any of them takes less.
+    /// True if any block was compressed or omitted.
     is_worth_it: bool,
 }
 
 impl Packing {
-    /// Packs into `out`, which is as long as all blocks with data together.
+    /// Starts writing to `out`, which must be large enough for all non-zero blocks uncompressed.
     #[must_use]
     pub fn new(out: BufMut) -> Self {
         Self { out, end: 0, sums: SmallVec::new(), is_worth_it: false }
     }
 
-    /// Packs the blocks of `data`.
+    /// Compresses and appends the blocks of `data`.
     pub fn add(&mut self, how: Compression, data: &[u8], zstd: &mut Zstd) {
         for block in data.chunks_exact(BLOCK_BYTES) {
             if is_zero(block) {
@@ -137,7 +139,8 @@ impl Packing {
         }
     }
 
-    /// What is used of the buffer. `None` where no block is zero or worth compressing, and the data should be stored as they are.
+    /// Returns the used part of the buffer and the block checksums. Returns `None` if no block was zero or
+    /// worth compressing; the caller should then store the original data.
     #[must_use]
     pub fn finish(mut self) -> Option<(Buf, SmallVec<[BlockSum; 4]>)> {
         self.is_worth_it.then(|| {
@@ -164,14 +167,14 @@ fn compress_block(how: Compression, block: &[u8], out: &mut [u8], zstd: &mut Zst
 }
 
 fn pack_lz4(block: &[u8], out: &mut [u8]) -> Option<usize> {
-    // The compressor asks for room for the worst case.
+    // The compressor requires an output buffer of the worst-case size.
     let mut room = [0; ROOM_BYTES];
     let len = lz4_flex::block::compress_into(block, &mut room).ok()?;
     copies::copy(CopyPath::LogWrite, out.get_mut(..len)?, &room[..len]);
     Some(len)
 }
 
-/// The block whose compressed form is `stored`, into `out`. `None` where it is none.
+/// Decompresses the block in `stored` into `out`. Returns `None` if it is invalid or does not fill `out`.
 #[must_use]
 pub fn decompress(stored: &[u8], out: &mut [u8], zstd: &mut Zstd) -> Option<()> {
     let (prefix, rest) = stored.split_first_chunk::<PREFIX_BYTES>()?;
@@ -238,7 +241,7 @@ mod tests {
 
         #[test]
         fn any_bytes_are_a_block_or_none(mut stored in proptest::collection::vec(any::<u8>(), 2..300), how in ways()) {
-            // A length that fits, or nearly nothing would get further.
+            // Use a valid length prefix, or almost no input would reach the decompressor.
             let mark = if how == Compression::Zstd { IS_ZSTD } else { 0 };
             let prefix = (stored.len() - PREFIX_BYTES) as u16 | mark;
             stored[..PREFIX_BYTES].copy_from_slice(&prefix.to_le_bytes());
@@ -256,7 +259,7 @@ mod tests {
             for (at, byte) in changes {
                 stored[usize::from(at) % (granules * GRANULE_BYTES)] = byte;
             }
-            // What is around the block is not touched, whatever it claims to be.
+            // Decompression must not write outside the block, whatever size the input claims.
             let mut room = [0x55; 3 * BLOCK_BYTES];
             let _ = decompress(stored, &mut room[BLOCK_BYTES..2 * BLOCK_BYTES], &mut Zstd::default());
             prop_assert!(room[..BLOCK_BYTES].iter().chain(&room[2 * BLOCK_BYTES..]).all(|byte| *byte == 0x55));
@@ -267,7 +270,7 @@ mod tests {
         prop_oneof![Just(Compression::Lz4), Just(Compression::Zstd)]
     }
 
-    /// A block that compresses: words of a small language.
+    /// Generates a compressible block from a small vocabulary.
     fn text() -> impl Strategy<Value = Vec<u8>> {
         proptest::collection::vec(0u8..32, BLOCK_BYTES / 4).prop_map(|words| {
             words.into_iter().flat_map(|word| [b'a' + word % 26, word, b'o', b' ']).collect()
@@ -290,7 +293,7 @@ mod tests {
         }
     }
 
-    /// What is on devices must be read for ever.
+    /// The on-disk format must stay readable in all future releases.
     #[test]
     fn blocks_of_earlier_releases_are_read() {
         let block: Vec<u8> = (0..BLOCK_BYTES).map(|at| b"ashlar "[at % 7]).collect();

@@ -1,4 +1,4 @@
-//! Saving a map: its changed pages, leaves first.
+//! Saves a map: writes its dirty pages, leaves first.
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
@@ -16,15 +16,14 @@ use super::runs::granules;
 use super::stream::Stream;
 use super::{Inner, LaneError};
 
-/// Leaves merged together: their pages are read at once.
+/// Leaves merged per group; their pages are read concurrently.
 const TOGETHER: usize = 16;
 
-/// Leaves whose memory is given back in one go, where there are too many: 1 MiB, which is still in the processor's cache. Others have
-/// the reactor in between.
+/// Leaves evicted between yields when the cache is over its limit: 1 MiB, which is still in the CPU cache.
 const SPARED: usize = 128;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Saves `tree`, a version of `volume` that nobody changes.
+    /// Saves `tree`, an immutable version of `volume`.
     pub(super) async fn save(
         &self,
         volume: VolumeNumber,
@@ -49,7 +48,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Saves nodes of one level, below which all is saved.
+    /// Saves dirty nodes of one level. All of their descendants must have been saved.
     async fn save_nodes(
         &self,
         volume: VolumeNumber,
@@ -65,15 +64,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             for unsaved in group {
                 self.save_node(volume, level as u8, unsaved, stream, bytes).await?;
-                // A leaf takes as long as dozens of writes, and there may be a hundred thousand of them.
+                // Saving a leaf takes as long as dozens of writes, and there may be 100k leaves.
                 yield_now().await;
             }
         }
         Ok(())
     }
 
-    /// Gives back the memory of leaves where there are too many, also of those that were just `saved`: merged, each takes as much as
-    /// hundreds of changes.
+    /// Evicts leaves if the cache is over its limit, including those just `saved`: a merged leaf takes as
+    /// much memory as hundreds of changes.
     async fn spare(&self, tree: &Tree, saved: Vec<u64>, stream: &mut Stream<C>) -> Result<(), LaneError> {
         if self.core().leaves.len() <= self.leaves_max.get() {
             return Ok(());
@@ -88,7 +87,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Gives back the memory of leaves until there are no more than may be, as far as they are saved.
+    /// Evicts saved leaves until the cache is within its limit.
     pub(super) async fn spare_all(&self) {
         let tries = 2 * self.core().leaves.len();
         for _ in 0..=tries / SPARED {
@@ -100,7 +99,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Merges leaves with what lies below their changes.
+    /// Merges the pending changes of `leaves` with their on-disk pages.
     pub(super) async fn merge(
         &self,
         volume: VolumeNumber,

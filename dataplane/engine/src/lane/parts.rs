@@ -1,15 +1,16 @@
-//! Checkpoints in parts: what of a lane's state is too long for one record is written before it, in records of its own.
+//! Multi-part checkpoints: lists that are too long for one record are written before it, in separate records.
 //!
-//! The segment table is long where there are many segments, and the snapshots where there are many of many volumes: 53 bytes for
-//! each volume in each.
+//! The segment table grows with the number of segments, and the snapshot list by 53 bytes per volume per
+//! snapshot.
 
 use std::collections::BTreeMap;
 
 use super::state::{HELD_BYTES, SegmentState, SnapshotState, State, VOLUME_BYTES};
 
 impl State {
-    /// Takes out what is to be written before it: of the segment table all but the last `bytes_max` bytes; and all volumes and
-    /// snapshots, if they take more together. Each part takes `bytes_max` at most, or has one thing only.
+    /// Splits off the parts to write before this record: all of the segment table except its last `bytes_max`
+    /// bytes, and all volumes and snapshots if together they exceed `bytes_max`. Each part's list takes at
+    /// most `bytes_max` bytes, unless it has a single element.
     pub fn divide(&mut self, bytes_max: usize) -> Vec<Self> {
         let held: usize = self.snapshots.iter().map(SnapshotState::bytes).sum();
         let lists = self.volumes.len() * VOLUME_BYTES + held;
@@ -20,7 +21,7 @@ impl State {
         parts
     }
 
-    /// Takes the volumes and the snapshots out, in parts.
+    /// Moves the volume and snapshot lists out into parts.
     fn take_lists(&mut self, bytes_max: usize) -> Vec<Self> {
         self.lists_apart = true;
         let volumes = split(std::mem::take(&mut self.volumes), bytes_max, |_| VOLUME_BYTES);
@@ -32,7 +33,7 @@ impl State {
         volumes.chain(snapshots).collect()
     }
 
-    /// A record with `segments` alone, which the checkpoint `self` will refer to.
+    /// Returns a part of this checkpoint that contains only `segments`.
     #[must_use]
     pub fn part(&self, segments: Vec<SegmentState>) -> Self {
         Self {
@@ -52,9 +53,10 @@ impl State {
         }
     }
 
-    /// Makes it whole. What it says of a segment itself counts before what `parts` say, and the later of these first.
+    /// Merges `parts` into this record. For each segment, the record's own entry takes precedence over the
+    /// parts, and a later part over an earlier one.
     pub fn join(&mut self, mut parts: Vec<Self>) {
-        // Else it has them itself, and so has the one that it amends.
+        // Otherwise the lists are inline, and those of the base checkpoint among the parts are duplicates.
         if std::mem::take(&mut self.lists_apart) {
             for part in &mut parts {
                 self.volumes.append(&mut part.volumes);
@@ -69,7 +71,7 @@ impl State {
         self.parts.clear();
     }
 
-    /// Adds a snapshot, or more of the last one.
+    /// Appends `snapshot`, or extends the last snapshot if it has the same number.
     fn add_piece(&mut self, snapshot: SnapshotState) {
         match self.snapshots.last_mut().filter(|last| last.number == snapshot.number) {
             Some(last) => last.volumes.extend(snapshot.volumes),
@@ -78,7 +80,7 @@ impl State {
     }
 }
 
-/// `snapshot` in pieces of `volumes_max` volumes at most.
+/// Splits `snapshot` into pieces of at most `volumes_max` volumes.
 fn pieces_of(snapshot: SnapshotState, volumes_max: usize) -> Vec<SnapshotState> {
     if snapshot.volumes.len() <= volumes_max {
         return vec![snapshot];
@@ -87,7 +89,8 @@ fn pieces_of(snapshot: SnapshotState, volumes_max: usize) -> Vec<SnapshotState> 
     pieces.map(|volumes| SnapshotState { volumes: volumes.to_vec(), ..snapshot }).collect()
 }
 
-/// `all` in parts that take `bytes_max` at most, or are of one thing. `bytes`: what one takes.
+/// Splits `all` into groups of at most `bytes_max` bytes, or of a single element. `bytes` gives an element's
+/// size.
 fn split<T>(all: Vec<T>, bytes_max: usize, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut parts, mut taken) = (Vec::<Vec<T>>::new(), bytes_max);
     for one in all {
@@ -110,7 +113,7 @@ mod tests {
     use super::*;
     use crate::ids::SegmentId;
 
-    /// A state with so many volumes, and each of them in so many snapshots.
+    /// Builds a state with `snapshots` snapshots, each of all `volumes` volumes.
     fn crowded(volumes: u32, snapshots: u32) -> State {
         let (volume, held) = (sample().volumes.remove(0), sample().snapshots.remove(0).volumes.remove(0));
         let all = || 1..=volumes;

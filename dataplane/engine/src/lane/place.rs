@@ -1,4 +1,5 @@
-//! A change's place among those in flight, kept until what it has logged is applied, also when its future is dropped.
+//! A range lock guard that stays locked until the operation's log records are applied, even if its future is
+//! dropped.
 
 use std::rc::Rc;
 
@@ -14,11 +15,12 @@ use super::control::Control;
 use super::core::VolumeNumber;
 use super::ranges::{Range, Ticket};
 
-/// Places that were given up in the middle of a change, each with what is ready once all before it is applied.
+/// The locks of operations dropped in flight, each with a log append that completes once all earlier ones are
+/// applied.
 pub(super) type Orphans = Vec<(Ticket, Append)>;
 
-/// A place. A change that came to its end says so by [`Self::end`].
-#[must_use = "the place is given up when this is dropped"]
+/// A range lock guard. An operation that runs to completion must call [`Self::end`].
+#[must_use = "the range lock is released when this is dropped"]
 pub(super) struct Place<E: Env, C: Chunks> {
     inner: Rc<Inner<E, C>>,
     ticket: Ticket,
@@ -26,7 +28,7 @@ pub(super) struct Place<E: Env, C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Place<E, C> {
-    /// Waits for the blocks of `volume` from `first` to before `end`; see [`Range::alone`].
+    /// Locks the blocks `first..end` of `volume`; see [`Range::alone`].
     pub async fn of(
         inner: &Rc<Inner<E, C>>,
         volume: VolumeNumber,
@@ -36,13 +38,13 @@ impl<E: Env, C: Chunks> Place<E, C> {
         Self::of_all(inner, smallvec![Range { volume, first, end, alone }]).await
     }
 
-    /// The same for several ranges.
+    /// Locks several ranges at once.
     pub async fn of_all(inner: &Rc<Inner<E, C>>, ranges: SmallVec<[Range; 2]>) -> Self {
         let ticket = inner.ranges.enter(ranges).await.keep();
         Self { inner: Rc::clone(inner), ticket, ended: false }
     }
 
-    /// The change has ended with `result`: nothing of it is under way.
+    /// Releases the lock of an operation that has nothing left in flight, and passes `result` through.
     pub fn end<T>(mut self, result: T) -> T {
         self.ended = true;
         result
@@ -55,7 +57,7 @@ impl<E: Env, C: Chunks> Drop for Place<E, C> {
         if self.ended || inner.check().is_err() || inner.config.planted.leave_early {
             return inner.ranges.leave(self.ticket);
         }
-        // What the change has logged may still come true: whoever reads a block to change a part of it must see it.
+        // The operation's log records may still be applied, and a later read-modify-write must see them.
         let after = inner.log().append(Op::Control(Buf::from_heap(Control::Nothing.encode().into())));
         inner.orphans.borrow_mut().push((self.ticket, after));
         inner.orphaned.notify();
@@ -63,14 +65,15 @@ impl<E: Env, C: Chunks> Drop for Place<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Gives up the places of changes whose futures were dropped, until the lane is closed or has failed.
+    /// Releases the range locks of dropped operations, until the lane is closed or has failed.
     pub(super) async fn tend_orphans(self: Rc<Self>) {
         loop {
             let is_one = || !self.orphans.borrow().is_empty() || self.check().is_err();
             self.orphaned.wait_until(is_one).await;
             let next = self.orphans.borrow_mut().pop();
             match next {
-                // Applied, or the log has failed: nothing comes any more.
+                // Either the records are applied or the log has failed; in both cases nothing is left in
+                // flight.
                 Some((ticket, after)) => {
                     let _ = after.await;
                     self.ranges.leave(ticket);

@@ -1,9 +1,9 @@
-//! Changes in flight, as far as they must keep out of each other's way: one that changes only part of a block reads the
-//! block first, so no other change of the block may come between; a copy refers to what its source holds, which must not
-//! be let go of before; and what is beyond a new end must not be written behind the back of a resize.
+//! Range locks for modifying operations in flight. Three cases need exclusion: a partial-block write is a
+//! read-modify-write, so no other write to the block may intervene; a reflink's source blocks must not be
+//! released before it takes its references; and a resize must not race with writes beyond the new end.
 //!
-//! Whoever comes first goes first: each waits only for those that asked before it, so nobody waits for ever, and whoever
-//! asks for several ranges asks for all of them at once.
+//! Locks are granted in FIFO order. An operation waits only for earlier ones and requests all of its ranges
+//! at once, so there is neither starvation nor deadlock.
 
 use std::cell::RefCell;
 
@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::core::VolumeNumber;
 use crate::signal::Signal;
 
-/// The changes in flight, and those that wait.
+/// The range lock table: operations in flight, and those that wait.
 #[derive(Default)]
 pub struct Ranges {
     table: RefCell<Table>,
@@ -21,37 +21,36 @@ pub struct Ranges {
 
 #[derive(Default)]
 struct Table {
-    /// By the number of their place.
+    /// Lock requests, indexed by slot.
     changes: Vec<Option<Change>>,
-    /// Places not in use.
+    /// Unused slots.
     free: Vec<usize>,
-    /// How many have come.
+    /// The number of requests so far.
     came: u64,
-    /// How many of the changes want a range alone. Where none does nobody is in anybody's way, and nobody looks.
+    /// The number of requests with an exclusive range. While it is 0, conflict checks are skipped.
     alone: usize,
 }
 
-/// Blocks of a volume from `first` to before `end`.
+/// The blocks `first..end` of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
-    /// The volume.
+    /// The volume's number.
     pub volume: VolumeNumber,
     /// The first block.
     pub first: u64,
-    /// The one after the last.
+    /// The block after the last.
     pub end: u64,
-    /// Nobody else may change any of them meanwhile. Changes of whole blocks go on together with others: the log orders
-    /// them.
+    /// True for an exclusive lock. Whole-block writes take shared locks, because the log orders them.
     pub alone: bool,
 }
 
 struct Change {
-    /// Which came before which.
+    /// The arrival order.
     order: u64,
     ranges: SmallVec<[Range; 2]>,
 }
 
-/// A change's place in the table.
+/// Identifies a request in the lock table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     order: u64,
@@ -87,18 +86,18 @@ impl Table {
     }
 
     fn remove(&mut self, ticket: Ticket) {
-        let change = self.changes[ticket.at].take().expect("a place is given up once");
-        debug_assert_eq!(change.order, ticket.order, "a ticket names its own place");
+        let change = self.changes[ticket.at].take().expect("a range lock is released once");
+        debug_assert_eq!(change.order, ticket.order, "a ticket refers to its own request");
         self.alone -= usize::from(change.is_alone());
         self.free.push(ticket.at);
     }
 
-    /// Whether nothing that came before is in the way.
+    /// Returns true if no earlier request conflicts with `ticket`.
     fn is_free(&self, ticket: Ticket) -> bool {
         if self.alone == 0 {
             return true;
         }
-        let own = self.changes[ticket.at].as_ref().expect("who asks has a place");
+        let own = self.changes[ticket.at].as_ref().expect("a waiter is in the table");
         let mut before = self.changes.iter().flatten().filter(|other| other.order < ticket.order);
         !before.any(|other| own.conflicts(other))
     }
@@ -113,14 +112,14 @@ impl Range {
     }
 }
 
-/// A place in the table, given up when dropped.
+/// A range lock guard, released on drop.
 pub struct Held<'a> {
     ranges: &'a Ranges,
     ticket: Ticket,
 }
 
 impl Held<'_> {
-    /// Keeps the place beyond the life of this: [`Ranges::leave`] gives it up.
+    /// Detaches the lock from the guard. The caller must release it with [`Ranges::leave`].
     pub fn keep(self) -> Ticket {
         let ticket = self.ticket;
         std::mem::forget(self);
@@ -129,27 +128,27 @@ impl Held<'_> {
 }
 
 impl Ranges {
-    /// Waits until nothing that came before forbids to change the `ranges`.
+    /// Locks `ranges`, waiting until no earlier request conflicts with them.
     pub async fn enter(&self, ranges: SmallVec<[Range; 2]>) -> Held<'_> {
         let held = Held { ranges: self, ticket: self.table.borrow_mut().add(ranges) };
         self.left.wait_until(|| self.table.borrow().is_free(held.ticket)).await;
         held
     }
 
-    /// How many changes are here.
+    /// Returns the number of requests, granted or waiting.
     pub fn len(&self) -> usize {
         let table = self.table.borrow();
         table.changes.len() - table.free.len()
     }
 
-    /// Whether nobody who is here holds any of `range` alone, or waits to.
+    /// Returns true if no granted or waiting request conflicts with `range`.
     pub fn may_change(&self, range: Range) -> bool {
         let table = self.table.borrow();
         let mut ranges = table.changes.iter().flatten().flat_map(|change| &change.ranges);
         table.alone == 0 || !ranges.any(|other| range.conflicts(other))
     }
 
-    /// Gives up the place of `ticket`.
+    /// Releases the lock of `ticket`.
     pub fn leave(&self, ticket: Ticket) {
         self.table.borrow_mut().remove(ticket);
         self.left.notify();
@@ -185,17 +184,19 @@ mod tests {
         let mut part = pin!(ranges.enter(smallvec![range(8, 9, true)]));
         let mut after = pin!(ranges.enter(smallvec![range(8, 10, false)]));
         let mut other = pin!(ranges.enter(smallvec![Range { volume: 2, ..range(0, 9, true) }]));
-        let std::task::Poll::Ready(writer) = writer.as_mut().poll(&mut cx) else { panic!("nobody is there") };
-        let std::task::Poll::Ready(beside) = beside.as_mut().poll(&mut cx) else { panic!("whole blocks") };
+        let std::task::Poll::Ready(writer) = writer.as_mut().poll(&mut cx) else {
+            panic!("the table is empty")
+        };
+        let std::task::Poll::Ready(beside) = beside.as_mut().poll(&mut cx) else { panic!("both are shared") };
         assert!(other.as_mut().poll(&mut cx).is_ready(), "another volume");
         assert!(part.as_mut().poll(&mut cx).is_pending());
-        assert!(after.as_mut().poll(&mut cx).is_pending(), "the one before waits");
+        assert!(after.as_mut().poll(&mut cx).is_pending(), "queued behind an exclusive waiter");
         drop(writer);
         assert!(part.as_mut().poll(&mut cx).is_pending());
         let ticket = beside.keep();
-        assert!(part.as_mut().poll(&mut cx).is_pending(), "kept");
+        assert!(part.as_mut().poll(&mut cx).is_pending(), "a detached lock is still held");
         ranges.leave(ticket);
-        let std::task::Poll::Ready(part) = part.as_mut().poll(&mut cx) else { panic!("nobody is before") };
+        let std::task::Poll::Ready(part) = part.as_mut().poll(&mut cx) else { panic!("no earlier lock") };
         assert!(after.as_mut().poll(&mut cx).is_pending());
         drop(part);
         assert!(after.as_mut().poll(&mut cx).is_ready());
@@ -206,7 +207,9 @@ mod tests {
         let ranges = Ranges::default();
         let mut cx = Context::from_waker(Waker::noop());
         let mut first = pin!(ranges.enter(smallvec![range(0, 8, true)]));
-        let std::task::Poll::Ready(_first) = first.as_mut().poll(&mut cx) else { panic!("nobody is there") };
+        let std::task::Poll::Ready(_first) = first.as_mut().poll(&mut cx) else {
+            panic!("the table is empty")
+        };
         {
             let mut goes = pin!(ranges.enter(smallvec![range(0, 1, true), range(20, 30, true)]));
             assert!(goes.as_mut().poll(&mut cx).is_pending());

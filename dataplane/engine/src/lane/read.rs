@@ -1,4 +1,4 @@
-//! Reading blocks of a volume.
+//! The read path of a volume.
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
@@ -16,35 +16,35 @@ use super::reuse::List;
 use super::zstd::Zstd;
 use super::{Inner, LaneError};
 
-/// Leaves that are looked at for memory to give back when one comes.
+/// Leaves examined for eviction each time a page is loaded.
 const SHRUNK: usize = 64;
 
-/// How often a read looks again where data was, before it takes what it finds for damage: in between it may be moved by
-/// compaction, and its old place be used again.
+/// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
+/// old location during a read.
 const TRIES: usize = 8;
 
-/// Pages loaded together.
+/// Map pages loaded concurrently.
 const TOGETHER: usize = 16;
 
-/// Blocks that lie one after the other in one segment.
+/// Blocks that are contiguous within one segment.
 pub(super) struct Run {
-    /// Which blocks of the read.
+    /// The index of the first block within the read.
     first: usize,
     count: usize,
     segment: SegmentId,
-    /// Where they begin and end in it, in bytes.
+    /// The start and end offsets in the segment, in bytes.
     start: usize,
     end: usize,
 }
 
-/// Why the stored bytes of a block were not to be had.
+/// Why a block's stored bytes could not be read.
 enum Fault {
     Store(StoreError),
     Checksum,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Fills `buf`, which is whole blocks, from block `first` of `volume` on.
+    /// Fills `buf`, whose length is a multiple of the block size, from `volume` starting at block `first`.
     pub(super) async fn read_blocks(
         &self,
         volume: VolumeNumber,
@@ -68,8 +68,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// How many tries tell that data are damaged. Which replica is tried first may change on the way, and one that is made
-    /// again goes while it is read.
+    /// Returns the number of failed attempts that establishes corruption. The replica order may change
+    /// between attempts, and a replica that is being rebuilt may disappear during a read.
     fn tries_enough(&self, fault: &Fault) -> usize {
         match fault {
             _ if !self.segments.is_replicated() => 1,
@@ -78,7 +78,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// What holds these blocks gave something else, or nothing, as replica `nth`.
+    /// Marks replica `nth` of the segments that store `entries` as suspect, after a failed or corrupt read.
     fn suspect_all(&self, entries: &[Entry], nth: usize) {
         if self.segments.is_replicated() {
             let runs = self.runs(entries);
@@ -102,7 +102,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// The entries of `count` blocks.
+    /// Looks up the map entries of `count` blocks starting at `first`, loading pages as needed.
     pub(super) async fn find(
         &self,
         volume: VolumeNumber,
@@ -128,12 +128,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(entries)
     }
 
-    /// Loads a page that the map of `volume` misses.
+    /// Loads a missing page into the map of `volume`.
     pub(super) async fn load(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
         let page = match self.page(missing.page).await {
             Ok(page) => page,
             Err(error) => {
-                // A checkpoint may have written the page anew, and its old place be gone.
+                // A checkpoint may have rewritten the page and freed its old location.
                 let still = {
                     let core = self.core();
                     core.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
@@ -142,7 +142,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         };
         let mut core = self.core();
-        // Room is made before: the page that comes must stay until whoever misses it has looked.
+        // Evict first: the new page must stay cached until the caller has repeated its lookup.
         core.shrink(self.leaves_max.get(), SHRUNK);
         if core.install(volume, missing, &page) {
             return Ok(());
@@ -150,7 +150,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Err(LaneError::Damaged(format!("a page of the map of volume {volume}")))
     }
 
-    /// Loads all inner pages of the map of `volume`: what the log applies never waits for them.
+    /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
     pub(super) async fn load_inner(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         loop {
             let missing = {
@@ -166,7 +166,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Reads all inner pages of `tree`, a version of `volume` that is saved: whether another volume can begin as that.
+    /// Reads all inner pages of `tree`, a saved version of `volume`, to check that a volume can be based on
+    /// it.
     pub(super) async fn try_inner(&self, volume: VolumeNumber, mut tree: Tree) -> Result<(), LaneError> {
         loop {
             let missing = tree.missing_inner(TOGETHER);
@@ -179,7 +180,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Loads a page for a version that nobody changes any more.
+    /// Loads a missing page into `tree`, an immutable version of `volume`.
     pub(super) async fn load_version(
         &self,
         volume: VolumeNumber,
@@ -192,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         installed.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))
     }
 
-    /// The bytes of a page of a map.
+    /// Reads and verifies a map page, retrying across replicas.
     pub(super) async fn page(&self, page: Entry) -> Result<BufMut, LaneError> {
         let mut last = Fault::Checksum;
         for tries in 0..TRIES {
@@ -211,7 +212,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         })
     }
 
-    /// What is stored for `entry`, verified.
+    /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
     async fn stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
         let place = self.core().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
         let start = place.position as usize * GRANULE_BYTES;
@@ -226,7 +227,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }
     }
 
-    /// The aligned range around `start..end`, in bytes.
+    /// Returns the smallest aligned byte range that contains `start..end`.
     pub(super) fn cover(&self, start: usize, end: usize) -> (usize, usize) {
         let align = self.align_bytes;
         (start / align * align, end.next_multiple_of(align))
@@ -251,7 +252,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let out = &mut buf[run.first * BLOCK_BYTES..(run.first + run.count) * BLOCK_BYTES];
             let entries = &entries[run.first..run.first + run.count];
             let mut fetched = self.fetch_run(entries, run, out, replica).await;
-            // Each run may have another replica that is sound.
+            // The intact replica may differ from run to run.
             for nth in 1..self.segments.all().len() {
                 if fetched.is_ok() {
                     break;
@@ -282,7 +283,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         unpack(entries, stored, out, &mut self.zstd.borrow_mut(), self.skips()).ok_or(Fault::Checksum)
     }
 
-    /// The whole read is one run of blocks stored as they are: no copy.
+    /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).
     async fn fetch_into(
         &self,
         entries: &[Entry],
@@ -305,7 +306,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.config.planted.skip_checksums
     }
 
-    /// Blocks that lie together, of those that are anywhere. `None` where the table does not know a segment.
+    /// Groups the mapped `entries` into physically contiguous runs. Returns `None` if an address does not
+    /// resolve.
     fn runs(&self, entries: &[Entry]) -> Option<List<Run>> {
         let core = self.core();
         let mut runs = self.runs.take();
@@ -330,7 +332,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// The blocks of `entries` from their stored bytes, one after the other.
+/// Verifies and decompresses the consecutive blocks in `stored` into `out`. Returns `None` on corruption.
 fn unpack(
     entries: &[Entry],
     mut stored: &[u8],

@@ -1,16 +1,16 @@
-//! Naming blocks by where they are, instead of by where they were written first.
+//! Readdressing: rewrites map entries from a block's original address to its current one.
 //!
-//! Compaction changes no map: the segment table says where what was written to a segment is now. So a segment stays in the table
-//! until the last of its blocks has been overwritten, and where some blocks hardly ever are, the table grows with all that is ever
-//! written. Before whole checkpoints, some leaves are gone through, and what compaction has moved gets its present address;
-//! segments that nothing names any more leave the table.
+//! Compaction does not change maps; the segment table translates old addresses. A relocated segment therefore
+//! stays in the table until its last block is overwritten, and with cold data the table grows with the total
+//! amount ever written. Before a full checkpoint, a number of leaves are scanned and their relocated blocks
+//! get their current addresses. Segments that are no longer referenced then drop out of the table.
 //!
-//! The log knows nothing of it: a crash before the checkpoint is durable brings the old addresses back, which are as good. For that
-//! to be true,
+//! Readdressing is not logged. A crash before the checkpoint is durable restores the old addresses, which are
+//! equally valid provided that:
 //!
-//! * only the blocks are readdressed that one volume alone holds, once;
-//! * the last checkpoint knows all that has been moved (`is_settled`);
-//! * nothing is moved or copied by reference before the next one is durable (`is_readdressing`).
+//! * only blocks with a single reference, from one volume, are readdressed;
+//! * the last checkpoint records every relocation (`is_settled`);
+//! * nothing is relocated or reflinked until the next checkpoint is durable (`is_readdressing`).
 
 use std::ops::ControlFlow;
 
@@ -25,20 +25,20 @@ use super::ranges::{Range, Ranges};
 use super::walk::Seen;
 use super::{Inner, LaneError};
 
-/// Leaves that are gone through before a checkpoint: 4 GiB of a volume. Checkpoints are rarer than that.
+/// Leaves scanned before a checkpoint. They cover 4 GiB of a volume; checkpoints are rarer than that.
 const LEAVES: usize = 2048;
 
-/// Blocks that are changed before others get their turn.
+/// Blocks readdressed between yields.
 const TOGETHER: usize = 64;
 
-/// Where to go on.
+/// The volume and block at which the scan resumes.
 pub(super) type Cursor = (VolumeNumber, u64);
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Readdresses what compaction has moved, as far as the next leaves name it, if the table has grown long. A whole checkpoint must
-    /// follow.
+    /// Readdresses the relocated blocks in the next leaves, if the segment table has grown too large. The
+    /// caller must write a full checkpoint next.
     pub(super) async fn readdress(&self) -> Result<(), LaneError> {
-        // Whoever goes through all versions of a lane at rest finds them as they were.
+        // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
         let is_at_rest = self.shared.logged_bytes.get() == 0;
         if is_at_rest || !self.is_settled.get() || !self.core().may_readdress(self.config.hosted_part) {
             return Ok(());
@@ -67,7 +67,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// What compaction has moved of the blocks from `first` on, of one leaf that has any; and where to go on.
+    /// Scans from block `first` to the first leaf with relocated blocks, decrementing `left` per leaf.
+    /// Returns those blocks, and the block at which to resume (`None` at the end of the map).
     async fn moved_from(
         &self,
         volume: VolumeNumber,
@@ -86,7 +87,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         let nothing = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
         let end = self.walk_from(first, volume, tree, &nothing, 0, see).await;
-        // What cannot be read is found by whoever needs it.
+        // Skip unreadable pages. The error is reported to the operation that needs them.
         (moved, end.unwrap_or_else(|broken| Some(broken.end)))
     }
 
@@ -117,7 +118,7 @@ impl Core {
         !self.has_pending_deletions() && self.table.is_long(hosted_part)
     }
 
-    /// `entry` of `volume` with the address at which it is now, if that is another and nobody else can hold it.
+    /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
     fn present(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
         if entry.is_empty() || entry.is_copy() {
             return None;
@@ -130,10 +131,10 @@ impl Core {
             .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
     }
 
-    /// Gives `block` its present address, if it is still at `entry`. Whether it did.
+    /// Gives `block` its current address if it still maps to `entry`. Returns true if the map changed.
     ///
     /// # Errors
-    /// The page to load first.
+    /// [`Missing`] with the map page that must be loaded first.
     fn readdress(
         &mut self,
         number: VolumeNumber,
@@ -148,7 +149,7 @@ impl Core {
         {
             return Ok(false);
         }
-        // A copy that is on its way names the block as it was.
+        // A reflink in flight refers to the block by its old address.
         let range = Range { volume: number, first: block, end: block + 1, alone: false };
         let Some(present) = self.present(number, entry).filter(|_| ranges.may_change(range)) else {
             return Ok(false);

@@ -1,13 +1,12 @@
-//! Copies: what is read that is not what was written is made again from another replica, and so is what a device took
-//! with it.
+//! Replica repair: rebuilds corrupt replicas, and those lost with a device, from the remaining ones.
 //!
-//! A replica is made again as a whole, since chunks are append-only: under its other name, from records or batches each of
-//! which was held against its checksums, from whichever replica has it. It takes the place of the old one when it is sealed;
-//! then the old one is deleted, if its device still does that. A crash on the way leaves an open chunk that no table knows,
-//! or two sealed ones of which either will do.
+//! Chunks are append-only, so a replica is rebuilt in full under its alternate chunk name. Each record or
+//! batch is taken from any replica in which its checksums verify. The new chunk replaces the old one once it
+//! is sealed; the old one is then deleted, if its device still works. A crash in between leaves either an
+//! open chunk that no table refers to, or two sealed chunks of which either is valid.
 //!
-//! What is still written (the log, pages, checkpoints) is not mended but ended: it goes on in new segments on all the
-//! devices there are, and what was ended is made again like anything else.
+//! Open segments (log, map pages, checkpoints) are not repaired in place. They are closed, writing continues
+//! in new segments on all available devices, and the closed segments are rebuilt like any other.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -28,37 +27,37 @@ use super::batch::{self, HEADER_BYTES};
 use super::{Inner, Lane, LaneError, arrivals};
 use crate::signal::Signal;
 
-/// Pieces that are read and written at once, in bytes.
+/// Size of each read and write during a rebuild, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// A lane's copies.
+/// The replication status of a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Copies {
-    /// How many there are to be.
+    /// The configured number of replicas.
     pub wanted: usize,
-    /// Segments that have fewer.
+    /// The number of under-replicated segments.
     pub segments_short: u64,
-    /// What these hold, in bytes.
+    /// The size of the under-replicated segments, in bytes.
     pub bytes_short: u64,
-    /// Those of them that could be given another now.
+    /// Under-replicated segments for which a device is available now.
     pub segments_to_make: u64,
-    /// Replicas made again since the lane was opened.
+    /// Replicas rebuilt since the lane was opened.
     pub repaired: u64,
-    /// Damaged replicas for which no other had what was missing.
+    /// Rebuilds that failed because no replica had the corrupt part intact.
     pub unrepaired: u64,
 }
 
-/// What is known of a lane's repairs.
+/// The repair state of a lane.
 #[derive(Default)]
 pub(super) struct Repair {
-    /// Replicas that gave something else than what was written, or nothing.
+    /// Replicas that returned corrupt data or a read error, and await verification.
     suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
     pub wanted: Signal,
     repaired: Cell<u64>,
     unrepaired: Cell<u64>,
 }
 
-/// A replica to be made.
+/// A replica to rebuild.
 #[derive(Clone, Copy, Debug)]
 struct Wanting {
     segment: SegmentId,
@@ -68,7 +67,7 @@ struct Wanting {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// How many copies there are of what, as far as it is known without reading.
+    /// Returns the replication status, as far as it is known without device I/O.
     #[must_use]
     pub fn copies(&self) -> Copies {
         let inner = &*self.0;
@@ -84,7 +83,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 copies.bytes_short += u64::from(len);
             }
         }
-        // The table does not know of these.
+        // Checkpoint segments are not in the segment table.
         let is_short = |segment: &SegmentId| inner.sound(*segment).len() < wanted;
         copies.segments_short += u64::from(inner.with_checkpoints().iter().any(is_short));
         let makes: BTreeSet<_> = inner.wanting().iter().map(|wanting| wanting.segment).collect();
@@ -110,11 +109,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         false
     }
 
-    /// Makes every replica that is missing, or is on a device that failed, as far as there are devices for it. `progress` is
-    /// told of bytes done and bytes in all. How many replicas were made.
+    /// Rebuilds every missing or failed replica for which a device is available, and returns the number
+    /// rebuilt. Calls `progress` with the completed and total bytes.
     ///
     /// # Errors
-    /// [`LaneError::Full`], or what a store says; what was made stays, and the next call goes on.
+    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
+    /// continues.
     pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
         let inner = &*self.0;
         if !inner.segments.is_replicated() {
@@ -125,14 +125,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let total = wanting.iter().map(|wanting| u64::from(wanting.len)).sum();
         let (mut done, mut made, mut failed) = (0, 0, Ok(()));
         for one in wanting {
-            // A device that was to have it may have turned out to hang.
+            // Check again: the intended device may have become unresponsive.
             let remade = match inner.missing(one.segment).contains(one.shard) {
                 true => inner.remake(one).await,
                 false => Ok(false),
             };
             match remade {
                 Ok(is_made) => made += u64::from(is_made),
-                // There may be other devices for those after it.
+                // Continue: the remaining replicas may go to other devices.
                 Err(LaneError::Store(error)) if error.is_of_device() => failed = failed.and(Err(error)),
                 Err(error) => return Err(error),
             }
@@ -147,8 +147,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Commits that no older checkpoint than the last counts. Whether that is so from now on: what older ones need must be
-    /// kept otherwise. `begins`: where recovery begins in the log.
+    /// Commits the last checkpoint as the oldest that recovery may use. `begins` is the log segment in which
+    /// replay starts. Returns false if the commit failed; the segments of older checkpoints must then be
+    /// retained.
     pub(super) async fn commit_checkpoint(&self, begins: SegmentId) -> bool {
         let sequence = self.checkpoints.borrow().as_ref().map_or(0, |place| place.sequence);
         self.commit_checkpoint_of(sequence, begins).await
@@ -163,8 +164,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         coordinator.commit_checkpoint(checkpoint).await.is_ok()
     }
 
-    /// The replica that [`crate::segment::Segments::read_from`] reads as `nth` gave something else than what was written,
-    /// or nothing: it is looked at, and made again.
+    /// Queues for verification and repair the replica that [`crate::segment::Segments::read_from`] reads as
+    /// `nth`, after a failed or corrupt read.
     pub(super) fn suspect(&self, segment: SegmentId, nth: usize) {
         if self.segments.is_replicated()
             && let Some(shard) = self.segments.shard_of(segment, nth)
@@ -174,7 +175,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// The task that looks at suspects.
+    /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
     pub(super) async fn keep_whole(self: Rc<Self>) {
         loop {
             let any = || !self.repair.suspects.borrow().is_empty();
@@ -190,12 +191,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Makes a replica again if it is not sound. What cannot be mended now shows when it is read or scrubbed again.
+    /// Verifies a replica and rebuilds it if it is corrupt. If that fails, the next read or scrub finds it
+    /// again.
     async fn look_at(&self, segment: SegmentId, shard: u8) {
         let Some((kind, len)) = self.sealed_at(segment) else { return };
         if !self.segments.shards(segment).contains(shard)
             || self.verified_end(segment, kind, shard, len).await == len
-            // Nothing is known of what it has, and it would take nothing new.
+            // The device is unresponsive: its contents are unknown, and it would not accept a new chunk.
             || self.segments.is_late(segment, shard)
         {
             return;
@@ -203,7 +205,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let _ = self.remake(Wanting { segment, kind, len, shard }).await;
     }
 
-    /// Makes the damaged replica of a segment on `shard` again. Whether it is sound now.
+    /// Rebuilds the corrupt replica of `segment` on `shard`. Returns true on success.
     pub(super) async fn mend(&self, segment: SegmentId, shard: u8) -> bool {
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
         let sound = self.sound(segment);
@@ -219,7 +221,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Some((found.kind, found.sealed?))
     }
 
-    /// The segments that are complete and have chunks: number, kind, length in bytes.
+    /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
     fn sealed_here(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
         let core = self.core();
         let sealed = |(id, segment): (SegmentId, &super::table::Segment)| {
@@ -229,60 +231,63 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         core.table.sorted().into_iter().filter_map(sealed).collect()
     }
 
-    /// All segments that have chunks: number, whether what they hold is there still, and length in bytes, as far as it is
-    /// known. Those that are being written or sealed are among them, and those that compaction has emptied: the last
-    /// checkpoint may need them.
+    /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
+    /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
+    /// need.
     fn all_kept(&self) -> Vec<(SegmentId, bool, u32)> {
         let core = self.core();
         let kept = core.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
         kept.map(|(id, segment)| (id, core.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
     }
 
-    /// The stores with replicas of a segment, on devices that work.
+    /// Returns the stores that have a replica of `segment` on a healthy device.
     fn sound(&self, segment: SegmentId) -> ShardSet {
         let replicas = self.segments.replicas(segment);
         replicas.iter().filter(|replica| !replica.chunk.is_failing()).map(|replica| replica.shard).collect()
     }
 
-    /// Has all that is being written go on with as many replicas as there are devices for, and a start need nothing from before.
+    /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
+    /// recovery no longer needs the degraded ones.
     async fn go_on_whole(&self) -> Result<(), LaneError> {
         self.widen_log().await;
         if self.is_narrow() {
-            // The second deletes what the first has left.
+            // The second checkpoint deletes the segments that the first one left behind.
             for _ in 0..2 {
                 self.renew.set(true);
                 self.turn(Want::Checkpoint).await?;
             }
         }
         if self.wanting().iter().any(|wanting| wanting.kind == SegmentKind::Log) {
-            // Of a segment that is replayed only the replicas count that the log ended it with, whatever is made again later.
+            // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
+            // past it.
             self.turn(Want::Log).await?;
         }
         let wanted = self.segments.stores().len();
         let emptied = |(id, is_here, _): &(SegmentId, bool, u32)| !is_here && self.sound(*id).len() < wanted;
         if self.all_kept().iter().any(emptied) {
-            // They go with the next checkpoint: quicker than to copy them.
+            // Deleting emptied segments with a checkpoint is faster than rebuilding them.
             self.turn(Want::Checkpoint).await?;
         }
         Ok(())
     }
 
-    /// Has the log go on with as many replicas as there are devices for, if it can.
+    /// Tries to continue the log with as many replicas as the devices allow.
     async fn widen_log(&self) {
         let log = self.log();
         let sound = self.sound(log.segment());
         if !sound.is_empty() && !log.shards().without(sound).is_empty() {
-            // A device has failed while the log was at rest: it learns of it when it writes. What fails here is tried again by
-            // the next call.
+            // A device failed while the log was idle, which the log only notices when it writes. The next
+            // call retries a failure here.
             let _ = log.roll().await;
         }
         if log.widen().await {
-            // It has left the segment before when this is done.
+            // Once this completes, the log has left the degraded segment.
             let _ = log.roll().await;
         }
     }
 
-    /// The segments that nobody makes replicas of while they are as they are: those being written, and those with checkpoints.
+    /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
+    /// segments.
     fn unfinished(&self) -> Vec<SegmentId> {
         let mut all = self.with_checkpoints();
         all.push(self.log().segment());
@@ -291,7 +296,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         all
     }
 
-    /// The segments with checkpoints. After a start that is what was found, until the next one.
+    /// Returns the checkpoint segments. From recovery until the next checkpoint, these are all that were
+    /// found.
     fn with_checkpoints(&self) -> Vec<SegmentId> {
         let checkpoints = self.checkpoints.borrow();
         let Some(place) = &*checkpoints else { return Vec::new() };
@@ -299,13 +305,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         place.old.iter().copied().chain(written).collect()
     }
 
-    /// Whether one of them is on fewer devices than there are for it.
+    /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     fn is_narrow(&self) -> bool {
         let could = self.segments.placeable(ShardSet::EMPTY).len();
         self.unfinished().into_iter().any(|segment| self.sound(segment).len() < could)
     }
 
-    /// The replicas that are missing, or on devices that failed, and that there is a device for.
+    /// Returns the missing or failed replicas for which a device is available.
     fn wanting(&self) -> Vec<Wanting> {
         let mut wanting = Vec::new();
         for (segment, kind, len) in self.sealed_here() {
@@ -315,7 +321,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         wanting
     }
 
-    /// The stores on which a replica of the segment could be made that is missing, or on a device that failed.
+    /// Returns the stores on which a missing or failed replica of `segment` could be rebuilt.
     fn missing(&self, segment: SegmentId) -> ShardSet {
         if self.segments.shards(segment).is_empty() {
             return ShardSet::EMPTY;
@@ -324,7 +330,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.segments.placeable(sound).without(sound)
     }
 
-    /// Makes a replica from the others, and from what there is of it. Whether it was done.
+    /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
     async fn remake(&self, what: Wanting) -> Result<bool, LaneError> {
         let Wanting { segment, kind, len, shard } = what;
         let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
@@ -345,7 +351,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let name = if store.stat(old).is_none() || old == copy { first } else { copy };
         let chunk = match self.write_replica(shard, name, &bytes, seal).await {
             Ok(chunk) => chunk,
-            // Somebody else makes it, or it went away meanwhile.
+            // Another task is rebuilding the replica, or it was deleted concurrently.
             Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
             Err(StoreError::Full) => return Err(LaneError::Full),
             Err(StoreError::NoDevice) => return Ok(false),
@@ -359,13 +365,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.immovable.borrow_mut().remove(&segment);
         count(&self.repair.repaired);
         if old != name {
-            // On a device that failed it stays, and is found to be of no use when that comes back.
+            // On a failed device the old chunk remains, and is recognised as stale when the device returns.
             let _ = self.segments.in_patience(store.delete(old, self.epoch)).await;
         }
         Ok(true)
     }
 
-    /// How the replicas that count are sealed.
+    /// Returns the seal of the segment's valid replicas.
     fn seal_of(&self, segment: SegmentId, kind: SegmentKind) -> Option<Seal> {
         let shards = self.segments.shards(segment);
         shards.iter().find_map(|shard| {
@@ -383,7 +389,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<C::Chunk, StoreError> {
         let store = self.segments.store(shard);
         if store.stat(name).is_some() && !self.segments.is_replica(shard, name) {
-            // What a try before this one left, or a replica on a device that has failed: there it stays, and is in nobody's way.
+            // Left by an earlier attempt, or on a failed device, where it can remain without causing a
+            // conflict.
             match self.segments.in_patience(store.delete(name, self.epoch)).await {
                 Err(error) if error.is_of_device() => {}
                 deleted => deleted?,
@@ -404,8 +411,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(chunk)
     }
 
-    /// The bytes of a complete segment with several replicas, if each part of it is sound in one. Those in which it is not
-    /// are looked at.
+    /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
+    /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled.
     pub(super) async fn whole_of_any(&self, segment: SegmentId) -> Option<Vec<u8>> {
         if !self.segments.is_replicated() {
             return None;
@@ -414,8 +421,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.whole(segment, kind, len, true).await
     }
 
-    /// A complete segment, each part of it from a replica in which it is sound. `None` where some part is so in none. With `suspects`
-    /// those in which it is not are looked at, and a device that alone has it is waited for.
+    /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
+    /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
+    /// device that has the only intact copy.
     async fn whole(
         &self,
         segment: SegmentId,
@@ -445,7 +453,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Some(bytes)
     }
 
-    /// How far a replica is sound, in bytes, up to `limit`.
+    /// Returns the length in bytes of a replica's intact prefix, up to `limit`.
     pub(super) async fn verified_end(
         &self,
         segment: SegmentId,
@@ -461,7 +469,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         at
     }
 
-    /// The record or the batch that begins at byte `at` of a replica and ends before `limit`, if it is sound.
+    /// Reads the record or batch at byte `at` of a replica. Returns `None` unless it is intact and ends
+    /// within `limit`.
     async fn unit(
         &self,
         segment: SegmentId,
@@ -507,7 +516,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let own = header.segment == segment && header.lane == self.id;
         let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
         own && items.is_some_and(|items| {
-            // Of what lies in it, a batch without items alone has the checksum.
+            // A batch without items is the relocation index, whose payload has its own checksum.
             let is_told = !items.is_empty() || arrivals::sources(bytes, segment).is_some();
             is_told
                 && items.iter().all(|item| {
@@ -519,7 +528,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         })
     }
 
-    /// Reads on until `bytes`, which begin at `at`, are `need` at least.
+    /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
     async fn fill(
         &self,
         segment: SegmentId,

@@ -1,11 +1,12 @@
-//! What a start is told, by digests and then by the log, held against the lane as it is by then, and applied.
+//! Validates the events that recovery reads from the metadata deltas and the log against the lane's state,
+//! and applies them.
 //!
-//! Both have their checksums, and are not believed for that: what no writer can have said is damage, and changes no map. Which
-//! blocks and places there can be at all is checked where the bytes are read ([`crate::log::record`], [`super::digest`],
-//! [`super::control`]); here it is whether what they name is there.
+//! A valid checksum is not enough to trust an event: one that no writer could have produced is corruption and
+//! changes no map. The decoders check that blocks and addresses are in range ([`crate::log::record`],
+//! [`super::digest`], [`super::control`]); this module checks that the objects an event refers to exist.
 //!
-//! What a writer may have said too late changes nothing, as it did the first time: a write to a volume that was deleted, or
-//! beyond the end of one that shrank.
+//! An operation that lost a race is a no-op, as it was originally: a write to a deleted volume, or beyond the
+//! end of a volume that shrank.
 
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::log::record::BLOCK_END_MAX;
@@ -18,7 +19,7 @@ use super::digest::Told;
 use super::state::State;
 use super::{LaneError, Shared};
 
-/// Says what cannot be.
+/// The result of a validation, with a description of the inconsistency on failure.
 type Checked = Result<(), String>;
 
 fn check(can_be: bool, what: impl FnOnce() -> String) -> Checked {
@@ -26,7 +27,7 @@ fn check(can_be: bool, what: impl FnOnce() -> String) -> Checked {
 }
 
 impl Shared {
-    /// Changes the state as the log did. `segment_bytes`: what a segment holds.
+    /// Validates and applies one event. `segment_bytes` is the capacity of a segment.
     pub(super) fn replay(self: &std::rc::Rc<Self>, told: &Told, segment_bytes: u32) -> Result<(), LaneError> {
         let checked = self.core.borrow().check_told(told, segment_bytes);
         checked.map_err(|what| LaneError::Damaged(format!("the log says what cannot be: {what}")))?;
@@ -78,7 +79,7 @@ impl Core {
         }
     }
 
-    /// Whether the log can be in `segment`; where it `is_there`, that is known.
+    /// Checks that `segment` can be a log segment. With `is_there`, it must already be in the table.
     fn check_log(&self, segment: SegmentId, is_there: bool) -> Checked {
         let can_be = match self.table.get(segment) {
             Some(known) => known.kind == SegmentKind::Log,
@@ -87,7 +88,7 @@ impl Core {
         check(can_be, || format!("it is in segment {}", segment.0))
     }
 
-    /// Whether there is volume `number`, or was.
+    /// Checks that volume `number` exists or once existed.
     fn check_volume(&self, number: VolumeNumber) -> Checked {
         check((1..self.next_volume).contains(&number), || {
             format!("volume {number} was changed, and never made")
@@ -100,7 +101,7 @@ impl Core {
             Control::Clone { volume, snapshot, .. } => {
                 self.check_new_volume(volume)?;
                 self.check_snapshot(snapshot)?;
-                // One that was let go of meanwhile has no clones, and had none the first time.
+                // Cloning an already reclaimed snapshot is a no-op, as it was originally.
                 self.snapshots.get(&snapshot).map_or(Ok(()), |held| check_saved(snapshot, held))
             }
             Control::Resize { volume, .. } | Control::Delete { volume } => self.check_volume(volume),
@@ -131,25 +132,25 @@ impl Core {
         check(is_new, || format!("volume {number} was made again"))
     }
 
-    /// Whether there is snapshot `number`, or was.
+    /// Checks that snapshot `number` exists or once existed.
     fn check_snapshot(&self, number: SnapshotNumber) -> Checked {
         check((1..self.birth).contains(&number), || format!("snapshot {number} was used, and never cut"))
     }
 }
 
-/// Whether a checkpoint has the maps of a snapshot: nothing is made of it before.
+/// Checks that a checkpoint has saved the snapshot's maps, which cloning and restoring require.
 fn check_saved(number: SnapshotNumber, snapshot: &Snapshot) -> Checked {
     let is_saved = snapshot.volumes.values().all(|held| held.tree.root().saved().is_some());
     check(is_saved, || format!("snapshot {number} was used, and no checkpoint has it"))
 }
 
-/// Numbers are given out up to here: whoever adds one to them need not think of their end. Nobody comes so far.
+/// The highest valid number. Unreachable in practice, it leaves headroom so that increments cannot overflow.
 const NUMBER_MAX: u32 = u32::MAX - (1 << 16);
 
-/// What is counted of a map is less: a volume of 2^63 bytes has as many blocks.
+/// Exclusive upper bound on a map's counters: the number of blocks in a volume of 2^63 bytes.
 const COUNT_END: u64 = 1 << 51;
 
-/// Whether the numbers that a checkpoint counts on from are such as can have been reached. `epoch`: the highest that is known.
+/// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
 pub(super) fn check_numbers(state: &State, epoch: Epoch) -> Result<(), LaneError> {
     let snapshots = state.snapshots.iter().map(|snapshot| snapshot.number);
     let segments = state.segments.iter().map(|segment| segment.id.0);
@@ -171,7 +172,7 @@ pub(super) fn check_numbers(state: &State, epoch: Epoch) -> Result<(), LaneError
     Err(LaneError::Damaged(format!("the checkpoint has {what}, which nobody can have reached")))
 }
 
-/// Whether each map of a checkpoint can be as large as its volume.
+/// Checks that each map root in a checkpoint has a valid level and covers its volume.
 pub(super) fn check_maps(state: &State, shape: Shape) -> Result<(), LaneError> {
     let volumes = state.volumes.iter().map(|volume| (volume.root, volume.size_bytes));
     let held = state.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
@@ -223,7 +224,7 @@ mod tests {
         Told::Control(Control::Copy { volume, first: 7, entries: [Entry::new(address, 64, 1, 0)].into() })
     }
 
-    /// A lane with volume 1, of which a block is written, and snapshot 1 of it. Segment 2 has pages.
+    /// Builds a lane with volume 1, one written block, snapshot 1, and map segment 2.
     fn lane() -> Rc<Shared> {
         let lane = Rc::new(Shared::of(Core::new(Shape::DEFAULT)));
         lane.core.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, 1);
@@ -253,7 +254,7 @@ mod tests {
             create(u32::MAX),
             clone(1, 1),
             clone(2, 2),
-            // No checkpoint has its map.
+            // No checkpoint has saved the snapshot's map.
             clone(2, 1),
             Told::Control(Control::Restore { number: 1 }),
             Told::Control(Control::Restore { number: 2 }),
@@ -274,11 +275,11 @@ mod tests {
     fn what_a_writer_said_too_late_changes_nothing() {
         let lane = lane();
         let delete = Told::Control(Control::Delete { volume: 1 });
-        // It has 256 blocks.
+        // The volume has 256 blocks.
         for told in [data(1, 256, 1), delete.clone(), delete, data(1, 0, 1), copy(1, 1)] {
             assert_eq!(lane.replay(&told, SEGMENT_BYTES), Ok(()), "{told:?}");
         }
-        assert_eq!(lane.core.borrow().table.live(), 64, "the snapshot's");
+        assert_eq!(lane.core.borrow().table.live(), 64, "only the snapshot's block is live");
     }
 
     #[test]
@@ -294,11 +295,11 @@ mod tests {
         let mapped = [1, 2, 4, 5, 7].map(|number| (is_mapped(number, 4), is_mapped(number, 9)));
         assert_eq!(mapped, [(false, false), (true, false), (true, false), (true, false), (true, true)]);
         assert_eq!((core.birth, core.next_snapshot), (8, 8));
-        // Of block 4 the first three hold what was there before.
+        // The snapshots before number 7 keep the old data of block 4 live.
         assert_eq!(core.table.live(), 4 * 64);
     }
 
-    /// There is no limit to what a digest clears, and one has room for millions of these.
+    /// A clear in a metadata delta can cover any range, and a delta can contain millions of them.
     #[test]
     fn clearing_what_was_never_written_looks_at_no_leaf() {
         let lane = lane();

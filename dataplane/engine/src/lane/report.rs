@@ -1,4 +1,4 @@
-//! What is in a lane, for people.
+//! Status reports on a lane's contents and space usage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,86 +17,86 @@ use super::scrub::ScrubReport;
 use super::walk::Met;
 use super::{Inner, Lane, LaneError};
 
-/// A volume.
+/// The status of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeReport {
-    /// Its number in the lane.
+    /// The volume's number in the lane.
     pub number: VolumeNumber,
-    /// Its identity.
+    /// The volume's UUID.
     pub id: VolumeId,
-    /// Its size in bytes.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// What of it is mapped, in bytes: logical.
+    /// Logical bytes mapped.
     pub mapped_bytes: u64,
-    /// What that takes, after compression, in bytes. What it shares with snapshots and clones is counted for each.
+    /// Bytes stored after compression. Blocks shared with snapshots and clones are counted for each of them.
     pub stored_bytes: u64,
-    /// The snapshot and volume that it is a clone of.
+    /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
-    /// Whether anything else could hold what it holds: snapshots, what it is a clone of, copies.
+    /// True if the volume may share blocks with snapshots, its origin or reflinks.
     pub may_share: bool,
-    /// Whether its whole size has space.
+    /// True if space is reserved for the volume's full size.
     pub thick: bool,
-    /// What of its size it has space for and does not take yet, in bytes; 0 for a thin one.
+    /// Bytes reserved but not yet used; 0 for a thin volume.
     pub reserved_bytes: u64,
 }
 
-/// A snapshot.
+/// The status of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotReport {
-    /// Its number.
+    /// The snapshot's number.
     pub number: SnapshotNumber,
-    /// The volumes it holds, with their sizes in bytes.
+    /// The volumes in the snapshot, with their sizes in bytes.
     pub volumes: Vec<(VolumeNumber, u64)>,
-    /// What of these was mapped, in bytes.
+    /// Logical bytes mapped in those volumes.
     pub mapped_bytes: u64,
-    /// What that takes, in bytes.
+    /// Bytes stored after compression.
     pub stored_bytes: u64,
-    /// It is being deleted.
+    /// True if the snapshot is deleted but not yet reclaimed.
     pub leaving: bool,
 }
 
-/// A lane.
+/// The status of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneReport {
-    /// Its volumes.
+    /// The lane's volumes.
     pub volumes: Vec<VolumeReport>,
-    /// Its snapshots.
+    /// The lane's snapshots.
     pub snapshots: Vec<SnapshotReport>,
-    /// What lives in its segments, shared or not, maps included, in bytes.
+    /// Live bytes in the lane's segments, including shared blocks and map pages.
     pub live_bytes: u64,
-    /// What its segments take on devices, all replicas together, in bytes.
+    /// Bytes that the lane's segments occupy on devices, over all replicas.
     pub physical_bytes: u64,
     /// The part of `physical_bytes` that compaction can release for other lanes.
     pub reclaimable_bytes: u64,
-    /// How many replicas everything has when all is well.
+    /// The configured number of replicas.
     pub copies: u8,
-    /// Segments that the stores have promised it in all, for thick volumes; each has `copies` chunks.
+    /// Segments reserved on the stores for thick volumes. Each takes `copies` chunks.
     pub promised_segments: u32,
-    /// Segments that its table knows: those with chunks, and those whose blocks have been moved but are still named by where they were.
+    /// Entries in the segment table: segments with chunks, and relocated segments that maps still refer to.
     pub known_segments: usize,
     /// Bytes logged since the last checkpoint.
     pub logged_bytes: u64,
-    /// Operations of the log that have not ended.
+    /// Log operations in flight.
     pub backlog: usize,
-    /// How blocks are compressed.
+    /// The compression method for new blocks.
     pub compression: Compression,
-    /// How far scrubbing has come, and what it found.
+    /// The progress and findings of scrubbing.
     pub scrub: ScrubReport,
 }
 
-/// What maps take of memory.
+/// The memory usage of the maps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapMemory {
-    /// Leaves that are there, whole or as changes over what is on disk.
+    /// Leaves in memory, either complete or as changes on top of an on-disk page.
     pub leaves: usize,
-    /// Inner nodes.
+    /// Inner nodes in memory.
     pub inner: usize,
-    /// The entries of all of these, in bytes.
+    /// The size of the entries of all these nodes, in bytes.
     pub bytes: usize,
 }
 
 impl MapMemory {
-    /// Adds what `slot` leads to, but for what was `seen` in another version.
+    /// Adds the subtree at `slot`, skipping nodes already `seen` in another version.
     fn add(&mut self, slot: &Slot, level: u32, seen: &mut BTreeSet<*const Node>) {
         let Slot::Loaded(node) = slot else { return };
         if !seen.insert(Rc::as_ptr(node)) {
@@ -116,25 +116,25 @@ impl MapMemory {
 }
 
 pub(super) fn bytes(space: Space) -> (u64, u64) {
-    // A block that is written again may be counted as gone before it is counted as there.
+    // Clamp at 0: an overwrite may subtract the old block before it adds the new one.
     let mapped = space.mapped.now().max(0) as u64 * BLOCK_BYTES as u64;
     (mapped, space.stored.now().max(0) as u64 * GRANULE_BYTES as u64)
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Why it takes no more writes, if so: it is to be opened anew.
+    /// Returns the error that made the lane reject writes, if any. A failed lane must be reopened.
     #[must_use]
     pub fn failure(&self) -> Option<LaneError> {
         self.0.shared.failed.borrow().clone()
     }
 
-    /// From now on holds so many leaves of maps in memory; those that are not saved come on top.
+    /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
     pub fn set_leaves_max(&self, leaves: usize) {
         self.0.leaves_max.set(leaves);
         self.0.core().shrink(leaves, usize::MAX);
     }
 
-    /// What the maps of the volumes and their snapshots take of memory now: goes through all nodes that are there.
+    /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {
         let core = self.0.core();
@@ -145,8 +145,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         memory
     }
 
-    /// What is in it now. Counts include what is merged into the maps: a block written twice since the last checkpoint may
-    /// be counted twice until the next.
+    /// Returns the lane's current status. Counts reflect only changes that are merged into the maps, so a
+    /// block overwritten since the last checkpoint may be counted twice until the next one.
     #[must_use]
     pub fn report(&self) -> LaneReport {
         let chunks = self.0.segments.list().len() as u64;
@@ -199,18 +199,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
-    /// The numbers of its snapshots, ascending, and whether copies refer to blocks.
+    /// Returns the snapshot numbers in ascending order, and whether any block is reflinked.
     #[must_use]
     pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
         let core = self.0.core();
         (core.snapshots.keys().copied().collect(), core.table.shared.len() > 0)
     }
 
-    /// What would be free if snapshot `number` were deleted, in bytes. Reads the maps of what differs. As long as the snapshots before
-    /// and after it are the same, that changes only where there is none after it, or where copies refer to blocks.
+    /// Returns the bytes that deleting snapshot `number` would free. Reads the map pages in which it differs
+    /// from its successor. While its neighbours stay the same, the result changes only if it is the latest
+    /// snapshot or blocks are reflinked.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], or what a read says.
+    /// [`LaneError::NoSnapshot`], or any error from reading the maps.
     pub async fn exclusive_bytes(&self, number: SnapshotNumber) -> Result<u64, LaneError> {
         let neighbours = self.0.core().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
         let mut alone = Alone::default();
@@ -220,11 +221,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(alone.bytes(&self.0.core()))
     }
 
-    /// What would be free if the volume were deleted and its snapshots stayed, in bytes. Known at once where nothing could
-    /// hold anything of it as well; else reads the maps of what differs from its latest snapshot.
+    /// Returns the bytes that deleting `volume` would free if its snapshots were retained. Needs no I/O if
+    /// the volume cannot share blocks; otherwise reads the map pages in which it differs from its latest
+    /// snapshot.
     ///
     /// # Errors
-    /// [`LaneError::NoVolume`], or what a read says.
+    /// [`LaneError::NoVolume`], or any error from reading the maps.
     pub async fn exclusive_bytes_of(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         self.0.alone_bytes(volume).await
     }
@@ -268,11 +270,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// What one version alone holds.
+/// Accumulates the space that one version owns exclusively.
 #[derive(Default)]
 struct Alone {
     granules: u64,
-    /// Of stored blocks with copies: how often it holds them, and their granules.
+    /// For each reflinked block: the version's references to it, and its size in granules.
     shared: BTreeMap<Address, (i64, u64)>,
 }
 
@@ -290,7 +292,8 @@ impl Alone {
         }
     }
 
-    /// What nobody else holds, in bytes: of a block with copies all who hold it must have been met.
+    /// Returns the exclusively owned bytes. A reflinked block counts only if the version holds all of its
+    /// references.
     fn bytes(self, core: &Core) -> u64 {
         let all = |(address, (met, _)): &(Address, (i64, u64))| core.table.shared.holders(*address) <= *met;
         let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();

@@ -1,4 +1,4 @@
-//! Memory that is used again, so that reading and writing allocate nothing once a depth has been seen.
+//! Object pools, so that reads and writes allocate nothing once a given queue depth has been reached.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -10,16 +10,16 @@ use std::task::{Context, Poll};
 
 type Place<F> = Pin<Box<Option<F>>>;
 
-/// Rooms for the futures of one kind of operation. Some take a kilobyte, which would otherwise lie in every command of
-/// whoever calls, whatever kind of disk it is for.
+/// A pool of heap slots for the futures of one kind of operation. Some take 1 KiB, which would otherwise be
+/// embedded in every command of the caller, whatever kind of disk it addresses.
 #[derive(Default)]
 pub struct Rooms {
-    /// Each is a `Place<F>` of the one type `F` that is put here; another would just get a room of its own.
+    /// Each element is a `Place<F>` for the pool's one future type `F`. Any other type gets a new allocation.
     free: RefCell<Vec<Box<dyn Any>>>,
 }
 
 impl Rooms {
-    /// `future` in a room, which is free again when it ends or is dropped.
+    /// Moves `future` into a pooled slot, which returns to the pool when the future completes or is dropped.
     pub fn house<F: Future + 'static>(self: &Rc<Self>, future: F) -> Housed<F> {
         let free = self.free.borrow_mut().pop();
         let mut place = match free.map(<Box<dyn Any>>::downcast::<Place<F>>) {
@@ -31,9 +31,9 @@ impl Rooms {
     }
 }
 
-/// A future in a room.
+/// A future in a pooled slot.
 pub struct Housed<F: Future + 'static> {
-    /// `None` once it has ended.
+    /// `None` once the future has completed.
     place: Option<Box<Place<F>>>,
     rooms: Rc<Rooms>,
 }
@@ -41,7 +41,7 @@ pub struct Housed<F: Future + 'static> {
 impl<F: Future> Housed<F> {
     fn leave(&mut self) {
         if let Some(mut place) = self.place.take() {
-            // What it drops may ask for a room.
+            // Drop the future before borrowing the pool: its destructor may request a slot.
             (*place).as_mut().set(None);
             self.rooms.free.borrow_mut().push(place);
         }
@@ -52,8 +52,8 @@ impl<F: Future> Future for Housed<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let place = self.place.as_mut().expect("a future is not polled after its end");
-        let future = (**place).as_mut().as_pin_mut().expect("it is there until it ends");
+        let place = self.place.as_mut().expect("a future is not polled after completion");
+        let future = (**place).as_mut().as_pin_mut().expect("the slot is filled until completion");
         let output = future.poll(cx);
         if output.is_ready() {
             self.leave();
@@ -68,11 +68,12 @@ impl<F: Future> Drop for Housed<F> {
     }
 }
 
-/// An operation that may have ended with the call that began it. It is small, as it moves with every future around it.
+/// An operation that may have completed synchronously. Kept small, because it moves with every enclosing
+/// future.
 pub enum Begun<F: Future + 'static> {
-    /// It has ended; `None` once that was told.
+    /// Completed; `None` once the output has been taken.
     Done(Option<F::Output>),
-    /// It goes on.
+    /// Still in flight.
     Waits(Housed<F>),
 }
 
@@ -83,13 +84,15 @@ impl<F: Future> Future for Begun<F> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         match self.get_mut() {
-            Self::Done(output) => Poll::Ready(output.take().expect("a future is not polled after its end")),
+            Self::Done(output) => {
+                Poll::Ready(output.take().expect("a future is not polled after completion"))
+            }
             Self::Waits(housed) => Pin::new(housed).poll(cx),
         }
     }
 }
 
-/// Lists of one kind of thing.
+/// A pool of vectors.
 pub struct Lists<T> {
     free: RefCell<Vec<Vec<T>>>,
 }
@@ -101,14 +104,14 @@ impl<T> Default for Lists<T> {
 }
 
 impl<T> Lists<T> {
-    /// An empty list.
+    /// Takes an empty vector from the pool.
     pub fn take(self: &Rc<Self>) -> List<T> {
         let items = self.free.borrow_mut().pop().unwrap_or_default();
         List { items, home: Rc::clone(self) }
     }
 }
 
-/// A list whose memory is used again.
+/// A vector that returns its allocation to the pool on drop.
 pub struct List<T> {
     items: Vec<T>,
     home: Rc<Lists<T>>,
@@ -165,7 +168,7 @@ mod tests {
         drop(dropped);
         assert_eq!((rooms.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
         drop(rooms.house(async { 'o' }));
-        assert_eq!(rooms.free.borrow().len(), 1, "one of another kind takes its place");
+        assert_eq!(rooms.free.borrow().len(), 1, "a slot of another type replaces it");
     }
 
     #[test]

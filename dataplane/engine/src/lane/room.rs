@@ -1,13 +1,15 @@
-//! Room for whole checkpoints. They write a page anew for each that has changed, and give nothing back before they are durable; and
-//! without them nothing else gives space back for long. So one is made while it finds room, however full the device is.
+//! Headroom for full checkpoints. A full checkpoint rewrites every dirty map page and frees nothing until it
+//! is durable, and space reclamation cannot continue for long without one. It must therefore start while it
+//! still fits, however full the device is.
 //!
-//! The stores keep slots for that ([`crate::groups::reserve_slots`]): a 128th, and some for compaction, which leaves two thirds of all to
-//! checkpoints. What has changed of a lane's maps may take a 200th of what lives in the lane, and who would change a quarter more waits
-//! until the checkpoint is cut. So all lanes together need less than the 128th, however many they are. Where blocks are stored as they are,
-//! whole maps take a 250th, so this makes no checkpoint sooner; it does where blocks are compressed.
+//! The stores reserve slots for this ([`crate::groups::reserve_slots`]): 1/128 of all slots plus some for
+//! compaction, which leaves 2/3 of the reserve to checkpoints. A lane's dirty map pages may reach 1/200 of
+//! its live data; at 25 % above that, writers wait for the checkpoint barrier. All lanes together thus need
+//! less than 1/128, however many there are. Without compression the complete maps take 1/250 of the data, so
+//! this limit triggers an earlier checkpoint only for compressed data.
 //!
-//! Where slots are free beside the reserve, a lane may have a sixteenth of them for it: others would have to write fifteen times as much
-//! while the checkpoint is made.
+//! If slots are free outside the reserve, a lane may use 1/16 of them for its checkpoint. Other writers would
+//! have to consume 15x as much during the checkpoint to exhaust them.
 
 use ashlar_env::Env;
 
@@ -16,17 +18,18 @@ use crate::chunks::Chunks;
 use super::Inner;
 use super::background::Want;
 
-/// The part of what lives in a lane that there may be to save of its maps.
+/// Dirty map bytes may reach the lane's live bytes divided by this value.
 const LIVE_PART: u64 = 200;
 
-/// The same of what is free beside the reserve.
+/// Dirty map bytes may also reach the free bytes outside the reserve divided by this value.
 const FREE_PART: u64 = 16;
 
-/// There may be so much to save in any case, in bytes: a whole checkpoint takes as much beside it.
+/// Dirty map bytes that are always allowed. A full checkpoint has a fixed cost of about the same size.
 const UNSAVED_BYTES_MIN: u64 = 64 << 10;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Whether there is so much to save of the maps that a whole checkpoint should be made while there is room for it.
+    /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
+    /// should be written while it still fits.
     pub(super) fn needs_room(&self) -> bool {
         let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
         let room_bytes = (self.core().live_bytes() / LIVE_PART).max(free_bytes / FREE_PART);
@@ -34,12 +37,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.may_need_room()
     }
 
-    /// The same by what was free when that was last asked: for each write.
+    /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
     pub(super) fn may_need_room(&self) -> bool {
         self.core().unsaved_bytes > self.unsaved_bytes_max.get()
     }
 
-    /// Waits while a quarter more is to be saved than that.
+    /// Waits while the dirty map bytes exceed their limit by more than 25 %.
     pub(super) async fn find_room(&self) {
         while self.lacks_room() {
             let turn = self.ask(Want::Log);
@@ -50,7 +53,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     fn lacks_room(&self) -> bool {
         let lacks = || self.core().unsaved_bytes > self.unsaved_bytes_max.get() / 4 * 5;
-        // Where there is none to be had, whoever writes is told so.
+        // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
         lacks() && self.needs_room() && lacks() && !self.has_no_room.get() && self.check().is_ok()
     }
 }

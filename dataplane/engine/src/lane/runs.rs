@@ -1,4 +1,4 @@
-//! Where compaction put what was live of a segment: runs of granules that moved together.
+//! Address translation for a relocated segment, as runs of granules that compaction moved together.
 
 use smallvec::SmallVec;
 
@@ -6,58 +6,61 @@ use crate::ids::{BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
 use crate::map::Address;
 use crate::wire::{Reader, Writer};
 
-/// A run: `granules` granules that began at `from` are in segment `host` from `to` on.
+/// A relocated extent: `granules` granules from position `from` are now at position `to` of segment `host`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
-    /// The old position.
+    /// The position in the source segment, in granules.
     pub from: u32,
-    /// How many granules.
+    /// The length, in granules.
     pub granules: u32,
-    /// Where they are.
+    /// The relocation target.
     pub host: SegmentId,
-    /// The new position.
+    /// The position in the target segment, in granules.
     pub to: u32,
 }
 
-/// The hosts of a segment, and how many granules each took.
+/// The relocation targets of a segment, with the number of granules moved to each.
 pub type Parts = SmallVec<[(SegmentId, u32); 2]>;
 
-/// The translation of a segment's positions, in granules. Positions that were not live when it was made translate to
-/// nothing.
+/// Translates a relocated segment's positions, in granules. Positions that were dead at relocation have no
+/// translation.
 ///
-/// A device that was written at random has as many runs as a quarter of its blocks, and all of them are in memory: where what moved
-/// lies together, though not all before it was live, a run takes two bytes.
+/// After random writes a device has one run per 4 blocks, and all runs are held in memory. The encoding is
+/// therefore compact: a run takes 2 bytes if it follows the previous one in the target, even with a gap in
+/// the source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Runs {
     /// Ascending by `from`, not overlapping.
     stretches: Box<[Stretch]>,
-    /// Of each stretch by turns the granules of a run and those that were not live behind it; the last run has none of these.
+    /// For each stretch, alternating lengths of a run and of the dead gap after it. The last run has no gap.
     steps: Box<[u8]>,
 }
 
-/// Runs that are together where they moved to.
+/// A sequence of runs that are contiguous in their target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stretch {
     from: u32,
     host: SegmentId,
     to: u32,
-    /// Its first step.
+    /// The index of the stretch's first step.
     steps: u32,
 }
 
-/// Bytes for the steps of a stretch at most: they are gone through one by one.
+/// Maximum bytes of steps per stretch, which bounds the linear search of a lookup.
 const STEPS_MAX: usize = 64;
 
-/// No position is beyond that: segments are smaller, and what a stretch adds does not overflow.
+/// Upper bound on positions. It exceeds any segment's size, and adding a stretch's length to it cannot
+/// overflow.
 const POSITION_MAX: u32 = 1 << 30;
 
-/// Steps from here on are of whole blocks, up to 63; others of so many granules.
+/// Step values from here on count whole blocks (up to 63); lower values count granules.
 const BLOCKS: u8 = 192;
 const BLOCK: u32 = BLOCK_GRANULES as u32;
 const STEP_MAX: u32 = (u8::MAX - BLOCKS) as u32 * BLOCK;
 
 impl Runs {
-    /// The translation by `moves`, in any order. Of two for one position the later counts.
+    /// Builds the translation from `moves`, which need not be sorted. Of two for the same position, the later
+    /// wins.
     #[must_use]
     pub fn of(mut moves: Vec<Run>) -> Self {
         moves.sort_by_key(|run| run.from);
@@ -76,7 +79,7 @@ impl Runs {
         Self { stretches: packed.stretches.into(), steps: packed.steps.into() }
     }
 
-    /// The translation by all of `parts`. Of two for one position the later counts.
+    /// Merges the translations in `parts`. Of two runs for the same position, the later wins.
     #[must_use]
     pub fn joined(mut parts: Vec<Self>) -> Self {
         if parts.len() == 1 {
@@ -85,7 +88,7 @@ impl Runs {
         let mut all: Vec<Run> = parts.iter().flat_map(Self::all).collect();
         let mut sorted = all.clone();
         sorted.sort_unstable_by_key(|run| run.from);
-        // Only where a move was given up and done again.
+        // Runs overlap only if a relocation was aborted and repeated.
         if sorted.windows(2).any(|pair| pair[0].end() > pair[1].from) {
             let over = |below: Vec<Run>, run: Run| {
                 let mut left: Vec<_> = below.iter().flat_map(|below| below.without(&run)).collect();
@@ -97,7 +100,7 @@ impl Runs {
         Self::of(all)
     }
 
-    /// Where what was at `from` is now.
+    /// Returns the current address of the data at source position `from`, or `None` if it was not relocated.
     #[must_use]
     pub fn translate(&self, from: u32) -> Option<Address> {
         let nth = self.stretches.partition_point(|stretch| stretch.from <= from).checked_sub(1)?;
@@ -106,12 +109,12 @@ impl Runs {
         Some(Address { segment: run.host, position: run.to + into })
     }
 
-    /// The runs that did not move to `host`.
+    /// Returns the runs whose target is not `host`.
     pub fn elsewhere(&self, host: SegmentId) -> impl Iterator<Item = Run> {
         self.all().filter(move |run| run.host != host)
     }
 
-    /// The hosts, ascending.
+    /// Returns the relocation targets in ascending order, with the granules moved to each.
     #[must_use]
     pub fn parts(&self) -> Parts {
         let mut parts = Parts::new();
@@ -125,7 +128,7 @@ impl Runs {
         parts
     }
 
-    /// Appends them as they are in memory, all of one host.
+    /// Appends the runs to `out` in their in-memory encoding. All must have the same target.
     pub fn put(&self, out: &mut Writer) {
         out.u32(self.stretches.len() as u32).u32(self.steps.len() as u32);
         for stretch in &self.stretches {
@@ -134,7 +137,8 @@ impl Runs {
         out.bytes(&self.steps);
     }
 
-    /// What [`Self::put`] appended, with the host; `None` where that cannot be.
+    /// Decodes runs that [`Self::put`] wrote, with `host` as their target. Returns `None` if they are
+    /// malformed.
     pub fn read(fields: &mut Reader<'_>, host: SegmentId) -> Option<Self> {
         let (count, len) = (fields.count(12)?, fields.u32()? as usize);
         let mut stretch =
@@ -152,7 +156,7 @@ impl Runs {
         let ascend = stretches.is_sorted_by_key(|stretch| stretch.from);
         let are_sound = begins && ascend && stretches.iter().zip(ends).all(is_sound);
         let runs = are_sound.then(|| Self { stretches: stretches.into(), steps: steps.into() })?;
-        // Else a position would be looked for in the wrong stretch.
+        // Reject overlapping runs, which would send a lookup to the wrong stretch.
         let mut end = 0;
         let are_apart = runs.of_all().all(|run| run.from >= std::mem::replace(&mut end, run.end()));
         are_apart.then_some(runs)
@@ -162,12 +166,12 @@ impl Runs {
         self.of_all().filter(|run| run.granules > 0)
     }
 
-    /// The runs of all stretches, also those of no granules.
+    /// Returns the runs of all stretches, including empty ones.
     fn of_all(&self) -> impl Iterator<Item = Run> {
         (0..self.stretches.len()).flat_map(|nth| self.of_stretch(nth))
     }
 
-    /// The runs of the `nth` stretch.
+    /// Returns the runs of the `nth` stretch.
     fn of_stretch(&self, nth: usize) -> impl Iterator<Item = Run> {
         let Stretch { mut from, host, mut to, steps } = self.stretches[nth];
         let end = self.stretches.get(nth + 1).map_or(self.steps.len(), |next| next.steps as usize);
@@ -186,7 +190,7 @@ impl Run {
         self.from + self.granules
     }
 
-    /// What is left of it before and behind `other`.
+    /// Returns the parts of this run before and after `other`.
     fn without(&self, other: &Self) -> impl Iterator<Item = Self> + use<> {
         let part = |from: u32, end: u32| {
             let (from, end) = (from.max(self.from), end.min(self.end()));
@@ -200,18 +204,18 @@ impl Run {
         [part(0, other.from), part(other.end(), u32::MAX)].into_iter().flatten()
     }
 
-    /// Whether `next` goes on where this one ends, both before and after the move.
+    /// Returns true if `next` directly follows this run in both the source and the target.
     fn is_before(&self, next: &Self) -> bool {
         self.host == next.host && self.from + self.granules == next.from && self.to + self.granules == next.to
     }
 }
 
-/// What [`Runs`] are made of.
+/// A builder for [`Runs`].
 #[derive(Default)]
 struct Packed {
     stretches: Vec<Stretch>,
     steps: Vec<u8>,
-    /// Where the last run ended, before and after the move.
+    /// The end of the last run, in the source and in the target.
     end: (u32, u32),
 }
 
@@ -237,7 +241,7 @@ impl Packed {
         }
     }
 
-    /// How much was not live between the last run and `run`, if that can be of the same stretch.
+    /// Returns the source gap in granules between the last run and `run`, if `run` can join the same stretch.
     fn gap_before(&self, run: &Run) -> Option<u32> {
         let last = self.stretches.last()?;
         let has_room = self.steps.len() - last.steps as usize + 6 <= STEPS_MAX;
@@ -245,7 +249,7 @@ impl Packed {
         run.from.checked_sub(self.end.0).filter(|gap| *gap <= STEP_MAX && has_room && is_next)
     }
 
-    /// Adds a step of so many granules: one byte, or three of which the middle one says that nothing is between.
+    /// Appends a length of `granules`: as 1 step, or as 3 steps of which the middle one is 0.
     fn put(&mut self, granules: u32) {
         if granules < u32::from(BLOCKS) {
             return self.steps.push(granules as u8);
@@ -257,12 +261,12 @@ impl Packed {
     }
 }
 
-/// How many granules a step is.
+/// Decodes a step into its length in granules.
 fn granules_of(step: u8) -> u32 {
     if step < BLOCKS { u32::from(step) } else { u32::from(step - BLOCKS) * BLOCK }
 }
 
-/// The granules of `bytes`, which are whole granules.
+/// Converts `bytes`, a multiple of the granule size, to granules.
 #[must_use]
 pub const fn granules(bytes: usize) -> u32 {
     (bytes / GRANULE_BYTES) as u32
@@ -308,7 +312,7 @@ mod tests {
     }
 
     proptest! {
-        /// Blocks that moved in several parts, some of them again.
+        /// Blocks are relocated in several parts, some of them more than once.
         #[test]
         fn parts_are_joined_as_if_all_had_come_at_once(
             parts in proptest::collection::vec(proptest::collection::vec((0u32..40, 0u32..1000), 0..30), 1..5)

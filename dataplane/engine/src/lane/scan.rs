@@ -1,4 +1,4 @@
-//! What is in a segment, from its own bytes.
+//! Lists a segment's items by parsing its own records and batches.
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
@@ -13,13 +13,13 @@ use super::control::Control;
 use super::runs::granules;
 use super::{Inner, LaneError};
 
-/// What is read of a segment before others get their turn, in bytes.
+/// Bytes read between yields.
 const PIECE_BYTES: usize = 128 << 10;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// All bytes of a segment; of one that is not sealed, all that it could have.
+    /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
     ///
-    /// `bytes` is memory that is used again: a segment is large, and fresh memory is not for nothing.
+    /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
     pub(super) async fn segment_bytes(
         &self,
         segment: SegmentId,
@@ -35,7 +35,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         bytes.reserve_exact(len - bytes.len());
         for start in (0..len).step_by(PIECE_BYTES) {
             let end = len.min(start + PIECE_BYTES);
-            // A piece at a time: to clear it all takes milliseconds.
+            // Grow piecewise: zeroing the whole buffer at once takes milliseconds.
             bytes.resize(bytes.len().max(end), 0);
             let out = &mut bytes[start..end];
             if !self.segments.read_now(segment, start as u32, out) {
@@ -48,7 +48,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// The items of a segment, in the order in which they lie in it.
+    /// Parses `bytes`, the contents of `segment`, into its items in storage order.
     pub(super) fn items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
         let found = self.core().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
@@ -65,7 +65,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// The blocks of a segment of the log, and where its records end.
+    /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
     fn log_items(&self, segment: SegmentId, mut birth: u32, bytes: &[u8]) -> (Vec<Item>, usize) {
         let (mut items, mut sums, mut at) = (Vec::new(), Vec::new(), 0);
         while let Ok(record) = decode_header(&bytes[at..]) {
@@ -93,7 +93,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Extent::Control { bytes: len, .. } => {
                     let control = bytes.get(at + place..at + place + len as usize);
                     if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
-                        // One that comes late has a lower number than the one before it: see `Core::is_late`.
+                        // An out-of-order snapshot has a lower number than its predecessor in the log: see
+                        // `Core::is_late`.
                         birth = birth.max(number + 1);
                     }
                 }
@@ -104,7 +105,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         (items, at)
     }
 
-    /// The items of a segment of batches, and where they end.
+    /// Returns the items of a batch segment, and the byte offset at which its valid batches end.
     fn batch_items(&self, segment: SegmentId, bytes: &[u8]) -> (Vec<Item>, usize) {
         let align = self.segments.align_bytes() as usize;
         let (mut items, mut at) = (Vec::new(), 0);

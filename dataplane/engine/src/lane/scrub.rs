@@ -1,17 +1,18 @@
-//! Scrubbing: segments are read at a given rate and held against their checksums, so that rot is found before somebody needs
-//! the block, and while other copies may still be there. What an idle volume wrote last lies in segments that are never full:
-//! of those that are being written all is read that was durable when the pass began.
+//! Scrubbing: reads segments at a limited rate and verifies their checksums, to find latent corruption before
+//! a host needs the block and while other replicas may still be intact. The last writes of an idle volume
+//! stay in segments that never fill up, so open segments are scrubbed too, up to their durable length at the
+//! start of the pass.
 //!
-//! All that is in a segment is verified, live or not, since its own records and batches hold every checksum: no map is
-//! read and no cached leaf is driven out. Only for what is damaged the maps are asked whether any version still holds
-//! it. A pass takes one record or batch at a time, and reads it in pieces of [`PIECE_BYTES`]; what hosts ask for goes
-//! between any two. Segments that compaction takes away meanwhile are left out: their blocks were verified as they
-//! moved.
+//! All data in a segment is verified, live or dead, because its records and batches contain every checksum:
+//! no map page is read and no cached leaf is evicted. The maps are consulted only to check whether corrupt
+//! data is still referenced. A pass handles one record or batch at a time, in reads of [`PIECE_BYTES`] that
+//! interleave with host I/O. Segments that are compacted during the pass are skipped, because relocation
+//! verifies their blocks.
 //!
-//! Where a segment has several replicas, each is verified, and one that is damaged is made again from the others; one that is
-//! being written is ended first.
+//! Every replica of a segment is verified, and a corrupt one is rebuilt from the others. An open segment is
+//! closed first.
 //!
-//! Checkpoints are not read but written anew, elsewhere: all that they say is in memory.
+//! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -33,62 +34,63 @@ use super::core::VolumeNumber;
 use super::stream::Stream;
 use super::{Inner, Lane};
 
-/// What is read at once, in bytes.
+/// Maximum size of one read, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The most damages that are remembered of a lane; of what is found further only the number counts.
+/// Maximum number of corruption records retained per lane.
 const DAMAGES_MAX: usize = 1000;
 
-/// Something that scrubbing found damaged.
+/// A corruption that scrubbing found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubDamage {
-    /// The volume, where it is known and still there.
+    /// The volume's UUID, if the volume is known and still exists.
     pub volume: Option<VolumeId>,
-    /// Its number in the lane, where it is known.
+    /// The volume's number in the lane, if known.
     pub number: Option<VolumeNumber>,
-    /// The volume's block of 4 KiB, where it is one.
+    /// The affected 4 KiB block of the volume, if the corrupt item is a data block.
     pub block: Option<u64>,
     /// The segment.
     pub segment: SegmentId,
-    /// The store of the replica, from 0.
+    /// The replica index, starting at 0.
     pub replica: u8,
-    /// Where in it, in bytes.
+    /// The offset in the segment, in bytes.
     pub byte: u32,
-    /// What is wrong.
+    /// A description of the corruption.
     pub what: String,
 }
 
-/// How far scrubbing has come, and what it found.
+/// The progress and findings of scrubbing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScrubReport {
     /// Passes that were completed since the lane was opened.
     pub passes: u64,
-    /// Segments of the present or last pass, and how many of these are done.
+    /// The number of segments in the current or last pass.
     pub segments: u64,
-    /// See `segments`.
+    /// The number of segments completed in that pass.
     pub segments_done: u64,
     /// Bytes read since the lane was opened.
     pub bytes: u64,
-    /// What is damaged, as far as is known: found in this pass or the last one, and not gone since.
+    /// Known corruption: found in the current or last pass, and still present.
     pub damages: Vec<ScrubDamage>,
 }
 
-/// How far a lane's scrubbing has come.
+/// The progress of a lane's scrubbing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubProgress {
-    /// Whether a pass is under way.
+    /// True while a pass is running.
     pub running: bool,
-    /// Bytes that it has done; 0 while there is none. What compaction took away meanwhile counts as done.
+    /// Bytes completed in the current pass; 0 if none is running. Segments compacted during the pass count as
+    /// completed.
     pub done_bytes: u64,
-    /// Bytes that it does in all, every copy included; 0 while there is none.
+    /// Total bytes of the current pass, over all replicas; 0 if none is running.
     pub total_bytes: u64,
-    /// When the last one ended, if one has since the lane was opened.
+    /// When the last pass ended, if one has since the lane was opened.
     pub ended: Option<Instant>,
-    /// How much is damaged, as far as is known.
+    /// The number of known corruptions.
     pub damaged: u64,
 }
 
-/// What is known of a lane's scrubbing.
+/// The scrub state of a lane.
 #[derive(Default)]
 pub(super) struct Scrub {
     progress: ScrubProgress,
@@ -100,29 +102,29 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
-    /// A segment is done, all copies of which had so many bytes when the pass began.
+    /// Records a completed segment whose replicas totalled `bytes` bytes at the start of the pass.
     fn segment_done(&mut self, bytes: u64) {
         self.segments_done += 1;
         self.progress.done_bytes += bytes;
     }
 }
 
-/// Segment, replica, and byte in it.
+/// Segment, replica index and byte offset.
 pub(super) type DamageKey = (SegmentId, u8, u32);
 
-/// Why a segment was not verified to its end.
+/// Why the verification of a segment stopped early.
 enum Stop {
-    /// It is not there any more, or its device does not answer, or the lane has ended.
+    /// The segment is gone, its device is unresponsive, or the lane is closed or has failed.
     Gone,
-    /// Something in it is not what was written.
+    /// The segment is corrupt.
     Flawed,
 }
 
 type Step<T> = Result<T, Stop>;
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies every segment once, reading `bytes_per_second` at most, and ends early when the lane is closed. What is found is
-    /// in [`Self::report`].
+    /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
+    /// [`Self::report`] has the findings.
     pub async fn scrub(&self, bytes_per_second: u64) {
         let inner = &*self.0;
         let segments = inner.to_scrub();
@@ -147,7 +149,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             yield_now().await;
         }
         inner.leave_checkpoints();
-        // Where it fails the lane has, or there is no space: the next pass tries again.
+        // A failure means that the lane has failed or is out of space. The next pass retries.
         let _ = inner.turn(Want::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
@@ -155,14 +157,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         scrub.passes += 1;
     }
 
-    /// How far scrubbing has come.
+    /// Returns the progress of scrubbing.
     #[must_use]
     pub fn scrub_progress(&self) -> ScrubProgress {
         let scrub = self.0.scrub.borrow();
         ScrubProgress { damaged: scrub.damages.len() as u64, ..scrub.progress }
     }
 
-    /// Bytes that scrubbing has read since the lane was opened, and how much of what is there it found damaged.
+    /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
     #[must_use]
     pub fn scrub_totals(&self) -> (u64, u64) {
         let scrub = self.0.scrub.borrow();
@@ -171,7 +173,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// The segments that are to be read: number, kind, length, and that of all copies together, in bytes.
+    /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
     fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
         let core = self.core();
@@ -183,8 +185,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         core.table.sorted().into_iter().filter_map(durable).collect()
     }
 
-    /// How much of each segment that is being written is durable, in bytes. What is about to be sealed, or is with whoever
-    /// writes to it at this moment, is left to the next pass.
+    /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
+    /// writer is using right now, are left to the next pass.
     fn durable(&self) -> BTreeMap<SegmentId, u32> {
         let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
         let streams = pages.iter().chain(moved.iter().flatten()).filter(|stream| stream.is_landed());
@@ -192,7 +194,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         streams.map(Stream::durable).chain([(log.segment, log.offset)]).collect()
     }
 
-    /// Takes note of damage that was found otherwise.
+    /// Records corruption that was found outside a scrub pass.
     pub(super) fn note_damage(&self, damage: ScrubDamage) {
         let damages = &mut self.scrub.borrow_mut().damages;
         if damages.len() < DAMAGES_MAX {
@@ -200,13 +202,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Where damaged blocks are known: segment, replica and byte.
+    /// Returns the locations of the known corrupt data blocks.
     pub(super) fn known_damages(&self) -> BTreeSet<DamageKey> {
         let scrub = self.scrub.borrow();
         scrub.damages.iter().filter(|(_, damage)| damage.block.is_some()).map(|(key, _)| *key).collect()
     }
 
-    /// Forgets those of the `known` damages that were not `found` again.
+    /// Removes the corruption records in `known` that are not in `found`.
     pub(super) fn forget_damages(&self, known: &BTreeSet<DamageKey>, found: &BTreeSet<DamageKey>) {
         self.scrub.borrow_mut().damages.retain(|key, _| !known.contains(key) || found.contains(key));
     }
@@ -223,7 +225,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// A replica of a segment that is being verified.
+/// The verification of one replica of a segment.
 struct Pass<'a, E: Env, C: Chunks> {
     inner: &'a Inner<E, C>,
     segment: SegmentId,
@@ -238,7 +240,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let sound = match self.kind {
             SegmentKind::Log => self.records().await,
             SegmentKind::Map | SegmentKind::Moved => self.batches().await,
-            // The table has none of these.
+            // Checkpoint segments are not in the segment table.
             SegmentKind::Checkpoint => Ok(()),
         };
         let flaws = match sound {
@@ -249,7 +251,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 Err(_) => return,
             },
         };
-        // What another replica has is put right at once, and no damage any more.
+        // Repair from other replicas immediately; repaired corruption is not reported.
         let mended = !flaws.is_empty() && self.mend().await;
         let flaws = if mended { Vec::new() } else { flaws };
         let mut scrub = self.inner.scrub.borrow_mut();
@@ -262,7 +264,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
     }
 
-    /// Makes the replica again, if another has what is missing. Whether it is sound now.
+    /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
     async fn mend(&self) -> bool {
         let inner = self.inner;
         let is_open = || inner.core().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
@@ -276,7 +278,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         self.inner.segments.align_bytes() as usize
     }
 
-    /// Verifies a segment of the log, record by record.
+    /// Verifies a log segment, record by record.
     async fn records(&self) -> Step<()> {
         let (mut at, mut bytes) = (0, Vec::new());
         while at < self.len {
@@ -301,7 +303,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// Verifies a segment of batches, one by one.
+    /// Verifies a batch segment, batch by batch.
     async fn batches(&self) -> Step<()> {
         let (mut at, mut bytes) = (0, Vec::new());
         while at < self.len {
@@ -324,7 +326,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// Reads on until `bytes`, which begin at `at`, are `need` at least.
+    /// Extends `bytes`, which starts at byte `at` of the segment, to at least `need` bytes.
     async fn fill(&self, at: usize, need: usize, bytes: &mut Vec<u8>) -> Step<()> {
         while bytes.len() < need {
             let from = at + bytes.len();
@@ -340,7 +342,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// Reads a piece and appends it to `bytes`, at the rate. `false` where it cannot be read.
+    /// Appends `len` bytes from offset `from` to `bytes`, within the rate limit. Returns false on a read
+    /// error.
     async fn piece(&self, from: usize, len: usize, bytes: &mut Vec<u8>) -> Step<bool> {
         let inner = self.inner;
         let began = inner.env.now();
@@ -355,14 +358,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         match read {
             Ok(piece) => bytes.extend_from_slice(&piece),
             Err(StoreError::NotFound) => return Err(Stop::Gone),
-            // What it has is verified by the next pass.
+            // The next pass verifies the unresponsive device.
             Err(error) if error == no_answer() => return Err(Stop::Gone),
             Err(_) => return Ok(false),
         }
         Ok(true)
     }
 
-    /// What exactly is damaged, of all that some version still holds: reads the segment as a whole.
+    /// Reads the entire segment and returns the corruption in data that a version still references.
     async fn damages(&self) -> Step<Vec<ScrubDamage>> {
         let mut bytes = Vec::with_capacity(self.len);
         while bytes.len() < self.len {
@@ -374,7 +377,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             while bytes.len() < end {
                 let len = (end - bytes.len()).min(self.align());
                 if !self.piece(bytes.len(), len, &mut bytes).await? {
-                    // What is there is found by its checksum.
+                    // Zero-fill the unreadable sector; the checksums then identify the affected items.
                     bytes.resize(bytes.len() + len, 0);
                 }
             }

@@ -1,12 +1,14 @@
-//! Blocks that copies refer to: which, by how many copies, and whether the block that they were written for still does.
+//! Reference counts of reflinked blocks: the number of reflinks to each, and whether its original block still
+//! references it.
 //!
-//! What is live of a segment is counted once per stored block, however many refer to it ([`super::table`]). For a block
-//! that no copy refers to nothing is kept: it is live as long as the block that it was written for holds it. A block with
-//! copies has a place here until the last copy is let go of. How many there are is bounded by the configuration: beyond
-//! it a copy copies the data.
+//! A segment's live count includes each stored block once, however many references it has ([`super::table`]).
+//! A block without reflinks has no entry here and is live while its original references it. A reflinked block
+//! has an entry until its last reflink is released. The configuration limits the number of entries; beyond
+//! it, copies fall back to copying data.
 //!
-//! Changes are told in any order of the two sides of a checkpoint's cut (what a change replaced may become known late).
-//! So both numbers are [`Counter`]s, and whether the stored block is live is derived on each side for itself.
+//! Changes before and after a checkpoint barrier can be reported in any order, because the entry that a write
+//! replaced may be discovered late. Both counts are therefore [`Counter`]s, and liveness is derived
+//! separately for each side of the barrier.
 
 use std::collections::BTreeMap;
 
@@ -14,36 +16,36 @@ use crate::map::{Address, Entry};
 
 use super::counter::Counter;
 
-/// The blocks with copies.
+/// The reference counts of all reflinked blocks.
 #[derive(Default)]
 pub struct Shared(BTreeMap<Address, Block>);
 
 struct Block {
     granules: u8,
-    /// 1 while the block that it was written for holds it, in any version; then 0.
+    /// 1 while the block that the data was written to references it in any version, then 0.
     original: Counter,
-    /// How many copies hold it.
+    /// The number of reflinks.
     copies: Counter,
 }
 
-/// A block with copies, as a checkpoint knows it.
+/// A reflinked block in a checkpoint record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedState {
-    /// Where it is.
+    /// The block's address.
     pub address: Address,
-    /// How many granules are stored.
+    /// The stored size, in granules.
     pub granules: u8,
-    /// Whether the block that it was written for holds it.
+    /// True if the block that the data was written to still references it.
     pub original: bool,
-    /// How many copies hold it.
+    /// The number of reflinks.
     pub copies: u32,
 }
 
-/// By how much the number of live stored blocks changed before the cut, and after it.
+/// The change in the number of live stored blocks, before and after the checkpoint barrier.
 pub type Change = (i64, i64);
 
 impl Block {
-    /// Whether the stored block is live at the cut, and now.
+    /// Returns whether the stored block is live at the barrier, and whether it is live now.
     fn live(&self) -> (bool, bool) {
         let at_cut = self.original.at_cut() + self.copies.at_cut();
         (at_cut > 0, self.original.now() + self.copies.now() > 0)
@@ -58,38 +60,39 @@ impl Block {
         (at_cut, i64::from(after.1) - i64::from(before.1) - at_cut)
     }
 
-    /// Whether it is as if there had never been a copy, for the running checkpoint as well.
+    /// Returns true if the block has no reflinks, neither now nor at the running checkpoint's barrier.
     fn is_over(&self) -> bool {
         self.copies.at_cut() == 0 && self.copies.now() == 0
     }
 }
 
 impl Shared {
-    /// How many there are.
+    /// Returns the number of tracked blocks.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether what is at `address` has a place here.
+    /// Returns true if the block at `address` is tracked.
     #[must_use]
     pub fn contains(&self, address: Address) -> bool {
         !self.0.is_empty() && self.0.contains_key(&address)
     }
 
-    /// Whether any copy holds what is at `address`.
+    /// Returns true if the block at `address` currently has a reflink.
     #[must_use]
     pub fn has_copies(&self, address: Address) -> bool {
         self.0.get(&address).is_some_and(|block| block.copies.now() > 0)
     }
 
-    /// How many hold what is at `address`, which has a place here.
+    /// Returns the number of references to the block at `address`; 1 if it is not tracked.
     #[must_use]
     pub fn holders(&self, address: Address) -> i64 {
         self.0.get(&address).map_or(1, |block| block.original.now() + block.copies.now())
     }
 
-    /// One copy more holds what `entry` names. `written_within`: whether that was written before the cut.
+    /// Adds a reflink to the block of `entry`. `within` is true if the reflink precedes the checkpoint
+    /// barrier, and `written_within` if the write of the block does.
     pub fn take(&mut self, entry: Entry, within: bool, written_within: bool) -> Change {
         let block = self.0.entry(entry.address()).or_insert_with(|| {
             let mut original = Counter::default();
@@ -99,7 +102,8 @@ impl Shared {
         block.change(true, 1, within)
     }
 
-    /// `entry`, a copy or not, is let go of. `None` where it has no place here.
+    /// Drops the reference `entry`, whether a reflink or the original. Returns `None` if the block is not
+    /// tracked.
     pub fn release(&mut self, entry: Entry, within: bool) -> Option<Change> {
         if self.0.is_empty() {
             return None;
@@ -112,7 +116,7 @@ impl Shared {
         Some(change)
     }
 
-    /// A checkpoint that saw all changes *within* is durable, or was given up.
+    /// Folds the changes after the barrier into the base counts, once the checkpoint is durable or aborted.
     pub fn settle(&mut self) {
         self.0.retain(|_, block| {
             block.original.settle();
@@ -121,7 +125,7 @@ impl Shared {
         });
     }
 
-    /// What the running checkpoint writes.
+    /// Returns the reference counts at the barrier, for the running checkpoint to persist.
     pub fn at_cut(&self) -> impl Iterator<Item = SharedState> {
         let kept = self.0.iter().filter(|(_, block)| block.copies.at_cut() > 0);
         kept.map(|(&address, block)| SharedState {
@@ -132,12 +136,12 @@ impl Shared {
         })
     }
 
-    /// All of them now: address, whether the block that it was written for holds it, and how many copies do.
+    /// Returns the current counts of all tracked blocks: (address, original references, reflinks).
     pub fn all(&self) -> impl Iterator<Item = (Address, i64, i64)> {
         self.0.iter().map(|(&address, block)| (address, block.original.now(), block.copies.now()))
     }
 
-    /// Adds one as a checkpoint knew it.
+    /// Adds a block loaded from a checkpoint.
     pub fn restore(&mut self, state: SharedState) {
         let (original, copies) = (Counter::of(i64::from(state.original)), Counter::of(state.copies.into()));
         self.0.insert(state.address, Block { granules: state.granules, original, copies });
@@ -154,7 +158,7 @@ mod tests {
         Entry::new(Address { segment: SegmentId(3), position: 64 }, 64, 1, 1)
     }
 
-    /// The number of holders decides, on each side of the cut, in whatever order changes are told.
+    /// A reference count change. Liveness on each side of the barrier must not depend on the reporting order.
     #[derive(Clone, Copy, Debug)]
     enum Told {
         Copy,
@@ -172,7 +176,7 @@ mod tests {
             late in any::<u16>(),
         ) {
             let mut shared = Shared::default();
-            // Live before and after the cut: it was written before.
+            // The block was written before the barrier, so it starts out live on both sides.
             let mut live = (1, 0);
             let (mut original, mut copies) = (1, 0);
             let mut later = Vec::new();

@@ -1,4 +1,4 @@
-//! Volumes and snapshots: made, changed and deleted.
+//! Creation, modification and deletion of volumes and snapshots.
 
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
@@ -16,25 +16,25 @@ use super::write::Clear;
 use super::{Lane, LaneError};
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Makes an empty volume of `size_bytes`.
+    /// Creates an empty thin volume of `size_bytes` bytes, and returns its number.
     ///
     /// # Errors
-    /// [`LaneError::Exists`], or what the log says.
+    /// [`LaneError::Exists`] if `id` is in use, or any error from the log.
     pub async fn create_volume(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeNumber, LaneError> {
         let volume = self.fresh_number(id)?;
         self.0.log_control(Control::Create { volume, id, size_bytes, thick: false }).await?;
         self.made(volume)
     }
 
-    /// The volume, unless another of its identity was made at the same moment.
+    /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
     fn made(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
         if self.0.core().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
     }
 
-    /// Makes an empty volume of `size_bytes` whose whole size has space from now on.
+    /// Creates an empty thick volume, with space reserved for all of its `size_bytes` bytes.
     ///
     /// # Errors
-    /// As [`Self::create_volume`]; [`LaneError::Unreserved`] where that cannot be had.
+    /// As for [`Self::create_volume`]; [`LaneError::Unreserved`] if the space cannot be reserved.
     pub async fn create_thick_volume(
         &self,
         id: VolumeId,
@@ -51,15 +51,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         made.and_then(|()| self.made(volume))
     }
 
-    /// Compacts where that gains space. Ready when that is done.
+    /// Runs compaction to reclaim space, and waits for it to finish.
     ///
     /// # Errors
-    /// What a checkpoint says.
+    /// Any error from a checkpoint.
     pub async fn make_space(&self) -> Result<(), LaneError> {
         self.0.turn(Want::Space).await
     }
 
-    /// Takes a number for volume `id`.
+    /// Allocates a volume number for `id`.
     fn fresh_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
         let mut core = self.0.core();
         if core.number_of(id).is_some() {
@@ -69,12 +69,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(core.next_volume - 1)
     }
 
-    /// Changes a volume's size; what lies beyond the new end is lost.
+    /// Resizes a volume to `size_bytes` bytes. Data beyond the new end is discarded.
     ///
     /// # Errors
-    /// [`LaneError::NoVolume`], or what the log says.
+    /// [`LaneError::NoVolume`], or any error from the log.
     pub async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
-        // Whatever comes later meets the new size, whatever came before has been done.
+        // Lock the tail exclusively: earlier operations complete first, and later ones see the new size.
         let from = size_bytes >> BLOCK_SHIFT;
         let place = Place::of(&self.0, volume, (from, u64::MAX), true).await;
         let resized = self.resize_inside(volume, size_bytes).await;
@@ -96,18 +96,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             _ => Some(inner.hold_bytes(more).await.map_err(|error| error.unreserved(what, more))?),
         };
         if size_bytes < before {
-            // Whoever grows the volume again finds zeros.
+            // The range must read as zeros if the volume grows again.
             inner.clear_inside(volume, size_bytes, before, Clear::Unmap).await?;
         }
         inner.log_control_inside(Control::Resize { volume, size_bytes }).await
     }
 
-    /// Deletes a volume. What snapshots hold of it stays. Its space is free some time later.
+    /// Deletes a volume. Its data in snapshots is retained. Space is reclaimed in the background.
     ///
     /// # Errors
-    /// [`LaneError::NoVolume`], or what the log says.
+    /// [`LaneError::NoVolume`], or any error from the log.
     pub async fn delete_volume(&self, volume: VolumeNumber) -> Result<(), LaneError> {
-        // What is being copied from it stays until the copy refers to it.
+        // Wait for reflinks in flight from this volume to take their references.
         let place = Place::of(&self.0, volume, (0, u64::MAX), true).await;
         let deleted = self.delete_inside(volume).await;
         place.end(deleted)
@@ -123,16 +123,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
-    /// Cuts a snapshot of all volumes: all writes that completed before the call are in it, none that begins after its
-    /// end. One record, whatever the volumes' number and size.
+    /// Takes a snapshot of all volumes, and returns its number. It contains every write that completed before
+    /// the call and none that starts after it returns. Costs one log record, regardless of the number and
+    /// size of the volumes.
     ///
     /// # Errors
-    /// [`LaneError::Unreserved`] where thick volumes could not be overwritten afterwards, or what the log says.
+    /// [`LaneError::Unreserved`] if no space can be reserved for overwriting thick volumes afterwards, or any
+    /// error from the log.
     pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
         let inner = &*self.0;
         if inner.promised.get() == 0 {
             let _inside = inner.admitted().await?;
-            // Not before: of those who wait at the gate any may be the first, and numbers ascend in the log.
+            // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
+            // log.
             let number = self.next_snapshot();
             inner.core().next_snapshot = number + 1;
             inner.log_control_inside(Control::Snapshot { number }).await?;
@@ -148,27 +151,28 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     async fn snapshot_alone(&self) -> Result<SnapshotNumber, LaneError> {
-        // No write comes between what is reserved and the cut.
+        // Exclude writers between the space reservation and the snapshot record.
         let _alone = self.0.gate.close().await;
         let number = self.next_snapshot();
         self.cut(number).await?;
         Ok(number)
     }
 
-    /// Makes space for a snapshot that was refused, while hosts write: to let go of what was deleted may take minutes.
+    /// Reclaims space for a snapshot that was refused. Hosts keep writing, because reclamation can take
+    /// minutes.
     pub(super) async fn make_space_for_cut(&self) -> Result<(), LaneError> {
-        // What has been overwritten is known for certain after a checkpoint. One turn does both.
+        // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
         self.0.ask(Want::Checkpoint);
         self.make_space().await
     }
 
-    /// The lowest number that a snapshot can have now.
+    /// Returns the lowest number available for a new snapshot.
     pub(super) fn next_snapshot(&self) -> SnapshotNumber {
         let core = self.0.core();
         core.next_snapshot.max(core.birth)
     }
 
-    /// Cuts snapshot `number`, for whoever has closed the gate.
+    /// Takes snapshot `number`. The caller must have closed the gate.
     pub(super) async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.core().next_snapshot = number + 1;
@@ -179,14 +183,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.log_control_inside(Control::Snapshot { number }).await
     }
 
-    /// Deletes a snapshot. Its space is free some time later.
+    /// Deletes a snapshot. Its space is reclaimed in the background.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] while a clone hangs on it, or what the log says.
+    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] while a clone depends on it, or any error from the
+    /// log.
     pub async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         self.check_snapshot(number)?;
-        // Where a clone was made meanwhile the snapshot has stayed.
+        // The deletion has no effect if a clone was created concurrently, so check again.
         while self.check_snapshot(number).is_ok() {
             if inner.core().has_clones(number) {
                 return Err(LaneError::InUse(format!("clones hang on snapshot {number}; delete them first")));
@@ -203,11 +208,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
-    /// Waits for a checkpoint after the snapshot's cut: from then on its maps have places on disk. A clone and a restore need
-    /// that; for a large group it takes a while.
+    /// Waits until a full checkpoint has persisted the maps of snapshot `number`, which cloning and restoring
+    /// require. This can take a while for a large group.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] where there is no space for the checkpoint, or what that says.
+    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint, or any other
+    /// error from the checkpoint.
     pub async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         self.check_snapshot(number)?;
@@ -222,10 +228,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number)
     }
 
-    /// Makes a volume `id` that begins as volume `of` was in snapshot `number`.
+    /// Creates volume `id` as a clone of volume `of` in snapshot `number`, and returns its number.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], [`LaneError::Exists`], or what the log says.
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], [`LaneError::Exists`], or any error from the log.
     pub async fn clone_volume(
         &self,
         id: VolumeId,
@@ -237,19 +243,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.try_version(of, number).await?;
         let volume = self.fresh_number(id)?;
         inner.log_control(Control::Clone { volume, id, snapshot: number, of }).await?;
-        // It may have been deleted meanwhile.
+        // The snapshot may have been deleted concurrently.
         self.made(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
         inner.load_inner(volume).await?;
         Ok(volume)
     }
 
-    /// Makes all volumes again what they were in snapshot `number`, the latest one. Writes wait meanwhile.
+    /// Rolls all volumes back to snapshot `number`, which must be the latest. Writes block during the
+    /// rollback.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] where later snapshots are in the way, or what the log says.
+    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot exists, or any error from the log.
     pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.prepare_restore(number).await?;
-        // No snapshot is cut from here on.
+        // Closing the gate also excludes new snapshots.
         let _alone = self.0.gate.close().await;
         self.may_restore(number)?;
         self.restore_inside(number).await
@@ -264,8 +271,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.settle(number).await?;
         while self.deletion_in_progress_after(number).is_some() {
             self.0.turn(Want::Checkpoint).await?;
-            // After a turn that had space, only a refused commit or a new deletion can be in the way.
-            // `may_restore` reports those.
+            // If the round had enough space, only a refused commit or a new deletion can still block the
+            // restore. `may_restore` reports those.
             if !self.0.background.get().is_full {
                 break;
             }
@@ -276,7 +283,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let volumes: Vec<_> = self.0.core().volumes.keys().copied().collect();
         for volume in volumes {
             match self.try_version(volume, number).await {
-                // Those that are younger than the snapshot stay as they are.
+                // Volumes created after the snapshot are left unchanged.
                 Ok(()) | Err(LaneError::NoVolume) => {}
                 Err(error) => return Err(error),
             }
@@ -284,11 +291,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
-    /// Whether a volume can begin as `volume` was in snapshot `number`. To be known before the log says that it does: there is no way back,
-    /// and without its inner pages neither the volume nor the group can be used.
+    /// Checks that the inner map pages of `volume` in snapshot `number` are readable. This must precede
+    /// logging a clone or restore: the record cannot be undone, and without those pages the whole group is
+    /// unusable.
     async fn try_version(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<(), LaneError> {
         let read = self.0.try_inner(volume, self.version(volume, Some(number))?).await;
-        // What was let go of meanwhile cannot be read either.
+        // The read also fails if the snapshot was reclaimed concurrently; report that instead.
         self.check_snapshot(number).and(read)
     }
 
@@ -314,7 +322,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         })
     }
 
-    /// Restores the volumes, for whoever has closed the gate.
+    /// Rolls the volumes back to snapshot `number`. The caller must have closed the gate.
     pub(super) async fn restore_inside(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.log_control_inside(Control::Restore { number }).await?;
@@ -326,20 +334,22 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
-    /// Compresses blocks so from now on, or does not any more. What is there stays as it is.
+    /// Sets the compression method for future writes. Existing blocks are not rewritten.
     ///
     /// # Errors
-    /// What the log says.
+    /// Any error from the log.
     pub async fn set_compression(&self, method: Compression) -> Result<(), LaneError> {
         self.0.log_control(Control::Compress { method }).await
     }
 
-    /// The blocks of `volume` (4 KiB each) from `start` on in which snapshot `from` differs from snapshot `to`, or from the volume
-    /// as it is: ranges of first block and count, ascending, adjoining ones as one. With more than about `ranges_max` of them it
-    /// ends early, and says from which block to go on.
+    /// Returns the 4 KiB blocks of `volume`, from block `start` on, that differ between snapshot `from` and
+    /// snapshot `to` (or the current volume if `to` is `None`).
+    ///
+    /// The result is a list of (first block, count) ranges, ascending and coalesced. After about `ranges_max`
+    /// ranges the search stops early and also returns the block at which to resume.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], or what a read says.
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], or any error from reading the maps.
     pub async fn diff(
         &self,
         volume: VolumeNumber,
@@ -349,7 +359,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let (from, to) = (self.version(volume, Some(from))?, self.version(volume, to)?);
-        // Each walk passes over what only the other has.
+        // Walk in both directions, because each walk skips subtrees that only the other version has.
         let (mut ranges, one) = self.0.changes(volume, &from, &to, start, ranges_max).await?;
         let (others, other) = self.0.changes(volume, &to, &from, start, ranges_max).await?;
         let end = one.into_iter().chain(other).min();
@@ -358,7 +368,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok((joined(ranges, end.unwrap_or(u64::MAX)), end))
     }
 
-    /// The map of a volume, as it is or as a snapshot holds it.
+    /// Returns the map of `volume` in `snapshot`, or its current map if `snapshot` is `None`.
     pub(super) fn version(
         &self,
         volume: VolumeNumber,
@@ -375,20 +385,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
-    /// The number of volume `id`.
+    /// Returns the number of the volume with UUID `id`, if it exists.
     #[must_use]
     pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {
         self.0.core().number_of(id)
     }
 
-    /// Blocks that a volume has.
+    /// Returns the size of `volume` in 4 KiB blocks, if it exists.
     #[must_use]
     pub fn blocks(&self, volume: VolumeNumber) -> Option<u64> {
         self.0.core().volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes))
     }
 }
 
-/// The union of `ranges` before block `end`, ascending.
+/// Returns the union of `ranges`, clipped at block `end`, in ascending order.
 fn joined(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
     ranges.sort_unstable();
     let mut all: Vec<(u64, u64)> = Vec::new();

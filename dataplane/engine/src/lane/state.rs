@@ -1,11 +1,12 @@
-//! What a checkpoint writes beside pages of the map: the whole state from which a lane is recovered, by replaying the log
-//! from a position. `FORMATS.md` has it field by field, and what each version brought.
+//! The checkpoint record: all metadata other than map pages that recovery needs before it replays the log.
+//! `FORMATS.md` specifies its fields and version history.
 //!
-//! What is too long for one record is written in parts first ([`super::parts`]). A checkpoint that amends another has of the segment
-//! table what has changed since: the other is one of its parts.
+//! Lists that are too long for one record are first written as parts ([`super::parts`]). An incremental
+//! checkpoint lists only the segments that changed since its base, which is one of its parts.
 //!
-//! Where there is a digest ([`super::digest`]), what comes before it (but for the position, the places of segments and the next
-//! numbers) is as the last whole checkpoint had it, and applying the digest's parts in their order leads to the position.
+//! In a record with metadata deltas ([`super::digest`]), the other fields are those of the last full
+//! checkpoint, except for the log position, the segment locations and the next numbers. Applying the deltas
+//! in order leads to the log position.
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::units::VolumeId;
@@ -19,20 +20,20 @@ use crate::wire::{Reader, Writer};
 use super::pack::Compression;
 pub use super::shared::SharedState;
 
-/// Bytes from which a checkpoint's length is known.
+/// Size of the header, which contains the checkpoint's length, in bytes.
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
 const VERSION: u32 = 7;
-/// The version of checkpoints that have their volumes and snapshots themselves.
+/// The version of records that contain their volume and snapshot lists inline.
 const VERSION_WITH_LISTS: u32 = 6;
-/// The version before that of parts.
+/// The last version without parts.
 const VERSION_BEFORE_PARTS: u32 = 5;
-/// The version before that of copies.
+/// The first version, which has no reflinks.
 const VERSION_FIRST: u32 = 1;
-/// The version before that of thick volumes.
+/// The last version without thick volumes.
 const VERSION_BEFORE_THICK: u32 = 2;
-/// The version before that of digests.
+/// The last version without metadata deltas.
 const VERSION_BEFORE_DIGESTS: u32 = 3;
 const CRC_AT: usize = 24;
 const TWIN_AT: usize = 28;
@@ -41,52 +42,54 @@ const LOST_AT: usize = 30;
 const OPEN: u32 = u32::MAX;
 const RESTORING: u8 = 1 << 1;
 const PART: u8 = 1 << 2;
-/// What a volume takes.
+/// Encoded size of a volume, in bytes.
 pub const VOLUME_BYTES: usize = 69;
-/// What a snapshot takes without volumes.
+/// Encoded size of a snapshot excluding its volumes, in bytes.
 const SNAPSHOT_BYTES: usize = 9;
-/// What a volume takes in a snapshot.
+/// Encoded size of a volume within a snapshot, in bytes.
 pub const HELD_BYTES: usize = 53;
-/// What a segment takes at least.
+/// Minimum encoded size of a segment, in bytes.
 const SEGMENT_BYTES: usize = 22;
-/// The level of a root over 2^63 blocks with the least fan-out.
+/// The highest root level: 2^63 blocks at the smallest fan-out.
 const LEVEL_MAX: u8 = 63;
 
-/// Where a checkpoint begins: segment, and byte in it.
+/// The address of a checkpoint record: segment and byte offset.
 pub type Spot = (SegmentId, u32);
 
-/// A lane's state.
+/// A checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct State {
-    /// Which lane.
+    /// The lane that wrote the record.
     pub lane: LaneId,
-    /// The segment that it lies in: what a slot held before, also of this lane, is not taken for a checkpoint.
+    /// The segment that contains the record. Guards against stale records from an earlier use of the slot,
+    /// even by the same lane.
     pub segment: SegmentId,
-    /// Only a part, which a checkpoint will refer to.
+    /// True if this record is only a part, which a later checkpoint refers to.
     pub is_part: bool,
-    /// The volumes and the snapshots are in its parts.
+    /// True if the volume and snapshot lists are stored in the parts.
     pub lists_apart: bool,
-    /// Whether it is written twice; see `find`.
+    /// True if a duplicate of the record follows it; see `find`.
     pub has_twin: bool,
-    /// Segments that it needs and that were lost when it was written, [`u16::MAX`] at most.
+    /// The number of needed segments that were already lost when the record was written, capped at
+    /// [`u16::MAX`].
     pub lost: u16,
-    /// Counts up with each checkpoint.
+    /// The sequence number, which increases with each checkpoint.
     pub sequence: u64,
-    /// The writer's.
+    /// The writer's epoch.
     pub epoch: Epoch,
-    /// Where replay begins.
+    /// The log position at which replay starts.
     pub position: Position,
-    /// The birth of what is written next.
+    /// The birth assigned to new writes.
     pub birth: u32,
     /// The number of the next segment.
     pub next_segment: u32,
-    /// Bytes of the segment of pages that is open: all of them are durable. Of older versions; see `open`.
+    /// Durable bytes of the open map segment. Used by older format versions only; superseded by `open`.
     pub pages_bytes: u32,
     /// The number of the next volume.
     pub next_volume: u32,
-    /// How blocks are compressed.
+    /// The compression method for new blocks.
     pub compression: Compression,
-    /// All lanes of the group are being restored: see [`super::together`].
+    /// True while a restore of all lanes of the group is in progress: see [`super::together`].
     pub restoring: bool,
     /// The binary logarithm of the maps' fan-out.
     pub fanout_bits: u8,
@@ -94,114 +97,114 @@ pub struct State {
     pub volumes: Vec<VolumeState>,
     /// The snapshots.
     pub snapshots: Vec<SnapshotState>,
-    /// Versions to be let go of.
+    /// Volume versions that await reclamation.
     pub leaving: Vec<LeavingState>,
-    /// The segments; of a checkpoint with parts those that these do not tell of, or not as they are.
+    /// The segment table. With parts, only the entries that the parts lack or that have changed.
     pub segments: Vec<SegmentState>,
-    /// The blocks that copies refer to.
+    /// Reference counts of reflinked blocks.
     pub shared: Vec<SharedState>,
-    /// The volumes whose whole size has space.
+    /// The numbers of the thick volumes.
     pub thick: Vec<u32>,
-    /// The segments of batches that are not sealed, and how many bytes of each are durable.
+    /// The unsealed batch segments, with the durable length of each in bytes.
     pub open: Vec<(SegmentId, u32)>,
-    /// The checkpoints with the earlier parts of the digest.
+    /// The checkpoints that contain the earlier metadata deltas, oldest first.
     pub earlier: Vec<Spot>,
-    /// The other parts.
+    /// The addresses of this checkpoint's parts.
     pub parts: Vec<Spot>,
-    /// Segments that the parts may have and that are gone.
+    /// Segments that the parts may list but that have since been removed.
     pub gone: Vec<SegmentId>,
-    /// What the log said since the checkpoint before.
+    /// The metadata delta: the operations logged since the previous checkpoint.
     pub digest: Vec<u8>,
 }
 
 /// The root of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Root {
-    /// Its level; leaves are at 0.
+    /// The root's level; leaves are at level 0.
     pub level: u8,
-    /// Where its page is.
+    /// The entry that addresses the root page.
     pub page: Entry,
 }
 
-/// A volume.
+/// A volume in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeState {
-    /// Its number.
+    /// The volume's number in the lane.
     pub number: u32,
-    /// Its identity.
+    /// The volume's UUID.
     pub id: VolumeId,
-    /// Its size.
+    /// Size in bytes.
     pub size_bytes: u64,
-    /// The snapshot and the volume it is a clone of.
+    /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(u32, u32)>,
-    /// Blocks that are mapped.
+    /// Mapped blocks.
     pub mapped: i64,
-    /// Granules that these take.
+    /// Granules that the mapped blocks occupy.
     pub stored: i64,
-    /// Its map.
+    /// The root of the block map.
     pub root: Root,
 }
 
-/// A snapshot.
+/// A snapshot in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotState {
-    /// Its number.
+    /// The snapshot's number.
     pub number: u32,
-    /// Whether it is being deleted.
+    /// True if the snapshot is deleted but not yet reclaimed.
     pub leaving: bool,
-    /// What it holds.
+    /// The volumes that the snapshot contains.
     pub volumes: Vec<HeldState>,
 }
 
-/// A volume as a snapshot holds it.
+/// A volume's state within a snapshot, in a checkpoint record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldState {
     /// The volume's number.
     pub volume: u32,
-    /// Its size at that time.
+    /// Size in bytes when the snapshot was taken.
     pub size_bytes: u64,
-    /// The snapshot and volume that it is a clone of.
+    /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(u32, u32)>,
-    /// Blocks that were mapped.
+    /// Mapped blocks.
     pub mapped: i64,
-    /// Granules that these take.
+    /// Granules that the mapped blocks occupy.
     pub stored: i64,
-    /// Its map.
+    /// The root of the block map.
     pub root: Root,
 }
 
-/// A version of a volume that is neither volume nor snapshot any more.
+/// A volume version that awaits reclamation, in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeavingState {
-    /// The volume.
+    /// The volume's number.
     pub volume: u32,
-    /// What was born up to here belongs to others.
+    /// Blocks and pages with a birth up to this value belong to other versions.
     pub floor: u32,
-    /// The birth at the time it left.
+    /// The lane's birth when the version was discarded.
     pub birth: u32,
-    /// Its map.
+    /// The root of the block map.
     pub root: Root,
 }
 
-/// A segment.
+/// A segment table entry in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentState {
-    /// Its number.
+    /// The segment's number.
     pub id: SegmentId,
-    /// What it is for.
+    /// The kind of data that the segment stores.
     pub kind: SegmentKind,
-    /// Who holds what it held, if it has no chunks of its own any more.
+    /// The relocation targets, if the segment no longer has chunks of its own.
     pub hosts: Option<Vec<SegmentId>>,
-    /// Its length in bytes.
+    /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
-    /// The birth of what was written to it first.
+    /// The birth of the first data written to the segment.
     pub birth: u32,
-    /// Granules that entries name.
+    /// Granules that map entries reference.
     pub live: i64,
 }
 
 impl SnapshotState {
-    /// What it takes of a checkpoint.
+    /// Returns the encoded size, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         SNAPSHOT_BYTES + HELD_BYTES * self.volumes.len()
@@ -209,7 +212,7 @@ impl SnapshotState {
 }
 
 impl SegmentState {
-    /// What it takes of a checkpoint.
+    /// Returns the encoded size, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         SEGMENT_BYTES + self.hosts.as_ref().map_or(0, |hosts| 4 + 4 * hosts.len())
@@ -217,7 +220,7 @@ impl SegmentState {
 }
 
 impl State {
-    /// The bytes, not padded.
+    /// Encodes the record, without alignment padding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.digest.len()));
@@ -293,7 +296,8 @@ impl State {
         bytes
     }
 
-    /// The length in bytes that the first [`HEADER_BYTES`] of a checkpoint tell; `None` where they begin none.
+    /// Returns the record length in bytes from the first [`HEADER_BYTES`] of `bytes`, or `None` if they are
+    /// not a checkpoint header.
     #[must_use]
     pub fn length(bytes: &[u8]) -> Option<usize> {
         let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
@@ -302,19 +306,19 @@ impl State {
         (is_one && len >= HEADER_BYTES).then_some(len)
     }
 
-    /// Whether `bytes`, which hold all of it, are a whole checkpoint that only a newer version of Ashlar understands.
+    /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
     #[must_use]
     pub fn is_newer(bytes: &[u8]) -> bool {
         whole(bytes).is_some_and(|(version, _)| version > VERSION)
     }
 
-    /// The sequence number that a checkpoint says it has.
+    /// Returns the sequence number in a record's header, without verifying the checksum.
     #[must_use]
     pub fn sequence(bytes: &[u8]) -> Option<u64> {
         Reader(bytes.get(16..)?).u64()
     }
 
-    /// The lane and the segment that a checkpoint says it lies in.
+    /// Returns the lane and segment named in a record, without verifying the checksum.
     #[must_use]
     pub fn place(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
         let mut fields = Reader(bytes.get(HEADER_BYTES..)?);
@@ -323,7 +327,7 @@ impl State {
         Some((lane, SegmentId(fields.u32()?)))
     }
 
-    /// The state of `bytes`, which may go on after it; `None` where it is none or damaged.
+    /// Decodes the record at the start of `bytes`. Returns `None` if it is absent, corrupt or too new.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (version, bytes) =
@@ -397,7 +401,7 @@ impl State {
     }
 }
 
-/// The version and the bytes of a checkpoint without what goes on after it; `None` where it is none or damaged.
+/// Verifies the checksum of the record at the start of `bytes`, and returns its version and exact bytes.
 fn whole(bytes: &[u8]) -> Option<(u32, &[u8])> {
     let bytes = bytes.get(..State::length(bytes)?)?;
     let stored = u32::from_le_bytes(bytes[CRC_AT..CRC_AT + 4].try_into().ok()?);

@@ -1,4 +1,4 @@
-//! Writing batches: pages of the map at a checkpoint, blocks at a compaction.
+//! Batch streams, which write map pages for checkpoints and relocated data for compaction.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -20,40 +20,40 @@ use super::{Inner, LaneError};
 /// An append in flight.
 type Append = Pin<Box<dyn Future<Output = Result<u32, ShardError>>>>;
 
-/// A segment that batches are appended to, one after the other.
+/// An open segment to which batches are appended sequentially.
 pub struct Stream<C: Chunks> {
     kind: SegmentKind,
     writer: SegmentWriter<C>,
-    /// The batch that is being filled, with room for its header before and its descriptions behind the payload.
+    /// The batch being filled, with space for the header before the payload and for the descriptors after it.
     batch: Option<BufMut>,
     items: Vec<Item>,
     payload_bytes: usize,
     lead: usize,
-    /// Where moved blocks came from, for the segment's end; and what is kept for that there, in bytes.
+    /// The relocation index to write at the end of the segment, and the bytes reserved for it there.
     arrivals: Arrivals,
     arrivals_max: usize,
-    /// The batch before.
+    /// The append of the previous batch.
     in_flight: Option<Append>,
 }
 
-/// Buffers for the batches of `streams` streams, of which each fills one while the one before is under way: whoever waits for space may
-/// hold all others.
+/// Creates the batch buffer pool for `streams` streams, each of which fills one batch while the previous one
+/// is in flight. The pool is separate because writers that wait for space may hold all other buffers.
 pub(super) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> BufPool {
     let class = CLASS_BYTES.iter().position(|bytes| batch_bytes <= *bytes);
     let mut limits = [0; CLASS_BYTES.len()];
-    limits[class.expect("a batch fits a buffer")] = streams * 2;
+    limits[class.expect("a batch fits in a buffer")] = streams * 2;
     env.pool(PoolPlan { limits })
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Begins a segment for batches.
+    /// Creates a segment of the given `kind`, and a stream that writes to it.
     pub(super) async fn stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
         let writer = SegmentWriter::create(&self.segments, kind, self.epoch).await?;
         let mut core = self.core();
         let birth = core.birth;
         core.table.add(writer.segment(), kind, birth);
         let lead = match kind {
-            // Blocks are read straight into the buffers of hosts where they are aligned.
+            // Align the payload, so that blocks can be read directly into host buffers.
             SegmentKind::Moved => self.segments.align_bytes() as usize,
             _ => batch::HEADER_BYTES,
         };
@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         })
     }
 
-    /// Memory for a batch: of nobody's pool where a device that hangs holds all that there is.
+    /// Returns a batch buffer. Allocates outside the pool if a hung device holds all pooled buffers.
     async fn batch_memory(&self) -> BufMut {
         match self.batches.try_alloc(self.config.batch_bytes) {
             Some(batch) => batch,
@@ -82,8 +82,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Adds an item to the stream: gives where it is (and, for a page, what it is known by from now on). It is durable
-    /// after [`Self::finish_stream`].
+    /// Appends an item and returns its physical address, which for a newly saved page is also its logical
+    /// address. The item is durable after [`Self::finish_stream`].
     pub(super) async fn push(
         &self,
         stream: &mut Stream<C>,
@@ -102,7 +102,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if stream.batch.is_none() {
             stream.batch = Some(self.batch_memory().await);
         }
-        let batch = stream.batch.as_mut().expect("it was just made");
+        let batch = stream.batch.as_mut().expect("a batch is open");
         let start = stream.lead + stream.payload_bytes;
         batch[start..start + bytes.len()].copy_from_slice(bytes);
         item.position = granules(stream.writer.len() as usize + start);
@@ -117,7 +117,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(address)
     }
 
-    /// Sends what has been gathered.
+    /// Submits the current batch, if there is one.
     async fn close_batch(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         let Some(mut batch) = stream.batch.take() else { return Ok(()) };
         let header = Header {
@@ -138,7 +138,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stream.land().await?;
         stream.items.clear();
         stream.payload_bytes = 0;
-        // It is under way from here on, and waited for later.
+        // Poll once to start the append; its completion is awaited later.
         let mut append: Append = Box::pin(stream.writer.append(&[batch.freeze()]));
         match poll_fn(|cx| Poll::Ready(append.as_mut().poll(cx))).await {
             Poll::Ready(appended) => appended.map(drop)?,
@@ -147,7 +147,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(())
     }
 
-    /// Goes on in a new segment.
+    /// Seals the stream's segment and continues in a new one.
     pub(super) async fn roll_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         self.finish_stream(stream).await?;
         let next = self.stream(stream.kind).await?;
@@ -156,13 +156,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.seal_stream(full).await
     }
 
-    /// Waits until all that was pushed is durable.
+    /// Flushes the stream: waits until all pushed items are durable.
     pub(super) async fn finish_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         self.close_batch(stream).await?;
         stream.land().await
     }
 
-    /// Ends the stream, all of which is durable.
+    /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
     pub(super) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
         let arrivals = std::mem::take(&mut stream.arrivals);
         if let Some(said) = arrivals.encode(self.id, stream.segment(), stream.arrivals_max, self.align_bytes)
@@ -181,28 +181,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 }
 
 impl<C: Chunks> Stream<C> {
-    /// The segment that is written.
+    /// Returns the segment being written.
     pub fn segment(&self) -> crate::ids::SegmentId {
         self.writer.segment()
     }
 
-    /// Where what is pushed next is, or a little before.
+    /// Returns a lower bound on the address of the next item.
     pub fn end(&self) -> Address {
         Address { segment: self.writer.segment(), position: granules(self.writer.len() as usize) }
     }
 
-    /// The segment, and how many bytes of it are durable, once the stream is finished.
+    /// Returns the segment and its length in bytes, all of which is durable once the stream has been flushed.
     pub fn durable(&self) -> (crate::ids::SegmentId, u32) {
         (self.writer.segment(), self.writer.len())
     }
 
-    /// What the batch takes with one more item of `bytes` bytes, padding included.
+    /// Returns the size of the current batch with one more item of `bytes` bytes, including padding.
     fn bytes_with(&self, bytes: usize, align: usize) -> usize {
         let len = self.lead + self.payload_bytes + bytes + (self.items.len() + 1) * ITEM_BYTES;
         len.next_multiple_of(align)
     }
 
-    /// Whether all that was written to it is durable.
+    /// Returns true if no append is in flight.
     pub fn is_landed(&self) -> bool {
         self.in_flight.is_none()
     }

@@ -1,7 +1,9 @@
-//! The segment table of a lane: what lives in each segment, and where compaction has put it.
+//! The segment table of a lane: the amount of live data in each segment, and where compaction has relocated
+//! it.
 //!
-//! A segment has a *virtual* life, as what entries of the map name, and a *physical* one, as chunks. Both begin together.
-//! Compaction ends the physical life first: from then on the segment is *hosted* by others, until nothing of it is live.
+//! A segment exists *logically*, as an address range that map entries refer to, and *physically*, as chunks.
+//! Both lifetimes begin together. Compaction ends the physical one first: the segment becomes a relocation
+//! *source*, whose data is stored in *target* segments until none of it is live.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -15,34 +17,34 @@ use super::counter::Counter;
 use super::runs::{Parts, Runs};
 use super::shared::{Change, Shared};
 
-/// Where what a segment held is now.
+/// The physical location of a segment's data.
 #[derive(Clone, Debug)]
 pub enum Place {
-    /// In its own chunks.
+    /// In the segment's own chunks.
     Here,
-    /// In others.
+    /// Relocated to other segments.
     Hosted {
-        /// in which, and how much of it each took; none where nothing was live
+        /// The relocation targets and the granules moved to each; empty if no data was live.
         parts: Parts,
-        /// where in them
+        /// The mapping from positions in this segment to addresses in the targets.
         runs: Rc<Runs>,
     },
 }
 
-/// A segment.
+/// An entry of the segment table.
 #[derive(Clone, Debug)]
 pub struct Segment {
-    /// What it is for.
+    /// The kind of data that the segment stores.
     pub kind: SegmentKind,
-    /// Its length in bytes once it is sealed.
+    /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
-    /// The birth of what was written to it first.
+    /// The birth of the first data written to the segment.
     pub birth: u32,
-    /// Granules of it that entries name.
+    /// Granules that map entries reference.
     pub live: Counter,
-    /// How many did at the cut of the last whole checkpoint.
+    /// Live granules at the barrier of the last full checkpoint.
     pub saved: i64,
-    /// Where they are.
+    /// The physical location of the data.
     pub place: Place,
 }
 
@@ -50,35 +52,35 @@ pub struct Segment {
 #[derive(Default)]
 pub struct Table {
     segments: FxHashMap<SegmentId, Segment>,
-    /// Segments that hold what others held, with those others.
+    /// For each relocation target, the source segments whose data it stores.
     guests: BTreeMap<SegmentId, Vec<SegmentId>>,
-    /// The blocks that copies refer to.
+    /// Reference counts of reflinked blocks.
     pub shared: Shared,
-    /// Granules of all segments that entries name.
+    /// Live granules in all segments.
     live: i64,
-    /// Segments that came, went, moved or were sealed since [`Table::save`].
+    /// Segments added, removed, relocated or sealed since [`Table::save`].
     changed: BTreeSet<SegmentId>,
-    /// What was let go of that cannot have been there: some map, or the table itself, is not what was written.
+    /// The first accounting inconsistency detected. It means that a map or the table itself is corrupt.
     damage: Option<String>,
 }
 
-/// What is to be let go of together, later.
+/// Entries collected for release in one later step.
 #[derive(Default)]
 pub struct Released {
-    /// Granules by segment.
+    /// Unshared granules, by segment.
     granules: FxHashMap<SegmentId, i64>,
-    /// What others may hold as well.
+    /// Entries of reflinked blocks, which need their reference counts updated.
     shared: Vec<Entry>,
 }
 
 impl Released {
-    /// Whether it is nothing.
+    /// Returns true if no entry has been collected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.granules.is_empty() && self.shared.is_empty()
     }
 
-    /// Adds what `other` has.
+    /// Merges `other` into this set.
     pub fn join(&mut self, other: Self) {
         for (segment, granules) in other.granules {
             *self.granules.entry(segment).or_default() += granules;
@@ -88,14 +90,14 @@ impl Released {
 }
 
 impl Table {
-    /// Adds a segment.
+    /// Adds an empty, unsealed segment.
     pub fn add(&mut self, id: SegmentId, kind: SegmentKind, birth: u32) {
         let (live, place) = (Counter::default(), Place::Here);
         self.segments.insert(id, Segment { kind, sealed: None, birth, live, saved: 0, place });
         self.changed.insert(id);
     }
 
-    /// Adds a segment as a checkpoint knew it.
+    /// Adds a segment loaded from a checkpoint.
     pub fn restore(&mut self, id: SegmentId, segment: Segment) {
         if let Place::Hosted { parts, .. } = &segment.place {
             for (host, _) in parts {
@@ -106,38 +108,38 @@ impl Table {
         self.segments.insert(id, segment);
     }
 
-    /// Granules of all segments that entries name now.
+    /// Returns the current number of live granules in all segments.
     #[must_use]
     pub const fn live(&self) -> i64 {
         self.live
     }
 
-    /// The segment.
+    /// Returns the entry of segment `id`.
     #[must_use]
     pub fn get(&self, id: SegmentId) -> Option<&Segment> {
         self.segments.get(&id)
     }
 
-    /// The segment, to change it.
+    /// Returns the entry of segment `id` for modification, and marks it as changed.
     pub fn get_mut(&mut self, id: SegmentId) -> Option<&mut Segment> {
         self.changed.insert(id);
         self.segments.get_mut(&id)
     }
 
-    /// Whether the segment's contents are in its own chunks.
+    /// Returns true if the segment's data is in its own chunks.
     #[must_use]
     pub fn is_here(&self, id: SegmentId) -> bool {
         self.segments.get(&id).is_some_and(|segment| matches!(segment.place, Place::Here))
     }
 
-    /// Whether more than `hosted_part` segments without chunks are there for each that has some.
+    /// Returns true if there are more than `hosted_part` relocated segments per segment with chunks.
     #[must_use]
     pub fn is_long(&self, hosted_part: usize) -> bool {
         let here = self.segments.values().filter(|segment| matches!(segment.place, Place::Here)).count();
         self.segments.len() - here > here * hosted_part
     }
 
-    /// A whole checkpoint is made of the table as it is.
+    /// Marks the table as captured by a full checkpoint: records the live counts and clears the change set.
     pub fn save(&mut self) {
         self.changed.clear();
         for segment in self.segments.values_mut() {
@@ -145,17 +147,17 @@ impl Table {
         }
     }
 
-    /// The segments that are not as they were at [`Self::save`], in order of their numbers; `None` where one is gone.
+    /// Returns the segments changed since [`Self::save`], in ascending order; `None` marks a removed segment.
     pub fn changed(&self) -> impl Iterator<Item = (SegmentId, Option<&Segment>)> {
         self.changed.iter().map(|id| (*id, self.segments.get(id)))
     }
 
-    /// All segments, in no order that means anything.
+    /// Returns all segments, in arbitrary order.
     pub fn all(&self) -> impl Iterator<Item = (SegmentId, &Segment)> {
         self.segments.iter().map(|(id, segment)| (*id, segment))
     }
 
-    /// All segments, in order of their numbers.
+    /// Returns all segments, in ascending order.
     #[must_use]
     pub fn sorted(&self) -> Vec<(SegmentId, &Segment)> {
         let mut all: Vec<_> = self.all().collect();
@@ -163,7 +165,7 @@ impl Table {
         all
     }
 
-    /// Which segment's chunks hold what is at `address`, and at which granule.
+    /// Translates a logical address to its physical segment and granule. Returns `None` if it has no mapping.
     #[must_use]
     pub fn resolve(&self, address: Address) -> Option<Address> {
         match &self.segments.get(&address.segment)?.place {
@@ -172,12 +174,13 @@ impl Table {
         }
     }
 
-    /// `entry` is named once more, by a change that the running checkpoint does (`within`) or does not see.
+    /// Counts `entry` as live. `within` is true if the running checkpoint includes the change.
     pub fn take(&mut self, entry: Entry, within: bool) {
         self.change(entry, i64::from(entry.granules()), within);
     }
 
-    /// A copy names what `entry` names, which was written before the cut (`written_within`) or after it.
+    /// Adds a reflink to the block of `entry`. `within` is true if the running checkpoint includes the
+    /// reflink, and `written_within` if it includes the write of the block.
     pub fn take_copy(&mut self, entry: Entry, within: bool, written_within: bool) {
         if !entry.is_empty() {
             let change = self.shared.take(entry, within, written_within);
@@ -185,7 +188,7 @@ impl Table {
         }
     }
 
-    /// `entry` is not named any more.
+    /// Drops a reference to `entry`. `within` is true if the running checkpoint includes the change.
     pub fn release(&mut self, entry: Entry, within: bool) {
         match self.shared.release(entry, within) {
             Some(change) => self.change_shared(entry, change),
@@ -198,8 +201,8 @@ impl Table {
         self.change(entry, after * i64::from(entry.granules()), false);
     }
 
-    /// Notes that `entry` is to be let go of with `released`. What nobody else holds now nobody can hold by then: only what
-    /// a volume shows is copied.
+    /// Adds `entry` to `released` for later release. An entry that is unshared now stays unshared until then,
+    /// because only blocks visible in a volume can be reflinked.
     pub fn note(&self, released: &mut Released, entry: Entry) {
         if self.shared.contains(entry.address()) {
             released.shared.push(entry);
@@ -208,7 +211,7 @@ impl Table {
         }
     }
 
-    /// Lets go of all that was noted.
+    /// Releases all entries collected in `released`.
     pub fn release_all(&mut self, released: &Released, within: bool) {
         for (segment, granules) in &released.granules {
             self.count(*segment, -granules, within);
@@ -238,13 +241,14 @@ impl Table {
         }
     }
 
-    /// What cannot be of what maps name, if anything has shown that: counts are wrong from then on, so no chunk may go any more.
+    /// Returns the first accounting inconsistency, if any. Live counts are unreliable after one, so no chunk
+    /// may be deleted.
     #[must_use]
     pub fn damage(&self) -> Option<&str> {
         self.damage.as_deref()
     }
 
-    /// A checkpoint that saw all changes *within* is durable.
+    /// Folds the changes made after the checkpoint barrier into the base value of every counter.
     pub fn settle(&mut self) {
         for segment in self.segments.values_mut() {
             segment.live.settle();
@@ -252,20 +256,20 @@ impl Table {
         self.shared.settle();
     }
 
-    /// The segments whose contents `host` holds for them.
+    /// Returns the source segments whose data has been relocated to `host`.
     #[must_use]
     pub fn guests(&self, host: SegmentId) -> &[SegmentId] {
         self.guests.get(&host).map_or(&[], Vec::as_slice)
     }
 
-    /// What is live in the chunks of `id`, in granules. What is live of a segment with several hosts is taken to be spread
-    /// over them as it was when it moved.
+    /// Returns the live granules stored in the chunks of `id`. This is an estimate if a source has several
+    /// targets: its live data is assumed to be distributed over them as it was at relocation.
     #[must_use]
     pub fn live_in(&self, id: SegmentId) -> i64 {
         self.sum(id, |segment| segment.live.now())
     }
 
-    /// Whether nothing is live in the chunks of `id`: as quick as it is to find something that is.
+    /// Returns true if the chunks of `id` store no live data. Stops at the first live source.
     #[must_use]
     pub fn is_empty(&self, id: SegmentId) -> bool {
         let is_live = |segment: &Segment| segment.live.now() > 0;
@@ -274,7 +278,7 @@ impl Table {
         !own.is_some_and(is_live) && !guests.any(is_live)
     }
 
-    /// The same as the running checkpoint sees it.
+    /// Returns the live granules stored in the chunks of `id` as of the running checkpoint's barrier.
     #[must_use]
     pub fn live_at_cut(&self, id: SegmentId) -> i64 {
         self.sum(id, |segment| segment.live.at_cut())
@@ -286,9 +290,9 @@ impl Table {
         own.map_or(0, &live) + guests.map(|guest| share(guest, id, live(guest))).sum::<i64>()
     }
 
-    /// What was of `guest` is where `runs` say from now on.
+    /// Records that the data of segment `guest` is now at the locations in `runs`.
     pub fn move_to(&mut self, guest: SegmentId, runs: Runs) {
-        let segment = self.get_mut(guest).expect("a guest is in the table");
+        let segment = self.get_mut(guest).expect("a relocation source is in the table");
         let parts = runs.parts();
         let place = Place::Hosted { parts: parts.clone(), runs: Rc::new(runs) };
         let before = std::mem::replace(&mut segment.place, place);
@@ -309,7 +313,7 @@ impl Table {
         }
     }
 
-    /// Forgets a segment of which nothing is live and no chunk is left.
+    /// Removes a segment that has no live data and no chunks left.
     pub fn remove(&mut self, id: SegmentId) {
         self.guests.remove(&id);
         self.changed.insert(id);
@@ -320,7 +324,7 @@ impl Table {
     }
 }
 
-/// The part of `live` granules of `guest` that is in `host`: at least one as long as any is.
+/// Estimates how many of the `live` granules of `guest` are in `host`: at least 1 while any is live.
 fn share(guest: &Segment, host: SegmentId, live: i64) -> i64 {
     let Place::Hosted { parts, .. } = &guest.place else { return live };
     let total: i64 = parts.iter().map(|(_, granules)| i64::from(*granules)).sum();

@@ -1,19 +1,20 @@
-//! Thick volumes: their whole size has space from the beginning, so that writing to one never fails for want of it.
+//! Space reservation for thick volumes. Their full size is reserved at creation, so writes to them never run
+//! out of space.
 //!
-//! What a lane can come to is all that lives in it now, less what only thick volumes hold, and the sizes of these: as much as if
-//! all were written, each block as it is (what compression saves is never counted on). The lane has so many segments
-//! promised by its stores that this takes no more than four fifths of them: then compaction always has something to gain, and
-//! a thick volume is written, overwritten and unmapped without ever needing more.
+//! A lane's *worst-case usage* is its live data, minus the data that thick volumes own exclusively, plus the
+//! sizes of those volumes: the usage if all of them were fully written without compression. The lane reserves
+//! enough segments on its stores that this fills at most 80 % of them. Compaction can then always reclaim
+//! space, and a thick volume can be written, overwritten and unmapped without a further reservation.
 //!
-//! | What comes | What the lane can come to |
+//! | Event | Worst-case usage |
 //! |---|---|
-//! | a write to a thick volume, an unmap | stays the same |
-//! | a thick volume is made, or grows | more by that: refused where it cannot be promised |
-//! | a snapshot | more by what only thick volumes held: all of it may be overwritten now. Refused where it cannot be promised |
-//! | a write to a thin volume of the group | more by that: refused as on a full device where it cannot be promised |
-//! | a snapshot or a volume is let go of | less; it is counted again what thick volumes alone hold |
+//! | write to or unmap of a thick volume | unchanged |
+//! | a thick volume is created or grows | grows by that size; refused if it cannot be reserved |
+//! | snapshot | grows by the exclusive data of thick volumes; refused if it cannot be reserved |
+//! | write to a thin volume of the group | grows by that size; out of space if it cannot be reserved |
+//! | a snapshot or volume is reclaimed | shrinks; the exclusive data of thick volumes is recounted |
 //!
-//! A copy would let others hold what a thick volume holds; from and to thick volumes data are copied instead.
+//! A reflink would share a thick volume's blocks, so copies from and to thick volumes copy the data instead.
 
 use std::cell::Cell;
 
@@ -28,36 +29,37 @@ use super::core::{Core, SnapshotNumber, VolumeNumber, blocks_of};
 use super::{Inner, LaneError};
 use crate::signal::Signal;
 
-/// The part of promised segments that data may take, as a fraction.
+/// The fraction of the reserved segments that data may fill.
 const FILLED: (u64, u64) = (4, 5);
 
-/// Segments promised beside those for data: of the log, pages and checkpoints those that are being written and those
-/// that are about to be deleted.
+/// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
+/// about to be deleted.
 const SEGMENTS_BESIDE: u32 = 8;
 
-/// What makes a volume thick.
+/// The space reservation state of a thick volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Thick {
-    /// Granules that it alone holds, as far as that is known: never more than it does.
+    /// A lower bound on the granules that the volume owns exclusively.
     pub alone: i64,
-    /// That is to be counted again.
+    /// True if that number must be recounted.
     pub recount: bool,
-    /// The generation from which on changes count on top of what was counted.
+    /// The first generation whose changes are added on top of the last count.
     since: u64,
 }
 
 impl Thick {
-    /// Of a volume of which nothing is known to be its alone.
+    /// The state of a volume whose exclusive space has not been counted.
     pub const UNKNOWN: Self = Self { alone: 0, recount: true, since: 0 };
-    /// Of a volume that alone holds nothing.
+    /// The state of a volume that owns nothing exclusively.
     pub const NOTHING: Self = Self { alone: 0, recount: false, since: 0 };
 
-    /// Of a volume that alone holds nothing, whatever was changed in generations up to this one.
+    /// Returns the state of a volume that owns nothing exclusively, ignoring changes up to `generation`.
     pub const fn nothing_after(generation: u64) -> Self {
         Self { since: generation + 1, ..Self::NOTHING }
     }
 
-    /// `old` gave way to `new` in the volume, in `generation`; what was born up to `floor` a snapshot holds as well.
+    /// Accounts for `new` replacing `old` in `generation`. Entries with a birth up to `floor` are shared with
+    /// a snapshot.
     pub fn replaced(&mut self, old: Entry, new: Entry, floor: SnapshotNumber, generation: u64) {
         if generation < self.since {
             return;
@@ -70,15 +72,15 @@ impl Thick {
     }
 }
 
-/// Bytes that the stores are to promise beside what the lane comes to.
-#[must_use = "they are given up when this is dropped"]
+/// A guard for bytes reserved in addition to the lane's worst-case usage.
+#[must_use = "the reservation is released when this is dropped"]
 pub(super) struct HeldBytes<'a>(&'a Cell<u64>, u64);
 
-/// Why bytes are not held.
+/// Why a reservation failed.
 pub(super) enum Unheld {
-    /// There is no space for all of them, but for so many.
+    /// Not enough space; the value is the number of bytes that could be reserved.
     Full(u64),
-    /// Making space failed.
+    /// Space reclamation failed.
     Failed(LaneError),
 }
 
@@ -92,7 +94,7 @@ impl From<Unheld> for LaneError {
 }
 
 impl Unheld {
-    /// Says what `bytes` were to be reserved for.
+    /// Converts to a lane error that names the purpose `what` and the size `bytes` of the reservation.
     pub(super) fn unreserved(self, what: &'static str, bytes: u64) -> LaneError {
         match self {
             Self::Full(bytes_max) => LaneError::Unreserved { what, bytes, bytes_max },
@@ -114,7 +116,7 @@ impl Drop for HeldBytes<'_> {
     }
 }
 
-/// The right to ask the stores for a promise.
+/// The lock guard that serialises reservation requests to the stores.
 struct Asking<'a>(&'a Cell<bool>, &'a Signal);
 
 impl Drop for Asking<'_> {
@@ -124,8 +126,8 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// A snapshot is being cut: what thick volumes alone hold counts as the snapshot's as well.
-#[must_use = "it is theirs alone again when this is dropped"]
+/// A guard held while a snapshot is taken, during which the exclusive data of thick volumes counts as shared.
+#[must_use = "the data counts as exclusive again when this is dropped"]
 pub(super) struct Cutting<'a>(&'a Cell<bool>);
 
 impl<'a> Cutting<'a> {
@@ -142,23 +144,24 @@ impl Drop for Cutting<'_> {
 }
 
 impl Core {
-    /// Whether a volume is thick.
+    /// Returns true if `volume` exists and is thick.
     pub fn is_thick(&self, volume: VolumeNumber) -> bool {
         self.volumes.get(&volume).is_some_and(|volume| volume.thick.is_some())
     }
 
-    /// What only thick volumes hold, in granules.
+    /// Returns the granules that thick volumes own exclusively.
     pub fn thick_alone(&self) -> u64 {
         let thick = self.volumes.values().filter_map(|volume| volume.thick);
         thick.map(|thick| thick.alone.max(0) as u64).sum()
     }
 
-    /// What lives in the lane, in bytes.
+    /// Returns the lane's live data, in bytes.
     pub fn live_bytes(&self) -> u64 {
         self.table.live().max(0) as u64 * GRANULE_BYTES as u64
     }
 
-    /// What the lane can come to, in bytes, of which `alone` granules only thick volumes hold; `None` without thick volumes.
+    /// Returns the lane's worst-case usage in bytes, given that thick volumes own `alone` granules
+    /// exclusively. Returns `None` if there are no thick volumes.
     fn comes_to_bytes(&self, alone: u64) -> Option<u64> {
         let thick = || self.volumes.values().filter(|volume| volume.thick.is_some());
         thick().next()?;
@@ -169,19 +172,20 @@ impl Core {
         Some(all.saturating_mul(GRANULE_BYTES as u64))
     }
 
-    /// Whether it has to be counted what thick volumes alone hold.
+    /// Returns true if the exclusive space of a thick volume must be recounted.
     pub fn wants_recount(&self) -> bool {
         self.volumes.values().any(|volume| volume.thick.is_some_and(|thick| thick.recount))
     }
 
-    /// Something was let go of that thick volumes may have shared.
+    /// Marks all thick volumes for a recount, after the reclamation of a version that they may have shared
+    /// blocks with.
     pub fn want_recount(&mut self) {
         let thick = self.volumes.values_mut().filter_map(|volume| volume.thick.as_mut());
         thick.for_each(|thick| thick.recount = true);
     }
 
-    /// Takes what thick volumes store for theirs alone where nobody else can hold anything of it; the others are to be
-    /// counted.
+    /// Completes the recount of thick volumes that cannot share any block: all of their stored data is
+    /// exclusive. The others stay marked for a recount.
     pub fn find_alone(&mut self) {
         let Self { volumes, snapshots, table, .. } = self;
         for (number, volume) in volumes.iter_mut() {
@@ -193,8 +197,9 @@ impl Core {
         }
     }
 
-    /// A volume to be counted again, and the generation. What is written to it from now on counts on top: the version that is
-    /// counted is kept until a checkpoint has merged it, so that no change of before it is merged with one of after it.
+    /// Starts the recount of the next marked volume, and returns its number and the new generation. Later
+    /// writes are added on top of the count. The counted version is retained until a checkpoint has merged
+    /// it, so that changes before and after this point are never merged with each other.
     fn begin_recount(&mut self) -> Option<(VolumeNumber, u64)> {
         self.find_alone();
         let since = self.generation + 1;
@@ -210,21 +215,21 @@ impl Core {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Segments that `bytes` of data take at worst.
+    /// Returns the number of segments to reserve for `bytes` of data.
     fn segments_for(&self, bytes: u64) -> u32 {
         let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
         u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(SEGMENTS_BESIDE)
     }
 
-    /// Waits until nobody else asks for a promise. The stores may be on another reactor, and what they have promised is
-    /// known only between two answers.
+    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
+    /// only while no request is in flight.
     async fn asking(&self) -> Asking<'_> {
         self.asked.wait_until(|| !self.asking.replace(true)).await;
         Asking(&self.asking, &self.asked)
     }
 
     async fn promise(&self, segments: u32, force: bool, _turn: &Asking<'_>) -> Result<(), u32> {
-        // What is given back is gone at once, what is asked for is there when it was promised.
+        // A decrease takes effect immediately, an increase only once the stores have granted it.
         self.promised.set(segments.min(self.promised.get()));
         let copies = self.segments.stores().len() as u8;
         let promised = self.segments.store(0).promise(self.id, Promise { segments, copies }, force).await;
@@ -234,7 +239,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         promised
     }
 
-    /// How much data fits so many segments at worst, in bytes, beside what the lane comes to with what is held.
+    /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the
+    /// bytes held by operations in flight.
     fn room_in(&self, segments: u32) -> u64 {
         let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
         let all = u64::from(segments.saturating_sub(SEGMENTS_BESIDE)) * each;
@@ -244,40 +250,42 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         room - room % BLOCK_BYTES as u64
     }
 
-    /// Segments for what the lane comes to, with what is held beside it; none where nothing is reserved.
+    /// Returns the segments needed for the worst-case usage plus the bytes held by operations in flight; 0 if
+    /// nothing needs a reservation.
     fn wanted(&self) -> u32 {
         let more = self.held_bytes.get();
         let core = self.core();
-        // Whatever a count or a merge finds out to be theirs alone before the cut: the snapshot will hold it as well.
+        // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
         let alone = if self.is_cutting.get() { 0 } else { core.thick_alone() };
         let bytes = core.comes_to_bytes(alone).or_else(|| (more > 0).then(|| core.live_bytes()));
         bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
     }
 
-    /// Has the stores promise what the lane comes to now, as far as they can; all of it with `force`.
+    /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
+    /// with `force`.
     pub(super) async fn adjust_promise(&self, force: bool) {
         let turn = self.asking().await;
         let wanted = self.wanted();
         if wanted != self.promised.get() {
-            // What cannot be had is asked for again with the next change.
+            // A refused increase is requested again at the next change.
             let _ = self.promise(wanted, force, &turn).await;
         }
     }
 
-    /// Has the stores promise all that is wanted now.
+    /// Raises the reservation to the amount needed now.
     ///
     /// # Errors
-    /// How many segments they could promise.
+    /// The number of segments that the stores could reserve.
     async fn promise_wanted(&self, turn: &Asking<'_>) -> Result<(), u32> {
         let wanted = self.wanted();
         if wanted <= self.promised.get() { Ok(()) } else { self.promise(wanted, false, turn).await }
     }
 
-    /// Has the stores promise what the lane comes to when a snapshot holds what thick volumes alone hold now, until the result is
-    /// dropped. For whoever has closed the gate: it makes no space, since hosts would wait for that.
+    /// Reserves the space needed once a snapshot shares the exclusive data of thick volumes, until the guard
+    /// is dropped. The caller must have closed the gate, so this reclaims no space: hosts would wait for it.
     ///
     /// # Errors
-    /// [`LaneError::Unreserved`]
+    /// [`LaneError::Unreserved`] if the stores lack the space.
     pub(super) async fn hold_for_cut(&self) -> Result<Cutting<'_>, LaneError> {
         let turn = self.asking().await;
         let cutting = Cutting::new(&self.is_cutting);
@@ -288,11 +296,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Err(Unheld::Full(self.room_in(segments)).unreserved(what, bytes))
     }
 
-    /// Has the stores promise `bytes` beside what the lane comes to, for as long as the result is held. Makes space where there
-    /// is none.
+    /// Reserves `bytes` in addition to the worst-case usage, until the guard is dropped. Reclaims space and
+    /// retries once if the stores refuse.
     ///
     /// # Errors
-    /// [`Unheld`]
+    /// [`Unheld`] if the space is still unavailable or reclamation fails.
     pub(super) async fn hold_bytes(&self, bytes: u64) -> Result<HeldBytes<'_>, Unheld> {
         let mut bytes_max = 0;
         for again in [false, true] {
@@ -300,7 +308,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 self.turn(Want::Space).await.map_err(Unheld::Failed)?;
             }
             let turn = self.asking().await;
-            // Not before its turn: those before it would ask for it as well, and might be refused for that.
+            // Add the bytes only under the lock: earlier requests would otherwise include them and might be
+            // refused.
             let held = HeldBytes::new(&self.held_bytes, bytes);
             match self.promise_wanted(&turn).await {
                 Ok(()) => return Ok(held),
@@ -313,10 +322,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Err(Unheld::Full(bytes_max))
     }
 
-    /// Sees to it that `bytes` for `volume` take nothing that thick volumes have reserved.
+    /// Ensures that writing `bytes` to `volume` does not consume space reserved for thick volumes.
     ///
     /// # Errors
-    /// [`LaneError::Full`]
+    /// [`LaneError::Full`] if there is no unreserved space.
     pub(super) async fn admit_bytes(
         &self,
         volume: VolumeNumber,
@@ -328,20 +337,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(Some(self.hold_bytes(bytes).await?))
     }
 
-    /// Counts what thick volumes alone hold where that has become more.
+    /// Recounts the exclusive space of the thick volumes for which it may have grown.
     pub(super) async fn recount_thick(&self) {
         let mut counted = false;
-        // What is being let go of may still be held.
+        // Versions that await reclamation may still share blocks.
         while !self.core().has_pending_deletions() {
             counted |= self.core().wants_recount();
             let Some((number, generation)) = self.core().begin_recount() else { break };
-            // A map that cannot be read: it stays at what is written from now on.
+            // If the map is unreadable, only data written from now on counts as exclusive.
             let alone = self.alone_bytes(number).await.unwrap_or(0);
             let mut core = self.core();
             let same = core.generation == generation;
             if let Some(thick) = core.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
                 if !same {
-                    // A snapshot was cut meanwhile: with the next turn.
+                    // A snapshot was taken during the count; retry in the next round.
                     thick.recount = true;
                     break;
                 }

@@ -1,19 +1,19 @@
-//! What is done to all lanes of a volume group at one moment: they have a log each, and no write may be seen in one of them
-//! that was made after another that is missing in the next.
+//! Atomic operations across the lanes of a volume group. Each lane has its own log, yet the result must be
+//! crash-consistent: no lane may contain a write that followed one missing from another lane.
 //!
-//! A *snapshot* has one number in all lanes. Writers of all of them wait while it is cut, so that each write is in it that
-//! completed before, and none that began after. After a crash some lanes may have one that others have not; nobody was told of it,
-//! and whoever knows which snapshots there are deletes it.
+//! A *snapshot* has the same number in all lanes. Their writers are paused while it is taken, so it contains
+//! every write that completed before and none that started after. After a crash, a snapshot may exist in only
+//! some lanes. It was never acknowledged, and the owner of the snapshot list deletes it.
 //!
-//! A *restore* is made in all lanes or in none:
+//! A *restore* takes effect in all lanes or in none:
 //!
-//! | Crash | What a start finds |
+//! | Crash | State at recovery |
 //! |---|---|
-//! | before the first lane has logged that all are being restored | nothing has changed |
-//! | after that, whichever lanes are restored | the first lane says so: all are restored, again or for the first time ([`finish`]) |
-//! | after the first lane, which is the last one, is restored | all are |
+//! | before the first lane logs the intent | nothing has changed |
+//! | after that, with any lanes restored | the intent is found, and all lanes are restored ([`finish`]) |
+//! | after the first lane, which goes last, is restored | all lanes are restored |
 //!
-//! Nobody writes until all are, so restoring one twice changes nothing.
+//! Writers stay paused until all lanes are restored, so restoring a lane twice is harmless.
 
 use std::future::Future;
 
@@ -26,52 +26,52 @@ use super::control::Control;
 use super::core::SnapshotNumber;
 use super::{Lane, LaneError};
 
-/// One of the lanes of a group, on this reactor or another.
+/// A lane of a group, on this reactor or another.
 pub trait Member {
-    /// Makes writers wait, and waits for those that do not. They go on with [`Self::resume`]. The lowest number that a snapshot can
-    /// have.
+    /// Blocks new writes until [`Self::resume`] and drains those in flight. Returns the lowest available
+    /// snapshot number.
     fn pause(&self) -> impl Future<Output = Result<SnapshotNumber, LaneError>>;
 
-    /// Lets writers go on.
+    /// Resumes writes.
     fn resume(&self) -> impl Future<Output = ()>;
 
-    /// Cuts snapshot `number` of a lane that is paused.
+    /// Takes snapshot `number` of a paused lane.
     fn cut(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Makes space for a snapshot that was refused for want of it, while writers go on.
+    /// Reclaims space for a snapshot that was refused for lack of it. Writes continue.
     fn make_space(&self) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Deletes a snapshot.
     fn delete_snapshot(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Sees to it that the lane can be restored to snapshot `number` at once.
+    /// Prepares the lane so that a restore to snapshot `number` completes quickly.
     fn settle(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Whether a paused lane can be restored to snapshot `number`.
+    /// Checks that a paused lane can be restored to snapshot `number`.
     fn may_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Says in a paused lane, the first, that all are being restored.
+    /// Logs the intent to restore all lanes. Called on the first lane, while it is paused.
     fn begin_restore(&self) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Restores a paused lane.
+    /// Restores a paused lane to snapshot `number`.
     fn restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// The snapshot to which all are being restored, if they are; asked of the first.
+    /// Returns the snapshot of an unfinished group restore, if there is one. Called on the first lane.
     fn restoring(&self) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
 }
 
-/// Why lanes were not restored.
+/// Why a group restore failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unrestored {
-    /// nothing has changed, and writers go on
+    /// Nothing has changed, and writes continue.
     #[error("{0}")]
     Untouched(LaneError),
-    /// some lanes may be restored. All are paused: they are to be closed, opened and finished
+    /// Some lanes may be restored, and all are paused. Close and reopen them, then call [`finish`].
     #[error("restoring was begun and did not end: {0}; it goes on when the group can be opened again")]
     Halfway(LaneError),
 }
 
-/// Does the same to all lanes at once. The first lane's failure, once all have ended.
+/// Runs `act` on all lanes concurrently and waits for all of them. Returns the first error in lane order.
 async fn all<'a, M, F, T>(lanes: &'a [M], act: impl Fn(&'a M) -> F) -> Result<Vec<T>, LaneError>
 where
     F: Future<Output = Result<T, LaneError>>,
@@ -79,9 +79,9 @@ where
     join(lanes.iter().map(act)).await.into_iter().collect()
 }
 
-/// Pauses all lanes, or none. The lowest number that a snapshot of all can have.
+/// Pauses all lanes or none. Returns the lowest snapshot number that is available in all of them.
 async fn pause<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
-    // One after the other, so that it is known which are.
+    // Pause sequentially, so that a failure leaves a known set of lanes to resume.
     let mut number = 0;
     for (at, lane) in lanes.iter().enumerate() {
         match lane.pause().await {
@@ -101,10 +101,10 @@ async fn resume<M: Member>(lanes: &[M]) {
     }
 }
 
-/// Cuts a snapshot of all lanes at one moment. Its number.
+/// Takes a crash-consistent snapshot of all lanes, and returns its number.
 ///
 /// # Errors
-/// The first lane's that could not; there is no snapshot then.
+/// The error of the first lane that failed. No snapshot exists then.
 pub async fn snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     match try_snapshot(lanes).await {
         Err(LaneError::Unreserved { .. }) => {
@@ -120,16 +120,17 @@ async fn try_snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneErro
     let cut = all(lanes, |lane| lane.cut(number)).await;
     resume(lanes).await;
     if cut.is_err() {
-        // One that has none says so, and one that failed is told again at the next start.
+        // Ignore errors: a lane may not have the snapshot, and a failed lane is cleaned up at the next
+        // startup.
         let _ = all(lanes, |lane| lane.delete_snapshot(number)).await;
     }
     cut.map(|_| number)
 }
 
-/// Restores all lanes to snapshot `number`, the latest.
+/// Restores all lanes to snapshot `number`, which must be the latest.
 ///
 /// # Errors
-/// [`Unrestored`]
+/// [`Unrestored`], which says whether any lane may have changed.
 pub async fn restore<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), Unrestored> {
     all(lanes, |lane| lane.settle(number)).await.map_err(Unrestored::Untouched)?;
     pause(lanes).await.map_err(Unrestored::Untouched)?;
@@ -144,16 +145,16 @@ pub async fn restore<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(
 
 async fn restore_paused<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
     let (first, others) = lanes.split_first().expect("a group has lanes");
-    // Where this fails it may be known all the same.
+    // The intent may be durable even if this fails.
     first.begin_restore().await?;
     all(others, |lane| lane.restore(number)).await?;
     first.restore(number).await
 }
 
-/// Ends a restore that was under way when the lanes were closed. Before anybody writes.
+/// Completes a restore that was in progress when the lanes were closed. Must run before any write.
 ///
 /// # Errors
-/// As [`restore`].
+/// As for [`restore`].
 pub async fn finish<M: Member>(lanes: &[M]) -> Result<(), Unrestored> {
     let first = lanes.first().expect("a group has lanes");
     match first.restoring().await.map_err(Unrestored::Halfway)? {

@@ -1,4 +1,4 @@
-//! Walking a version of a volume's map beside another: only where the two differ.
+//! Differential traversal of two versions of a volume's map, which visits only the subtrees that differ.
 
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -15,52 +15,53 @@ use crate::map::{Entry, Shape, Tree, page};
 use super::core::VolumeNumber;
 use super::{Inner, LaneError};
 
-/// Leaves whose pages are read together, once a walk has gone on for a while.
+/// Maximum number of leaves whose pages are read concurrently. A walk ramps up to it.
 const TOGETHER_MAX: usize = 16;
 
-/// What a walk meets.
+/// A difference that a walk reports.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Met {
-    /// A block below a page of the first version that is elsewhere in the other version, or nowhere in one of the two.
+    /// A block, under a page of the first version, that the two versions map differently or only one of them
+    /// maps.
     Block {
-        /// which
+        /// The block number.
         block: u64,
-        /// where in the first version; empty where it is only in the other
+        /// The entry in the first version; empty if only the other version maps the block.
         this: Entry,
     },
     /// A page of the first version that the other does not have.
     Page(Entry),
 }
 
-/// What a walk comes by, node by node.
+/// A node that a walk visits.
 pub(super) enum Seen<'a> {
     /// The page of a node of the first version that the other does not have.
     Page {
         /// The node's level; leaves are at 0.
         level: u32,
-        /// The first block below it.
+        /// The first block that the node covers.
         first: u64,
-        /// Where it is.
+        /// The entry that addresses the page.
         page: Entry,
-        /// Whether it holds the node as it is; else the node has changed since and no page holds it yet.
+        /// True if the page is current; false if the node has changed since and has not been saved again.
         saved: bool,
     },
     /// The entries of a leaf in both versions.
     Leaf {
-        /// Its first block.
+        /// The leaf's first block.
         first: u64,
-        /// In the first version.
+        /// The entries in the first version.
         this: &'a [Entry],
-        /// In the other.
+        /// The entries in the other version.
         other: &'a [Entry],
     },
 }
 
 /// A node that cannot be read.
 pub(super) struct Broken {
-    /// The first block below it.
+    /// The first block that the node covers.
     pub first: u64,
-    /// The first block behind it.
+    /// The first block after the node.
     pub end: u64,
     pub error: LaneError,
 }
@@ -73,8 +74,8 @@ struct Step {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Meets all that `this` has and `other`, another version of `volume`, has not; below pages of `this` that were born
-    /// up to `floor` it does not look.
+    /// Calls `meet` for every page and block that `this` has and `other`, another version of `volume`, does
+    /// not. Skips the subtrees of `this` with a birth up to `floor`.
     pub(super) async fn walk(
         &self,
         volume: VolumeNumber,
@@ -96,8 +97,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.walk_from(0, volume, this, other, floor, see).await.map(drop).map_err(|broken| broken.error)
     }
 
-    /// Where `this`, as far as it has anything, differs from `other`: ranges of blocks from `start` on, ascending. With more than
-    /// `ranges_max` it ends behind a leaf, and gives the first block behind that.
+    /// Returns the ascending block ranges, from `start` on, in which the non-empty subtrees of `this` differ
+    /// from `other`. Once there are more than `ranges_max`, stops at the end of a leaf and also returns the
+    /// next block.
     pub(super) async fn changes(
         &self,
         volume: VolumeNumber,
@@ -121,8 +123,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok((ranges, end))
     }
 
-    /// The same node by node, from the leaf of block `from` on, until `see` breaks off behind a leaf: then gives the first
-    /// block behind that.
+    /// Calls `see` for each node in which `this` differs from `other`, starting at the leaf of block `from`.
+    /// Skips subtrees with a birth up to `floor`. If `see` breaks at a leaf, returns the first block after
+    /// that leaf.
     pub(super) async fn walk_from(
         &self,
         from: u64,
@@ -145,7 +148,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         let root = Step { level, first: 0, this: root(this), other: root(other) };
         let mut steps: Vec<_> = Some(root).filter(differs).into_iter().collect();
-        // Who breaks off soon has not had much read for nothing.
+        // Ramp up the read-ahead, so that a walk that stops early wastes few reads.
         let mut together = 1;
         while let Some(step) = steps.pop() {
             if step.level > 0 {
@@ -180,7 +183,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(None)
     }
 
-    /// The steps that lead on from an inner node, in order.
+    /// Returns the steps for the children of an inner node, in block order.
     async fn below(&self, step: &Step, shape: Shape) -> Result<Vec<Step>, LaneError> {
         let this = self.children(&step.this, shape.fanout()).await?;
         let other = self.children(&step.other, shape.fanout()).await?;
@@ -190,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(pairs.map(|(first, (this, other))| Step { level, first, this, other }).collect())
     }
 
-    /// The entries of a leaf in both versions.
+    /// Loads the entries of a leaf in both versions.
     async fn both(
         &self,
         volume: VolumeNumber,
@@ -201,7 +204,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok((this, self.entries(volume, other, &leaf.other, leaf.first).await?))
     }
 
-    /// The children of an inner node.
+    /// Loads the children of an inner node.
     async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
         match slot {
             Slot::Empty => Ok(vec![Slot::Empty; fanout]),
@@ -213,7 +216,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// The entries of a leaf, merged.
+    /// Loads the entries of a leaf, with its pending changes merged.
     async fn entries(
         &self,
         volume: VolumeNumber,
@@ -228,7 +231,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Slot::Loaded(node) => {
                 let leaf = Unsaved { first, node: Rc::clone(node) };
                 self.merge(volume, tree, &[leaf]).await?;
-                Ok(node.leaf().borrow().full.as_deref().expect("merged").to_vec())
+                Ok(node.leaf().borrow().full.as_deref().expect("the leaf is merged").to_vec())
             }
         }
     }
@@ -239,7 +242,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-/// The blocks of a leaf from `first` on in which two versions differ, and where each is in the first of them.
+/// Returns the blocks in which two versions of the leaf at block `first` differ, each with its entry in
+/// `this`.
 pub(super) fn differing(first: u64, this: &[Entry], other: &[Entry]) -> impl Iterator<Item = (u64, Entry)> {
     let pairs = (first..).zip(this.iter().zip(other));
     let differs = |(_, (this, other)): &(u64, (&Entry, &Entry))| {
@@ -248,7 +252,7 @@ pub(super) fn differing(first: u64, this: &[Entry], other: &[Entry]) -> impl Ite
     pairs.filter(differs).map(|(block, (this, _))| (block, *this))
 }
 
-/// The page that holds a node, or, of one that has changed since, that last did; and which of the two it is.
+/// Returns the page to which a node was last saved, and true if that page is still current.
 fn page_of(slot: &Slot) -> Option<(Entry, bool)> {
     let (page, saved) = match (slot.saved(), slot) {
         (Some(page), _) => (page, true),
@@ -258,7 +262,7 @@ fn page_of(slot: &Slot) -> Option<(Entry, bool)> {
     (!page.is_empty()).then_some((page, saved))
 }
 
-/// Whether the two hold the same for certain.
+/// Returns true if the two subtrees are known to be identical.
 fn same(this: &Slot, other: &Slot) -> bool {
     match (this, other) {
         (Slot::Loaded(this), Slot::Loaded(other)) if Rc::ptr_eq(this, other) => true,
@@ -266,7 +270,7 @@ fn same(this: &Slot, other: &Slot) -> bool {
     }
 }
 
-/// Whether anything below was born after `floor`.
+/// Returns true if the subtree contains anything born after `floor`.
 fn is_after(slot: &Slot, floor: u32) -> bool {
     match slot {
         Slot::Empty => false,

@@ -1,4 +1,4 @@
-//! Writing to a volume.
+//! The write path of a volume.
 
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
@@ -14,21 +14,22 @@ use super::gate::Inside;
 use super::pack::{Compression, Packing, sums_of, zeros_in};
 use super::{Inner, LaneError, OPERATION_BYTES};
 
-/// The most blocks that one operation of the log clears: what it takes to apply it is bounded.
+/// Maximum number of blocks cleared by one log operation, which bounds the time to apply it.
 const CLEAR_BLOCKS_MAX: u64 = 1 << 16;
 
-/// How often in sequence a turn of the background task may gain no space before other lanes are asked for some, and a write fails where they
-/// have none either.
+/// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
+/// they reclaim none either.
 const FRUITLESS_MAX: u32 = 2;
 
-/// The same where the lane has space reserved.
+/// The limit on GC rounds without progress for a lane that has a space reservation.
 const FRUITLESS_MAX_RESERVED: u32 = 16;
 
-/// Bytes that are compressed before others have their turn.
+/// Bytes compressed between yields.
 const PACKED_TOGETHER: usize = 64 << 10;
 
-/// Blocks of zeros in a row for which a write that is not compressed is divided into data and holes. That copies its data once, and a
-/// read of all of it takes several of the device; what is left out is not written, takes no space and is never compacted.
+/// Minimum run of zero blocks for which an uncompressed write is split into data and holes. Splitting copies
+/// the data once, and reading the range back takes several device reads; in return the holes are never
+/// written, stored or compacted.
 const HOLE_BLOCKS_MIN: usize = 4;
 
 /// How blocks are cleared.
@@ -36,12 +37,13 @@ const HOLE_BLOCKS_MIN: usize = 4;
 pub(super) enum Clear {
     /// The host wrote zeros.
     Zero,
-    /// The host gave them up.
+    /// The host unmapped the blocks.
     Unmap,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Writes whole blocks from `first` on, all or nothing. Ready when durable. For whoever is [`Self::admitted`].
+    /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
+    /// hold the guard from [`Self::admitted`].
     pub(super) async fn write_blocks(
         &self,
         volume: VolumeNumber,
@@ -64,7 +66,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let mut packing = Packing::new(self.buffers.packed.alloc(data_bytes).await);
             for (nth, piece) in data.chunks(PACKED_TOGETHER).enumerate() {
                 if nth > 0 {
-                    // A megabyte takes milliseconds, in which others have their turn.
+                    // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;
                 }
                 packing.add(compression, piece, &mut self.zstd.borrow_mut());
@@ -78,7 +80,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.append_inside(|| Op::Data { volume, first, payload: payload.clone(), sums: sums.clone() }).await
     }
 
-    /// Makes whole blocks read as zeros; they take no space afterwards. For whoever is [`Self::admitted`].
+    /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
+    /// [`Self::admitted`].
     pub(super) async fn clear_blocks(
         &self,
         volume: VolumeNumber,
@@ -87,7 +90,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         how: Clear,
     ) -> Result<(), LaneError> {
         loop {
-            // A volume may be made for far more than is ever written.
+            // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
             first = self.core().volumes.get(&volume).map_or(end, |found| found.tree.behind_nothing(first));
             if first >= end {
                 return Ok(());
@@ -102,13 +105,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Logs a change of volumes or snapshots. Ready when durable and applied.
+    /// Logs a control operation on volumes or snapshots. Returns once it is durable and applied.
     pub(super) async fn log_control(&self, control: Control) -> Result<(), LaneError> {
         let bytes: std::sync::Arc<[u8]> = control.encode().into();
         self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
     }
 
-    /// The same for whoever has closed the gate.
+    /// Logs a control operation without entering the gate, for a caller that has closed it.
     pub(super) async fn log_control_inside(&self, control: Control) -> Result<(), LaneError> {
         let bytes: std::sync::Arc<[u8]> = control.encode().into();
         self.append_inside(|| Op::Control(Buf::from_heap(bytes.clone()))).await
@@ -119,16 +122,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.append_inside(op).await
     }
 
-    /// Waits until there may be a change: as long as it holds this, no restore comes between.
+    /// Waits until a write is admitted. No restore can run while the returned guard is held.
     pub(super) async fn admitted(&self) -> Result<Inside<'_>, LaneError> {
         self.admit().await?;
         let inside = self.gate.enter().await;
-        // It may have been closed while the gate was.
+        // The lane may have been closed during the wait at the gate.
         self.check()?;
         Ok(inside)
     }
 
-    /// Logs what `op` makes, again after space was made where there was none.
+    /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     async fn append_inside(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
         let mut fruitless = 0;
         loop {
@@ -141,7 +144,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     return self.check();
                 }
                 Err(LogError::Full) if fruitless < self.fruitless_max() => {
-                    // As long as there is space to be had, whoever comes late is served late.
+                    // While GC makes progress, delay the write instead of failing it.
                     fruitless = if Box::pin(self.gains_space()).await { 0 } else { fruitless + 1 };
                     self.check()?;
                 }
@@ -157,12 +160,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// What is reserved is there: it only takes some turns until it can be had.
+    /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
+    /// more rounds to reclaim.
     fn fruitless_max(&self) -> u32 {
         if self.promised.get() > 0 { FRUITLESS_MAX_RESERVED } else { FRUITLESS_MAX }
     }
 
-    /// Waits while more has been logged than a restart should have to replay, or more changed than there might be room to save.
+    /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
     async fn admit(&self) -> Result<(), LaneError> {
         let may =
             || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();

@@ -1,13 +1,14 @@
-//! Blocks as frames of zstd.
+//! Compression of blocks as zstd frames.
 //!
-//! A frame has no magic number, length or checksum of its own: a stored block has all of them already.
+//! Frames omit the magic number, content size and checksum, which the stored block format already provides.
 
 use zstd_safe::{CCtx, CParameter, DCtx, DParameter, FrameFormat};
 
-/// Of 4 KiB blocks, level 3 makes at most 3 % more of a device, for a fifth to a quarter more work.
+/// For 4 KiB blocks, level 3 gains at most 3 % of capacity and costs 20 to 25 % more CPU.
 const LEVEL: i32 = 1;
 
-/// What zstd works in: 170 KB for a group that has such blocks, made with the first, so that nothing is allocated for a block.
+/// Reusable zstd contexts (170 KB per group). They are created on first use, so that no block needs an
+/// allocation.
 #[derive(Default)]
 pub struct Zstd {
     packer: Option<CCtx<'static>>,
@@ -15,12 +16,13 @@ pub struct Zstd {
 }
 
 impl Zstd {
-    /// Packs `block` into `out`; gives the length in bytes. `None` where it does not fit.
+    /// Compresses `block` into `out` and returns the length in bytes, or `None` if it does not fit.
     pub fn pack(&mut self, block: &[u8], out: &mut [u8]) -> Option<usize> {
         self.packer.get_or_insert_with(packer).compress2(out, block).ok()
     }
 
-    /// Unpacks a frame into `out`, and never more than that takes; gives the length in bytes. `None` where it is none.
+    /// Decompresses `frame` into `out` and returns the length in bytes, or `None` if it is invalid or does
+    /// not fit.
     pub fn unpack(&mut self, frame: &[u8], out: &mut [u8]) -> Option<usize> {
         self.unpacker.get_or_insert_with(unpacker).decompress(out, frame).ok()
     }
@@ -35,13 +37,13 @@ fn packer() -> CCtx<'static> {
         CParameter::DictIdFlag(false),
         CParameter::Format(FrameFormat::Magicless),
     ] {
-        packer.set_parameter(parameter).expect("zstd knows its parameters");
+        packer.set_parameter(parameter).expect("zstd supports these parameters");
     }
     packer
 }
 
 fn unpacker() -> DCtx<'static> {
     let mut unpacker = DCtx::create();
-    unpacker.set_parameter(DParameter::Format(FrameFormat::Magicless)).expect("zstd knows its parameters");
+    unpacker.set_parameter(DParameter::Format(FrameFormat::Magicless)).expect("zstd supports this format");
     unpacker
 }

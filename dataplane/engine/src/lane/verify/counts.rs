@@ -1,9 +1,9 @@
-//! Whether as much lives in segments as is counted.
+//! Online check of the segments' live counts.
 //!
-//! What lives in a complete segment only becomes less. So where the count is the same before and after everything was
-//! met, nothing of the segment was let go of in between, and what was met must be what is counted. That does not hold
-//! where versions come or go meanwhile, since a block may pass from one that is still to be met to one that was, nor
-//! where copies hold blocks: then nothing is judged.
+//! The live data of a sealed segment only decreases. If its count is the same before and after the traversal,
+//! nothing in it was released in between, and the references found must match the count. This does not hold
+//! if versions are created or deleted during the traversal, because a block may pass from an unvisited
+//! version to a visited one, nor if blocks are reflinked. No count is checked in those cases.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,20 +19,21 @@ use crate::map::Entry;
 
 use super::{Held, Pass};
 
-/// What was counted at the beginning, and what was met since.
+/// The live counts at the start of a verification, and the references found since.
 pub(super) struct Counted {
-    /// Granules of complete segments, and the versions there were; `None` where counts cannot be judged.
+    /// The live granules of each sealed segment, and the versions that existed; `None` if counts cannot be
+    /// checked.
     before: Option<(BTreeMap<SegmentId, i64>, Versions)>,
     met: FxHashMap<SegmentId, i64>,
-    /// Segments of which it is not clear what has to be met.
+    /// Segments whose expected count is uncertain.
     unsure: BTreeSet<SegmentId>,
 }
 
-/// The volumes and snapshots that there are.
+/// The existing volumes and snapshots.
 type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
 
 impl Core {
-    /// The versions, unless some are on their way out, or copies hold blocks of them.
+    /// Returns the existing versions, or `None` if a deletion is pending or a block is reflinked.
     fn steady_versions(&self) -> Option<Versions> {
         let is_steady = !self.has_pending_deletions() && self.table.shared.len() == 0;
         is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
@@ -40,14 +41,14 @@ impl Core {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Notes what is counted now.
+    /// Records the current live counts.
     pub(super) async fn begin_to_count(&self) -> Result<Counted, LaneError> {
         let complete: Vec<_> = {
             let core = self.core();
             let sorted = core.table.sorted().into_iter();
             sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
         };
-        // It merges what was written to them and written again.
+        // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
         self.turn(Want::Checkpoint).await?;
         let core = self.core();
         let live = |id: SegmentId| Some((id, core.table.get(id)?.live.now()));
@@ -59,9 +60,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 }
 
 impl Counted {
-    /// Takes note of what a stretch held.
+    /// Adds the references of one stretch.
     pub fn take(&mut self, held: &[Held]) {
-        // Made and let go of between beginning and end, it leaves the count as it was, and was met beside its original.
+        // A reflink created and released during the pass leaves the count unchanged, but its block is found
+        // twice.
         if held.iter().any(|held| held.entry.is_copy()) {
             self.give_up();
         }
@@ -73,19 +75,20 @@ impl Counted {
         }
     }
 
-    /// The page of a node that has changed since is let go of when the node is saved, unless a snapshot holds it.
+    /// Excludes the segment of a dirty node's page, which is released on the next save unless a snapshot
+    /// references it.
     pub fn leave_out(&mut self, page: Entry) {
         self.unsure.insert(page.address().segment);
     }
 
-    /// Not everything can be met.
+    /// Abandons the count check, because the traversal will not find every reference exactly once.
     pub fn give_up(&mut self) {
         self.before = None;
     }
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    /// Compares what was met with what is counted.
+    /// Compares the references found with the recorded live counts.
     pub(super) fn judge_counts(&mut self) {
         let core = self.inner.core();
         let Some((before, versions)) = self.counted.before.take() else { return };
@@ -108,7 +111,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Plants a bug: from now on `granules` more are counted in a complete segment than live there. Which; `None` where there is none.
+    /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
+    /// if no segment is sealed.
     #[doc(hidden)]
     #[must_use]
     pub fn miscount(&self, granules: i64) -> Option<SegmentId> {

@@ -1,13 +1,14 @@
-//! Verifying a lane beside its writers: every block and every page that a volume or a snapshot holds is read from every
-//! replica and held against the checksum of who refers to it.
+//! Online verification: while writers continue, reads every block and page that a volume or snapshot
+//! references from every replica, and compares it with the checksum in the referencing entry.
 //!
-//! Volume by volume, first the snapshots in the order of their making, then the volume as it is; what a version shares
-//! with the one before is read once. Maps are walked a *stretch* at a time, and each stretch begins with the version as
-//! it is then: so neither memory nor space of what was overwritten meanwhile is kept. What cannot be read may have been
-//! overwritten, moved or let go of since the stretch was cut, so the map is asked again before it counts as damage
-//! (`read`). Counts of live blocks are judged where nothing has changed them (`counts`).
+//! Volumes are verified one at a time: first their snapshots in creation order, then the current version.
+//! Blocks shared with the previous version are read once. Maps are walked one *stretch* at a time, each from
+//! the then-current version, so that verification pins neither memory nor overwritten space. Unreadable data
+//! may have been overwritten, relocated or reclaimed since its stretch was collected, so the map is consulted
+//! again before corruption is reported (`read`). Live counts are checked for the segments in which they did
+//! not change (`counts`).
 //!
-//! [`Lane::check`] does the same for a lane that is at rest, and judges all counts.
+//! [`Lane::check`] verifies an idle lane and checks all counts.
 
 mod counts;
 mod read;
@@ -31,75 +32,75 @@ use super::core::{Core, SnapshotNumber, VolumeNumber};
 use super::walk::Seen;
 use super::{Inner, Lane, LaneError};
 
-/// Blocks and pages that are gathered before they are read.
+/// Blocks and pages collected before they are read.
 const STRETCH: usize = 4096;
 
-/// How often something that keeps changing is looked at before it is taken for what it seems.
+/// Maximum attempts on an item that keeps changing, after which the last result is accepted.
 const TRIES: usize = 8;
 
-/// How long to wait before something that changes is looked at again.
+/// Delay before a changing item is read again.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The most damages that are told one by one.
+/// Maximum number of corruptions reported individually.
 const DAMAGES_MAX: usize = 1000;
 
-/// Something that is not what was written.
+/// A corruption that verification found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
-    /// The volume; `None` where only snapshots are left of it.
+    /// The volume's UUID; `None` if the volume exists only in snapshots.
     pub volume: Option<VolumeId>,
-    /// Its number in the lane.
+    /// The volume's number in the lane.
     pub number: VolumeNumber,
-    /// The earliest snapshot that holds it; `None` where only the volume itself does.
+    /// The earliest snapshot that references the data; `None` if only the current volume does.
     pub snapshot: Option<SnapshotNumber>,
-    /// Whether the volume itself holds it.
+    /// True if the current volume references the data.
     pub in_volume: bool,
-    /// The blocks of 4 KiB that cannot be read: one, or all behind a page of the map.
+    /// The affected 4 KiB blocks: a single block, or all blocks under a map page.
     pub blocks: RangeInclusive<u64>,
-    /// Whether it is a page of the map.
+    /// True if the corrupt item is a map page.
     pub is_page: bool,
-    /// Where it lies, if anywhere.
+    /// The physical location, if there is one.
     pub place: Option<DamagedPlace>,
-    /// It was made again from another replica.
+    /// True if the replica was rebuilt from another one.
     pub mended: bool,
-    /// What is wrong.
+    /// A description of the corruption.
     pub what: String,
 }
 
-/// Where something damaged lies.
+/// The physical location of corrupt data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DamagedPlace {
-    /// The device and its slot, where the store has such.
+    /// The device and slot, if the store has them.
     pub slot: Option<(Uuid, u32)>,
     /// The segment.
     pub segment: SegmentId,
-    /// Which of its replicas, from 0.
+    /// The replica index, starting at 0.
     pub replica: u8,
-    /// Where in it, in bytes.
+    /// The offset in the segment, in bytes.
     pub byte: u32,
 }
 
-/// How far a verification is, and what it found.
+/// The progress and findings of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Verified {
-    /// Blocks that were read, each once however many versions and replicas hold it.
+    /// Blocks read, each counted once however many versions and replicas have it.
     pub blocks: u64,
-    /// Pages of maps that were read.
+    /// Map pages read.
     pub pages: u64,
-    /// Bytes that were read, of all replicas.
+    /// Bytes read, over all replicas.
     pub bytes: u64,
-    /// What is damaged, as far as it is told one by one.
+    /// The corruptions reported individually.
     pub damages: Vec<Damage>,
-    /// How much more is.
+    /// The number of further unrepaired corruptions.
     pub more_damages: u64,
-    /// Segments whose counts of what lives in them could be judged.
+    /// The number of segments whose live count could be checked.
     pub counted: u64,
-    /// Those whose count is wrong: segment, granules counted, and found.
+    /// Segments with a wrong live count: (segment, granules recorded, granules found).
     pub miscounted: Vec<(SegmentId, i64, i64)>,
 }
 
 impl Verified {
-    /// Whether nothing is wrong, or nothing any more.
+    /// Returns true if all counts are correct and every corruption found has been repaired.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.damages.iter().all(|damage| damage.mended)
@@ -108,47 +109,49 @@ impl Verified {
     }
 }
 
-/// A volume, as it is or as a snapshot holds it.
+/// A version of a volume: the current one, or the one in a snapshot.
 #[derive(Clone, Copy)]
 struct Version {
     volume: VolumeNumber,
     snapshot: Option<SnapshotNumber>,
 }
 
-/// Something that a version refers to.
+/// A block or map page that a version references.
 #[derive(Clone, Copy)]
 struct Held {
     entry: Entry,
     first: u64,
-    /// The level of the node that it holds; `None` for a block.
+    /// The level of a map page; `None` for a block.
     level: Option<u32>,
     /// `false` for a page whose node has changed since.
     saved: bool,
 }
 
-/// A verification under way.
+/// A verification in progress.
 struct Pass<'a, E: Env, C: Chunks> {
     inner: &'a Inner<E, C>,
     report: &'a RefCell<Verified>,
     bytes_per_second: u64,
-    /// Time that is still to be rested.
+    /// Accumulated rate-limit delay that has not been slept yet.
     owed: Duration,
-    /// Versions that were verified to their end.
+    /// Versions that have been fully verified.
     done: BTreeSet<(VolumeNumber, SnapshotNumber)>,
     counted: Counted,
-    /// Replicas and bytes in them that were found damaged.
+    /// The locations of the corruption found: (segment, replica, byte offset).
     places: BTreeSet<(SegmentId, u8, u32)>,
-    /// Replicas that could not be mended: that would be tried for each block of them.
+    /// Replicas whose repair failed, so that it is not retried for each of their blocks.
     unmendable: BTreeSet<(SegmentId, u8)>,
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Verifies what volumes and snapshots hold, while they are used. Takes a small part of the time, and reads
-    /// `bytes_per_second` at most; `report` tells at any time how far it is. A future that is dropped leaves nothing behind.
-    /// Damage that another replica can mend is mended.
+    /// Verifies the data of all volumes and snapshots while they are in use, and repairs corruption from
+    /// other replicas where possible.
+    ///
+    /// Runs at a low duty cycle and reads at most `bytes_per_second`. `report` is updated continuously. The
+    /// future can safely be dropped.
     ///
     /// # Errors
-    /// [`LaneError::Closed`], or what the lane failed with; damage is in the report.
+    /// [`LaneError::Closed`], or the error with which the lane failed. Corruption is listed in the report.
     pub async fn verify(&self, bytes_per_second: u64, report: &RefCell<Verified>) -> Result<(), LaneError> {
         let inner = &*self.0;
         let known = inner.known_damages();
@@ -163,7 +166,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             places: BTreeSet::new(),
             unmendable: BTreeSet::new(),
         };
-        // What is made from now on is left out, or there might be no end.
+        // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {
             let core = inner.core();
             (core.all_volumes(), core.snapshots.last_key_value().map_or(0, |(number, _)| *number))
@@ -178,13 +181,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl Core {
-    /// The volumes, those that are only in snapshots as well.
+    /// Returns all volumes, including those that exist only in snapshots.
     fn all_volumes(&self) -> BTreeSet<VolumeNumber> {
         let held = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
         held.chain(self.volumes.keys()).copied().collect()
     }
 
-    /// A version's map, unless it is gone or going.
+    /// Returns the map of `version`, or `None` if it has been deleted.
     fn tree_of(&self, version: Version) -> Option<&Tree> {
         match version.snapshot {
             Some(number) => {
@@ -195,7 +198,7 @@ impl Core {
         }
     }
 
-    /// The map of the latest version before this one, of those that are `done`.
+    /// Returns the map of the latest predecessor of `version` that is in `done`.
     fn tree_before(
         &self,
         version: Version,
@@ -217,7 +220,7 @@ impl Core {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    /// Verifies a volume in its snapshots up to `newest`, and as it is.
+    /// Verifies `volume` in its snapshots up to `newest`, then its current version.
     async fn volume(&mut self, volume: VolumeNumber, newest: SnapshotNumber) -> Result<(), LaneError> {
         let mut last = 0;
         loop {
@@ -237,7 +240,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         self.version(Version { volume, snapshot: None }).await.map(drop)
     }
 
-    /// Verifies a version. `false` where it went away meanwhile.
+    /// Verifies one version. Returns false if it was deleted during the verification.
     async fn version(&mut self, version: Version) -> Result<bool, LaneError> {
         let (mut from, mut tries, mut alone) = (0, 0, false);
         loop {
@@ -252,15 +255,16 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let mut held = Vec::new();
             let see = |seen: Seen<'_>| self.counted.see(seen, from, &mut held);
             let walked = self.inner.walk_from(from, version.volume, &this, &before, 0, see).await;
-            // Writers need not keep it any longer.
+            // Drop the references, so that writers need not preserve these versions.
             drop((this, before));
             let next = match walked {
                 Ok(next) => next,
-                // It may have been saved anew, or let go of.
+                // The page may have been rewritten or reclaimed.
                 Err(_) if tries < TRIES => {
                     tries += 1;
                     if tries > TRIES / 2 {
-                        // The version before may be the damaged one, which was told already. What both hold is met again.
+                        // The corruption may be in the predecessor, and already reported. Walk without it,
+                        // which visits the shared blocks again.
                         alone = true;
                         self.counted.give_up();
                     }
@@ -289,10 +293,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    /// Waits until something that could not be read may be elsewhere, or there.
+    /// Waits before a retry, to let an unreadable item be relocated or become readable.
     async fn let_change(&self) -> Result<(), LaneError> {
         if self.inner.core().volatile_from.is_some() {
-            // A checkpoint is writing pages, which cannot be read before its end.
+            // A checkpoint is writing pages, which are not readable until it completes.
             return self.inner.turn(Want::Checkpoint).await;
         }
         self.inner.env.sleep_until(self.inner.env.now().plus(PAUSE)).await;
@@ -301,10 +305,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl Counted {
-    /// Gathers what is to be read of a stretch that begins at block `from`.
+    /// Collects in `held` the items to read for the stretch that starts at block `from`.
     fn see(&mut self, seen: Seen<'_>, from: u64, held: &mut Vec<Held>) -> ControlFlow<()> {
         match seen {
-            // Nodes above were met with the stretches before.
+            // Earlier stretches have already visited these ancestors.
             Seen::Page { first, .. } if first < from => {}
             Seen::Page { level, first, page, saved } => {
                 if !saved {

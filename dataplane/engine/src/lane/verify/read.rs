@@ -1,4 +1,4 @@
-//! Reading what versions hold from every replica, and telling damage from change.
+//! Reads a version's data from every replica, and distinguishes corruption from concurrent changes.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -18,32 +18,32 @@ use crate::segment::ShardSet;
 
 use super::{DAMAGES_MAX, Damage, DamagedPlace, Held, Pass, TRIES, Version};
 
-/// What is read at once of one replica, in bytes.
+/// Maximum size of one read from a replica, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
-/// Pieces in flight together: blocks that were written at random lie apart, one by one.
+/// Pieces read concurrently. Randomly written blocks are scattered, so each is a piece of its own.
 const TOGETHER: usize = 8;
 
-/// For each time that reading took it rests so many: hosts have the devices and the reactor to themselves mostly.
+/// Ratio of sleep time to read time, which leaves the devices and the reactor mostly to hosts.
 const REST: u32 = 3;
 
-/// Rests shorter than this are saved up.
+/// Shorter delays are accumulated instead of slept.
 const REST_MIN: Duration = Duration::from_micros(200);
 
-/// How often something that stays where it is has to be found damaged.
+/// Failed reads at an unchanged location that confirm corruption.
 const SURE: usize = 2;
 
-/// Things that lie one after the other in a segment.
+/// Items that are contiguous in a segment.
 struct Piece {
     segment: SegmentId,
-    /// Where they begin and end in it, in bytes.
+    /// The start and end offsets in the segment, in bytes.
     start: usize,
     end: usize,
-    /// Which of the things gathered, and where each begins.
+    /// For each item, its index in the stretch and its byte offset in the segment.
     held: SmallVec<[(usize, usize); 8]>,
 }
 
-/// What a look at one replica told.
+/// The result of reading an item from one replica.
 enum Looked {
     Sound,
     Wrong,
@@ -55,7 +55,7 @@ const fn bytes_of(entry: Entry) -> usize {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    /// Verifies what a stretch of a version holds.
+    /// Verifies `held`, the items of one stretch of `version`.
     pub(super) async fn verify_held(&mut self, version: Version, held: &[Held]) -> Result<(), LaneError> {
         let (pieces, lost) = self.pieces(version, held);
         let mut suspects: Vec<(usize, u8)> = lost.into_iter().map(|at| (at, 0)).collect();
@@ -87,12 +87,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// What lies together, in the order of segments, and what lies nowhere.
+    /// Groups `held` into contiguous pieces, sorted by address. Also returns the items whose address does not
+    /// resolve.
     fn pieces(&self, version: Version, held: &[Held]) -> (Vec<Piece>, Vec<usize>) {
         let core = self.inner.core();
         let (mut places, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
         for (at, held) in held.iter().enumerate() {
-            // Pages that a checkpoint is writing cannot be read yet; a snapshot's are saved by it.
+            // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
+            // save.
             let is_coming = core.volatile_from.is_some_and(|from| held.entry.address() >= from);
             if held.level.is_some() && (is_coming || !(held.saved || version.snapshot.is_none())) {
                 continue;
@@ -120,7 +122,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         (pieces, lost)
     }
 
-    /// Gives the time back that reading took, and keeps to the rate.
+    /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
     async fn rest(&mut self, began: ashlar_env::Instant, bytes: u64) {
         self.report.borrow_mut().bytes += bytes;
         let env = &self.inner.env;
@@ -135,8 +137,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
     }
 
-    /// What one replica has of something is not what was written, or was not when it was read. Perhaps it is not held any
-    /// more, or has moved.
+    /// Rechecks an item that failed verification on one replica. It may have been released or relocated
+    /// since.
     async fn look_again(&mut self, version: Version, held: Held, shard: u8) -> Result<(), LaneError> {
         let mut sure = 0;
         let mut last = (None, Looked::Wrong);
@@ -151,7 +153,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 return Ok(());
             }
             let stayed = place.is_some() && self.inner.core().table.resolve(held.entry.address()) == place;
-            // A replica that is made again is missing for a moment, and one that is given up for good.
+            // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let is_there = !matches!(looked, Looked::Unreadable(StoreError::NotFound));
             last = (place, looked);
             if stayed && is_there {
@@ -174,7 +176,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         Ok(())
     }
 
-    /// Has damage mended where that can be, and tells of it.
+    /// Repairs confirmed corruption if possible, and reports it.
     async fn found(
         &mut self,
         version: Version,
@@ -191,7 +193,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 let replicas = inner.segments.replicas(place.segment);
                 let replica = replicas.iter().find(|replica| replica.shard == shard);
                 if was_tried && replica.is_some_and(|replica| replica.chunk.is_failing()) {
-                    // All of it is lost with its device, which is told once.
+                    // The whole replica is lost with its device, which is reported only once.
                     return;
                 }
                 let slot = match replica {
@@ -237,7 +239,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         self.tell(Damage { in_volume, blocks, is_page, place, mended, what, ..inner.damage_of(version) });
     }
 
-    /// Tells of blocks to which no page leads that can be read.
+    /// Reports `blocks` as unreachable because a map page above them is unreadable.
     pub(super) fn tell_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
         let is_told = self.report.borrow().damages.iter().any(|damage| {
             damage.is_page
@@ -273,7 +275,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Reads a piece from one replica; which of the things in it are not what was written.
+    /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
     async fn read_piece(&self, piece: &Piece, shard: u8, held: &[Held]) -> Vec<usize> {
         let (from, to) = self.cover(piece.start, piece.end);
         let buf = self.buffers.device.alloc(to - from).await;
@@ -287,7 +289,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         piece.held.iter().filter(is_wrong).map(|(at, _)| *at).collect()
     }
 
-    /// Looks at what one replica has for `entry` at `place`.
+    /// Reads and verifies `entry` at `place` on one replica.
     async fn look(&self, entry: Entry, place: Address, shard: u8) -> Looked {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.cover(start, start + bytes_of(entry));
@@ -299,7 +301,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Whether the version still refers to this. Snapshots do not change.
+    /// Returns true if `version` still references `held`. An existing snapshot always does.
     async fn still_holds(&self, version: Version, held: Held) -> Result<bool, LaneError> {
         let Version { volume, snapshot } = version;
         let page = {
@@ -313,13 +315,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             None => match self.find(volume, held.first, 1).await {
                 Ok(entries) => Ok(entries[0] == held.entry),
                 Err(LaneError::NoVolume | LaneError::OutOfRange) => Ok(false),
-                // Nobody can tell; a lane that has failed is noticed by whoever asks.
+                // The lookup is inconclusive, so assume that it does, unless the lane has failed.
                 Err(_) => self.check().map(|()| true),
             },
         }
     }
 
-    /// Damage of a version, of which nothing is known yet.
+    /// Returns a corruption record for `version`, with the details left at their defaults.
     fn damage_of(&self, Version { volume, snapshot }: Version) -> Damage {
         Damage {
             volume: self.core().volumes.get(&volume).map(|volume| volume.id),
