@@ -537,7 +537,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
 }
 
 /// How many of a store's slots are kept for checkpoints and compaction: what one round of these takes before it gives anything back,
-/// and a part for the maps, which grow with what is stored: see `lane/room.rs`.
+/// and a part for the maps, which grow with what is stored: see `lane/headroom.rs`.
 #[must_use]
 pub fn reserve_slots(slots: u32) -> u32 {
     12 + slots / 128

@@ -36,10 +36,10 @@ pub const fn bytes_max(segment_bytes: u32, align_bytes: usize) -> usize {
 pub struct Arrivals(Vec<(SegmentId, Run)>);
 
 impl Arrivals {
-    /// Records that `item` is now stored in segment `host`.
-    pub fn note(&mut self, host: SegmentId, item: &Item) {
+    /// Records that `item` is now stored in segment `target`.
+    pub fn note(&mut self, target: SegmentId, item: &Item) {
         if self.0.len() <= NOTED_MAX {
-            self.0.push(arrival(host, item));
+            self.0.push(arrival(target, item));
         }
     }
 
@@ -49,18 +49,18 @@ impl Arrivals {
     pub fn encode(
         self,
         lane: LaneId,
-        host: SegmentId,
+        target: SegmentId,
         bytes_max: usize,
         align_bytes: usize,
     ) -> Option<Vec<u8>> {
         if self.0.len() > NOTED_MAX {
             return None;
         }
-        let guests = by_guest(self.0);
+        let sources = by_source(self.0);
         let mut out = Writer(vec![0; HEADER_BYTES]);
-        out.u32(guests.len() as u32);
-        for (guest, runs) in guests {
-            runs.put(out.u32(guest.0));
+        out.u32(sources.len() as u32);
+        for (source, runs) in sources {
+            runs.put(out.u32(source.0));
         }
         let len = (out.0.len() + END_BYTES).next_multiple_of(align_bytes);
         if len > bytes_max {
@@ -71,31 +71,32 @@ impl Arrivals {
         out.u32(payload_bytes);
         let crc = crc32c(&out.0[HEADER_BYTES..]);
         out.u32(crc).bytes(&MAGIC);
-        let header = Header { lane, segment: host, items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
+        let header =
+            Header { lane, segment: target, items: 0, lead_bytes: HEADER_BYTES as u32, payload_bytes };
         out.0[..HEADER_BYTES].copy_from_slice(&batch::encode(&header, &[]).0);
         Some(out.0)
     }
 }
 
-/// Returns the source segment of `item`, and the run that maps it to its position in `host`.
+/// Returns the source segment of `item`, and the run that maps it to its position in `target`.
 #[must_use]
-pub fn arrival(host: SegmentId, item: &Item) -> (SegmentId, Run) {
+pub fn arrival(target: SegmentId, item: &Item) -> (SegmentId, Run) {
     let (from, granules) = (item.address.position, u32::from(item.granules));
-    (item.address.segment, Run { from, granules, host, to: item.position })
+    (item.address.segment, Run { from, granules, target, to: item.position })
 }
 
 /// Groups relocations by source segment. Of two for the same source position, the later wins.
 #[must_use]
-pub fn by_guest(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
-    let mut guests = BTreeMap::<_, Vec<_>>::new();
-    moved.into_iter().for_each(|(guest, run)| guests.entry(guest).or_default().push(run));
-    guests.into_iter().map(|(guest, runs)| (guest, Runs::of(runs))).collect()
+pub fn by_source(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
+    let mut sources = BTreeMap::<_, Vec<_>>::new();
+    moved.into_iter().for_each(|(source, run)| sources.entry(source).or_default().push(run));
+    sources.into_iter().map(|(source, runs)| (source, Runs::of(runs))).collect()
 }
 
-/// Decodes the index in `tail`, the last bytes of segment `host`, into the runs of each source segment.
+/// Decodes the index in `tail`, the last bytes of segment `target`, into the runs of each source segment.
 /// Returns `None` if the index is absent or corrupt.
 #[must_use]
-pub fn decode(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
+pub fn decode(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
     let (rest, end) = tail.split_last_chunk::<END_BYTES>()?;
     let mut end = Reader(end);
     let (payload_bytes, crc, magic) = (end.u32()?, end.u32()?, end.array()?);
@@ -105,16 +106,16 @@ pub fn decode(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, Runs)>> {
         return None;
     }
     let mut fields = Reader(stored);
-    let guests = fields.count(4)?;
-    (0..guests).map(|_| Some((SegmentId(fields.u32()?), Runs::read(&mut fields, host)?))).collect()
+    let sources = fields.count(4)?;
+    (0..sources).map(|_| Some((SegmentId(fields.u32()?), Runs::read(&mut fields, target)?))).collect()
 }
 
-/// Returns the source segments in the index in `tail`, the last bytes of segment `host`, with the granules
+/// Returns the source segments in the index in `tail`, the last bytes of segment `target`, with the granules
 /// relocated from each. Returns `None` if the index is absent or corrupt.
 #[must_use]
-pub fn sources(tail: &[u8], host: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
+pub fn sources(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
     let granules = |runs: Runs| runs.parts().iter().map(|(_, granules)| granules).sum();
-    Some(decode(tail, host)?.into_iter().map(|(guest, runs)| (guest, granules(runs))).collect())
+    Some(decode(tail, target)?.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
 }
 
 #[cfg(test)]
@@ -126,7 +127,7 @@ mod tests {
     use proptest::prelude::*;
 
     const LANE: LaneId = LaneId { group: GroupId(7), lane: 1 };
-    const HOST: SegmentId = SegmentId(90);
+    const TARGET: SegmentId = SegmentId(90);
 
     /// Builds items for `blocks` as if they had been relocated in sequence.
     fn items(blocks: &[(u32, u32, u8)]) -> Vec<Item> {
@@ -151,13 +152,13 @@ mod tests {
 
     fn encoded(items: &[Item]) -> Option<Vec<u8>> {
         let mut arrivals = Arrivals::default();
-        items.iter().for_each(|item| arrivals.note(HOST, item));
-        arrivals.encode(LANE, HOST, 8192, 512)
+        items.iter().for_each(|item| arrivals.note(TARGET, item));
+        arrivals.encode(LANE, TARGET, 8192, 512)
     }
 
     proptest! {
         #[test]
-        fn a_start_finds_what_the_batches_say(
+        fn the_index_matches_the_batches(
             blocks in proptest::collection::vec((1u32..6, 0u32..400, 1u8..=64), 0..300),
             before in 0usize..600,
         ) {
@@ -166,26 +167,26 @@ mod tests {
             prop_assert_eq!(batch::peek(&bytes).map(|header| header.bytes()), Some(bytes.len()));
             let mut tail = vec![0xA5; before];
             tail.extend(&bytes);
-            let said = decode(&tail, HOST).expect("the index is valid");
-            let mut guests = BTreeMap::<_, Vec<_>>::new();
+            let said = decode(&tail, TARGET).expect("the index is valid");
+            let mut sources = BTreeMap::<_, Vec<_>>::new();
             for item in &items {
                 let (from, granules) = (item.address.position, u32::from(item.granules));
-                let run = Run { from, granules, host: HOST, to: item.position };
-                guests.entry(item.address.segment).or_default().push(run);
+                let run = Run { from, granules, target: TARGET, to: item.position };
+                sources.entry(item.address.segment).or_default().push(run);
             }
-            let expected: Vec<_> = guests.into_iter().map(|(guest, runs)| (guest, Runs::of(runs))).collect();
+            let expected: Vec<_> = sources.into_iter().map(|(source, runs)| (source, Runs::of(runs))).collect();
             prop_assert_eq!(said, expected);
         }
 
         #[test]
         fn any_bytes_are_arrivals_or_none(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode(&bytes, HOST);
+            let _ = decode(&bytes, TARGET);
             // Append a valid trailer, so that the payload gets parsed.
             let payload_bytes = (bytes.len() + END_BYTES) as u32;
             bytes.extend(payload_bytes.to_le_bytes());
             bytes.extend(crc32c(&bytes).to_le_bytes());
             bytes.extend(MAGIC);
-            for (_, runs) in decode(&bytes, HOST).into_iter().flatten() {
+            for (_, runs) in decode(&bytes, TARGET).into_iter().flatten() {
                 let _ = (runs.translate(77), runs.parts());
             }
         }
@@ -196,13 +197,13 @@ mod tests {
         let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("the index fits");
         for at in HEADER_BYTES..bytes.len() {
             bytes[at] ^= 0x20;
-            assert_eq!(decode(&bytes, HOST), None, "byte {at}");
+            assert_eq!(decode(&bytes, TARGET), None, "byte {at}");
             bytes[at] ^= 0x20;
         }
     }
 
     #[test]
-    fn what_is_too_much_is_left_to_the_batches() {
+    fn an_oversized_index_is_omitted() {
         let apart: Vec<_> = (0..4000).map(|nth| (nth, 0, 1)).collect();
         assert_eq!(encoded(&items(&apart)), None);
         let many: Vec<_> = (0..=NOTED_MAX as u32 + 1).map(|nth| (1, nth, 64)).collect();

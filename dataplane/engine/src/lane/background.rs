@@ -18,7 +18,7 @@ const FULL_PAUSE: Duration = Duration::from_millis(10);
 
 /// A request to the background task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Want {
+pub(super) enum Request {
     /// A full checkpoint of all operations applied so far, which saves the maps and makes the counters exact.
     Checkpoint,
     /// A checkpoint of either kind, which shortens log replay.
@@ -29,13 +29,13 @@ pub(super) enum Want {
 
 /// The request state of the background task.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Turns {
+pub(super) struct Requests {
     /// The number of requests made.
     asked: u64,
     /// The number of requests completed.
     pub ended: u64,
     /// Whether a pending request wants a full checkpoint, and whether one wants space.
-    whole: bool,
+    full: bool,
     space: bool,
     /// True if the last round failed for lack of space.
     pub is_full: bool,
@@ -43,21 +43,21 @@ pub(super) struct Turns {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Submits a request to the background task and waits until a round has served it.
-    pub(super) async fn turn(&self, want: Want) -> Result<(), LaneError> {
-        let mine = self.ask(want);
-        self.worked.wait_until(|| self.background.get().ended >= mine || self.check().is_err()).await;
+    pub(super) async fn request(&self, want: Request) -> Result<(), LaneError> {
+        let mine = self.submit_request(want);
+        self.progressed.wait_until(|| self.background.get().ended >= mine || self.check().is_err()).await;
         self.check()
     }
 
     /// Submits a request to the background task and returns its number.
-    pub(super) fn ask(&self, want: Want) -> u64 {
-        let mut turns = self.background.get();
-        turns.asked += 1;
-        turns.whole |= want == Want::Checkpoint;
-        turns.space |= want == Want::Space;
-        self.background.set(turns);
+    pub(super) fn submit_request(&self, want: Request) -> u64 {
+        let mut requests = self.background.get();
+        requests.asked += 1;
+        requests.full |= want == Request::Checkpoint;
+        requests.space |= want == Request::Space;
+        self.background.set(requests);
         self.shared.work.notify();
-        turns.asked
+        requests.asked
     }
 
     /// Runs the background task until the lane is closed or has failed.
@@ -66,14 +66,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.shared.work.wait_until(|| self.is_due() || self.check().is_err()).await;
             if self.check().is_err() {
                 self.running.set(false);
-                self.worked.notify();
+                self.progressed.notify();
                 return;
             }
-            let mut turns = self.background.get();
-            let (asked, whole, space) = (turns.asked, turns.whole, turns.space);
-            (turns.whole, turns.space) = (false, false);
-            self.background.set(turns);
-            let ended = self.round(whole, space).await;
+            let mut requests = self.background.get();
+            let (asked, full, space) = (requests.asked, requests.full, requests.space);
+            (requests.full, requests.space) = (false, false);
+            self.background.set(requests);
+            let ended = self.round(full, space).await;
             let is_full = ended == Err(LaneError::Full);
             match ended {
                 // Out of space is not fatal; the waiters detect it themselves.
@@ -82,10 +82,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     self.fail(error);
                 }
             }
-            let mut turns = self.background.get();
-            (turns.ended, turns.is_full) = (asked, is_full);
-            self.background.set(turns);
-            self.worked.notify();
+            let mut requests = self.background.get();
+            (requests.ended, requests.is_full) = (asked, is_full);
+            self.background.set(requests);
+            self.progressed.notify();
             if is_full {
                 // Only other tasks can free space now.
                 self.env.sleep_until(self.env.now().plus(FULL_PAUSE)).await;
@@ -94,53 +94,53 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn is_due(&self) -> bool {
-        let turns = self.background.get();
-        turns.asked > turns.ended
+        let requests = self.background.get();
+        requests.asked > requests.ended
             || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
             || self.core().has_pending_deletions()
             || self.core().wants_recount()
-            || (self.is_short() && self.segments.next_number() != self.fruitless.get())
-            || self.has_leaves_to_spare()
-            || self.needs_room()
+            || (self.is_short() && self.segments.next_number() != self.no_progress_segment.get())
+            || self.is_leaf_cache_overfull()
+            || self.needs_headroom()
     }
 
     /// Returns true if the leaf cache is more than 25 % over its limit, so that leaves must be saved and
     /// evicted.
-    pub(super) fn has_leaves_to_spare(&self) -> bool {
+    pub(super) fn is_leaf_cache_overfull(&self) -> bool {
         self.core().leaves.len() > self.leaves_max.get() + self.leaves_max.get() / 4
     }
 
-    async fn round(&self, whole: bool, space: bool) -> Result<(), LaneError> {
-        let whole = whole || self.core().wants_recount() || !self.may_amend();
-        if whole {
+    async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
+        let full = full || self.core().wants_recount() || !self.may_be_incremental();
+        if full {
             self.readdress().await?;
-            self.save_whole().await?;
+            self.checkpoint_and_reclaim().await?;
         } else if !space && !self.is_short() {
-            self.save_log().await?;
+            self.checkpoint_log().await?;
         }
         if !space && !self.is_short() {
             return Ok(());
         }
-        let before = self.gained_bytes.get();
-        let made = self.make_room(false).await;
+        let before = self.reclaimed_bytes.get();
+        let made = self.compact_and_checkpoint(false).await;
         if made == Err(LaneError::Full) {
             // A retry would fail in the same way until something changes.
-            self.fruitless.set(self.segments.next_number());
+            self.no_progress_segment.set(self.segments.next_number());
         }
         made?;
-        if space && self.gained_bytes.get() <= before {
+        if space && self.reclaimed_bytes.get() <= before {
             // Overwritten blocks are only fully accounted for once a full checkpoint has merged the maps.
-            self.save_whole().await?;
-            self.make_room(true).await?;
+            self.checkpoint_and_reclaim().await?;
+            self.compact_and_checkpoint(true).await?;
         }
-        if self.gained_bytes.get() <= before {
-            self.fruitless.set(self.segments.next_number());
+        if self.reclaimed_bytes.get() <= before {
+            self.no_progress_segment.set(self.segments.next_number());
         }
         Ok(())
     }
 
     /// Writes a full checkpoint and reclaims one batch of deleted snapshots and volumes.
-    async fn save_whole(&self) -> Result<(), LaneError> {
+    async fn checkpoint_and_reclaim(&self) -> Result<(), LaneError> {
         self.core().begin_reclamation();
         self.checkpoint().await?;
         if self.reclaim_batch().await? {
@@ -151,12 +151,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Runs a compaction round, then checkpoints to delete the emptied segments.
-    async fn make_room(&self, urgent: bool) -> Result<(), LaneError> {
+    async fn compact_and_checkpoint(&self, urgent: bool) -> Result<(), LaneError> {
         let moved = self.compact(urgent).await;
         // Checkpoint the completed relocations even if compaction failed later.
-        let saved = self.save_log().await;
+        let saved = self.checkpoint_log().await;
         // Throttle writers only for this part, not for the rest of the background round.
-        self.pace.end();
+        self.throttle.end();
         saved.and(moved.map(drop))
     }
 

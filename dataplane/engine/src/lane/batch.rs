@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_and_every_changed_byte_is_noticed() {
+    fn encoding_round_trips_and_detects_every_changed_byte() {
         let (header, items) = sample();
         let (mut fixed, mut bytes) = encode(&header, &items);
         assert_eq!(peek(&fixed), Some(header));

@@ -8,7 +8,7 @@ use ashlar_env::Env;
 use ashlar_env::buf::{BufPool, PoolPlan};
 
 /// Size divisor for the rarely used pools.
-const SELDOM: usize = 4;
+const RARE_POOL_DIVISOR: usize = 4;
 
 /// The pools, in acquisition order.
 pub(super) struct Buffers {
@@ -34,11 +34,11 @@ impl Buffers {
     pub fn new(env: &impl Env, bytes: usize) -> Self {
         let pool = |bytes| env.pool(PoolPlan::for_bytes(bytes));
         let mut buffers = Self {
-            copies: pool(bytes / SELDOM),
-            blocks: pool(bytes / SELDOM),
-            parts: pool(bytes / SELDOM),
+            copies: pool(bytes / RARE_POOL_DIVISOR),
+            blocks: pool(bytes / RARE_POOL_DIVISOR),
+            parts: pool(bytes / RARE_POOL_DIVISOR),
             packed: pool(bytes),
-            covers: pool(bytes / SELDOM),
+            covers: pool(bytes / RARE_POOL_DIVISOR),
             device: pool(bytes),
             hosts: 0,
         };

@@ -11,7 +11,7 @@ use crate::chunks::Chunks;
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::map::{Address, Entry, Tree};
 
-use super::background::Want;
+use super::background::Request;
 use super::control::Control;
 use super::core::{Core, SnapshotNumber, VolumeNumber};
 use super::walk::Met;
@@ -134,7 +134,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             if rounds > ROUNDS {
                 return Err(LaneError::Full);
             }
-            inner.turn(Want::Checkpoint).await?;
+            inner.request(Request::Checkpoint).await?;
         }
         let mut report = CheckReport::default();
         let mut counts = Found::default();
@@ -202,7 +202,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes a full checkpoint of all submitted operations, including writes whose futures were dropped.
     async fn merge_all(&self) -> Result<(), LaneError> {
         self.log_control(Control::Nothing).await?;
-        self.turn(Want::Checkpoint).await
+        self.request(Request::Checkpoint).await
     }
 
     /// Returns all versions, with those of each volume in creation order.
@@ -273,14 +273,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let place = place.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
                 report.blocks_damaged.push(DamagedBlock { volume, snapshot, block, place });
-                report.damaged.push(format!("{name}, block {block}: {}", why_not(&error)));
+                report.damaged.push(format!("{name}, block {block}: {}", describe_read_error(&error)));
             }
         }
     }
 }
 
 /// Describes why a block is unreadable. It was read as a page, so the original error would name a map page.
-fn why_not(error: &LaneError) -> String {
+fn describe_read_error(error: &LaneError) -> String {
     match error {
         LaneError::Damaged(_) => "wrong checksum".into(),
         error => error.to_string(),

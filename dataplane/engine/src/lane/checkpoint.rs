@@ -24,14 +24,14 @@ use crate::map::{Address, Tree};
 use crate::segment::SegmentWriter;
 
 use super::core::{Core, SnapshotNumber, Space, VolumeNumber};
-use super::meanwhile::Meanwhile;
+use super::interim::Interim;
 use super::pack::Compression;
 use super::state::{HeldState, LeavingState, Root, SegmentState, SnapshotState, Spot, State, VolumeState};
-use super::table::{Place as DataPlace, Segment};
+use super::table::{Location, Segment};
 use super::{Inner, LaneError};
 
 /// The checkpoint segments of a lane: the one being appended to, and the older ones.
-pub(super) struct Place<C: Chunks> {
+pub(super) struct CheckpointSegments<C: Chunks> {
     pub writer: Option<SegmentWriter<C>>,
     /// Segments with older checkpoints. Each is deleted once the latest checkpoint no longer needs it.
     pub old: Vec<SegmentId>,
@@ -40,18 +40,18 @@ pub(super) struct Place<C: Chunks> {
     /// The addresses of the last full checkpoint and of its parts.
     pub parts: Vec<Spot>,
     /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
-    pub amending: Vec<Spot>,
+    pub incrementals: Vec<Spot>,
 }
 
-impl<C: Chunks> Place<C> {
+impl<C: Chunks> CheckpointSegments<C> {
     /// Creates the state for a lane whose checkpoints are all in `old` and are numbered up to `sequence`.
     pub const fn after(sequence: u64, old: Vec<SegmentId>) -> Self {
-        Self { writer: None, old, sequence, parts: Vec::new(), amending: Vec::new() }
+        Self { writer: None, old, sequence, parts: Vec::new(), incrementals: Vec::new() }
     }
 
     /// Returns the segments that the next incremental checkpoint would depend on.
     pub fn needed(&self) -> impl Iterator<Item = SegmentId> {
-        self.parts.iter().chain(&self.amending).map(|(segment, _)| *segment)
+        self.parts.iter().chain(&self.incrementals).map(|(segment, _)| *segment)
     }
 }
 
@@ -115,28 +115,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let position = self.log().settled().await?;
         let frozen = self.freeze(position);
         // Wake writers that wait for checkpoint headroom: further changes belong to the next checkpoint.
-        self.worked.notify();
+        self.progressed.notify();
         // The space that a checkpoint frees becomes available only when it completes.
-        let may_log = self.may_log_meanwhile(frozen.logged_bytes).min(self.free_bytes() / 2);
-        let is_alone = self.pace.begin_checkpoint(may_log, frozen.steps());
+        let budget_bytes = self.log_budget_during_checkpoint(frozen.logged_bytes).min(self.free_bytes() / 2);
+        let is_standalone = self.throttle.begin_checkpoint(budget_bytes, frozen.steps());
         let written = self.write_checkpoint(&frozen).await;
-        self.has_no_room.set(written == Err(LaneError::Full));
+        self.is_checkpoint_out_of_space.set(written == Err(LaneError::Full));
         match &written {
             Ok(()) => {
                 self.thaw(&frozen);
-                self.adjust_promise(false).await;
+                self.adjust_reservation(false).await;
                 self.activity.note(|activity| activity.checkpoints += 1);
             }
             Err(_) => {
-                self.give_up(&frozen);
+                self.abort(&frozen);
                 self.activity.note(|activity| activity.given_up += 1);
             }
         }
-        if is_alone {
-            self.pace.end();
+        if is_standalone {
+            self.throttle.end();
         }
-        self.worked.notify();
-        self.spare_all().await;
+        self.progressed.notify();
+        self.evict_all_excess().await;
         let begins = frozen.position.segment;
         drop(frozen);
         written?;
@@ -155,11 +155,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.is_readdressing.set(false);
         let mut unneeded = self.take_old();
         let dead = self.take_dead();
-        let gained_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
+        let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
         unneeded.extend(dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.segments.delete_all(unneeded, self.epoch).await?;
-        self.note_gain(gained_bytes);
+        self.note_reclaimed(reclaimed_bytes);
         Ok(())
     }
 
@@ -174,7 +174,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         core.generation += 1;
         let unsaved_bytes = std::mem::take(&mut core.unsaved_bytes);
         let before = self.shared.digest.borrow_mut().begin();
-        *self.meanwhile.borrow_mut() = Meanwhile::after(position, before);
+        *self.interim.borrow_mut() = Interim::after(position, before);
         let core = &*core;
         let volumes = core.volumes.iter().map(|(&number, volume)| FrozenVolume {
             number,
@@ -194,12 +194,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             .iter()
             .map(|version| (version.volume, core.floor_of(version), version.birth, version.tree.clone()))
             .collect();
-        let departures = core.snapshots.values().filter_map(|snapshot| snapshot.departure());
-        let heads = departures.flat_map(|departure| {
+        let reclamations = core.snapshots.values().filter_map(|snapshot| snapshot.reclamation());
+        let heads = reclamations.flat_map(|reclamation| {
             let head = |(number, tree): (&VolumeNumber, &Tree)| {
-                (departure.birth, departure.generation, *number, tree.clone())
+                (reclamation.birth, reclamation.generation, *number, tree.clone())
             };
-            departure.heads.iter().map(head)
+            reclamation.heads.iter().map(head)
         });
         let mut heads: Vec<_> = heads.collect();
         heads.sort_by_key(|(birth, generation, ..)| (*birth, *generation));
@@ -220,7 +220,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn write_checkpoint(&self, frozen: &Frozen) -> Result<(), LaneError> {
         if self.renew.take() {
-            self.leave_segments().await?;
+            self.close_open_segments().await?;
         }
         let taken = self.pages.borrow_mut().take();
         let mut stream = match taken {
@@ -229,7 +229,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             None if !frozen.volumes.is_empty()
                 && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
             {
-                return self.write_whole(self.state(frozen)).await;
+                return self.write_full(self.state(frozen)).await;
             }
             None => self.stream(SegmentKind::Map).await?,
         };
@@ -241,11 +241,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         *self.pages.borrow_mut() = Some(stream);
         saved?;
         let state = self.state(frozen);
-        self.write_whole(state).await
+        self.write_full(state).await
     }
 
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
-    async fn write_whole(&self, mut state: State) -> Result<(), LaneError> {
+    async fn write_full(&self, mut state: State) -> Result<(), LaneError> {
         let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
         for mut part in state.divide(bytes_max) {
             let (spot, _) = self.write_state(&mut part).await?;
@@ -257,17 +257,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         state.parts.push(spot);
         if let Some(place) = &mut *self.checkpoints.borrow_mut() {
             place.parts.clone_from(&state.parts);
-            place.amending.clone_from(&state.earlier);
+            place.incrementals.clone_from(&state.earlier);
         }
         self.base_bytes.set(bytes - table_bytes);
-        self.digested_bytes.set(self.meanwhile.borrow().digest_bytes);
+        self.delta_bytes.set(self.interim.borrow().digest_bytes);
         *self.base.borrow_mut() = Some(state);
         Ok(())
     }
 
     /// Makes the next checkpoint start a new segment. If it is a full one, the older segments are then
     /// deleted.
-    pub(super) fn leave_checkpoints(&self) {
+    pub(super) fn close_checkpoint_segment(&self) {
         if let Some(place) = &mut *self.checkpoints.borrow_mut()
             && let Some(writer) = place.writer.take()
         {
@@ -276,8 +276,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Stops writing to the open checkpoint, map and relocation segments, and seals the latter two kinds.
-    async fn leave_segments(&self) -> Result<(), LaneError> {
-        self.leave_checkpoints();
+    async fn close_open_segments(&self) -> Result<(), LaneError> {
+        self.close_checkpoint_segment();
         let pages = self.pages.borrow_mut().take();
         if let Some(mut pages) = pages {
             self.finish_stream(&mut pages).await?;
@@ -329,11 +329,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn state(&self, frozen: &Frozen) -> State {
         self.core().table.save();
         let lost = self.lost_now();
-        let meanwhile = self.meanwhile.borrow();
+        let interim = self.interim.borrow();
         let core = self.core();
         let held = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
             let held = core.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
-            let (mapped, stored) = at_cut(held.map(|held| held.space));
+            let (mapped, stored) = at_barrier(held.map(|held| held.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = held.and_then(|held| held.origin);
             let (volume, size_bytes) = (*volume, *size_bytes);
@@ -345,7 +345,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             volumes: snapshot.volumes.iter().map(|volume| held(snapshot.number, volume)).collect(),
         });
         let volumes = frozen.volumes.iter().map(|volume| {
-            let (mapped, stored) = at_cut(core.volumes.get(&volume.number).map(|volume| volume.space));
+            let (mapped, stored) = at_barrier(core.volumes.get(&volume.number).map(|volume| volume.space));
             let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
             let (origin, root) = (volume.origin, root_of(&volume.tree));
             VolumeState { number, id, size_bytes, origin, mapped, stored, root }
@@ -366,7 +366,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             lost,
             sequence: 0,
             epoch: self.epoch,
-            position: meanwhile.position,
+            position: interim.position,
             birth: frozen.birth,
             next_segment: self.segments.next_number(),
             pages_bytes: 0,
@@ -378,10 +378,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             snapshots: snapshots.collect(),
             leaving: leaving.collect(),
             segments: core.table.sorted().into_iter().map(segment_state).collect(),
-            shared: core.table.shared.at_cut().collect(),
+            shared: core.table.shared.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.open_streams(),
-            earlier: meanwhile.since.clone(),
+            earlier: interim.since.clone(),
             parts: Vec::new(),
             gone: Vec::new(),
             digest: Vec::new(),
@@ -415,7 +415,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Appends `state` to the checkpoint segment, starting a new segment if it does not fit.
     async fn append_state(
         &self,
-        place: &mut Place<C>,
+        place: &mut CheckpointSegments<C>,
         state: &mut State,
     ) -> Result<(Spot, usize), LaneError> {
         state.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
@@ -467,18 +467,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn thaw(&self, frozen: &Frozen) {
         let mut core = self.core();
         let cut = core.frozen.expect("a checkpoint is running");
-        let dead: Vec<_> = core.dead_at_cut(frozen.position.segment);
+        let dead: Vec<_> = core.remove_dead_segments(frozen.position.segment);
         core.dead.extend(dead);
         core.settle(cut);
         drop(core);
         // An interim checkpoint, if there was one, has already subtracted these bytes.
-        if self.meanwhile.borrow().since.is_empty() {
+        if self.interim.borrow().since.is_empty() {
             self.shared.logged_bytes.set(self.shared.logged_bytes.get() - frozen.logged_bytes);
         }
     }
 
     /// Rolls back a failed checkpoint, so that the next one includes its changes.
-    fn give_up(&self, frozen: &Frozen) {
+    fn abort(&self, frozen: &Frozen) {
         let mut core = self.core();
         core.frozen = None;
         core.unsaved_bytes += frozen.unsaved_bytes;
@@ -501,8 +501,8 @@ fn root_of(tree: &Tree) -> Root {
     Root { level: tree.level() as u8, page }
 }
 
-fn at_cut(space: Option<Space>) -> (i64, i64) {
-    space.map_or((0, 0), |space| (space.mapped.at_cut(), space.stored.at_cut()))
+fn at_barrier(space: Option<Space>) -> (i64, i64) {
+    space.map_or((0, 0), |space| (space.mapped.at_barrier(), space.stored.at_barrier()))
 }
 
 /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
@@ -514,11 +514,11 @@ pub(super) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentStat
         id,
         kind: segment.kind,
         hosts: match &segment.place {
-            DataPlace::Here => None,
-            DataPlace::Hosted { parts, .. } if is_named => {
-                Some(parts.iter().map(|(host, _)| *host).collect())
+            Location::Here => None,
+            Location::Relocated { parts, .. } if is_named => {
+                Some(parts.iter().map(|(target, _)| *target).collect())
             }
-            DataPlace::Hosted { .. } => Some(Vec::new()),
+            Location::Relocated { .. } => Some(Vec::new()),
         },
         sealed: segment.sealed,
         birth: segment.birth,
@@ -527,11 +527,11 @@ pub(super) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentStat
 }
 
 /// Returns the relocation targets of all segments that had live data at the last full checkpoint's barrier.
-pub(super) fn hosts_of_live(core: &Core) -> BTreeSet<SegmentId> {
+pub(super) fn targets_of_live(core: &Core) -> BTreeSet<SegmentId> {
     let live = core.table.all().filter(|(_, segment)| segment.saved > 0);
-    let hosted = live.filter_map(|(_, segment)| match &segment.place {
-        DataPlace::Here => None,
-        DataPlace::Hosted { parts, .. } => Some(parts.iter().map(|(host, _)| *host)),
+    let relocated = live.filter_map(|(_, segment)| match &segment.place {
+        Location::Here => None,
+        Location::Relocated { parts, .. } => Some(parts.iter().map(|(target, _)| *target)),
     });
-    hosted.flatten().collect()
+    relocated.flatten().collect()
 }

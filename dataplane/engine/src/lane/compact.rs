@@ -25,7 +25,7 @@ use super::batch::{ITEM_BYTES, Item, ItemKind};
 use super::core::{Core, SnapshotNumber, VolumeNumber};
 use super::runs::{Run, Runs};
 use super::stream::Stream;
-use super::table::Place;
+use super::table::Location;
 use super::{Inner, LaneError};
 
 /// Minimum reclaimable share of a victim, in units of 1/256 of a segment.
@@ -59,7 +59,7 @@ pub(super) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize
 pub(super) type Streams<C> = [Option<Stream<C>>; STREAMS_MAX];
 
 /// The working state of a compaction round.
-struct Moving<C: Chunks> {
+struct Relocation<C: Chunks> {
     streams: Streams<C>,
     /// Buffer for the contents of one victim, reused for the next.
     bytes: Vec<u8>,
@@ -75,23 +75,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(false);
         }
         self.is_settled.set(false);
-        self.pace.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
+        self.throttle.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
         let streams = std::mem::take(&mut *self.moved.borrow_mut());
-        let mut moving = Moving { streams, bytes: Vec::new() };
+        let mut moving = Relocation { streams, bytes: Vec::new() };
         let moved = self.compact_all(&victims, &mut moving).await;
         // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
-        let mut landed = Ok(());
+        let mut flushed = Ok(());
         for stream in moving.streams.iter_mut().flatten() {
-            landed = landed.and(self.finish_stream(stream).await);
+            flushed = flushed.and(self.finish_stream(stream).await);
         }
         *self.moved.borrow_mut() = moving.streams;
-        landed.and(moved)
+        flushed.and(moved)
     }
 
-    async fn compact_all(&self, victims: &[SegmentId], moving: &mut Moving<C>) -> Result<bool, LaneError> {
+    async fn compact_all(
+        &self,
+        victims: &[SegmentId],
+        moving: &mut Relocation<C>,
+    ) -> Result<bool, LaneError> {
         let mut moved = false;
         for (at, victim) in victims.iter().enumerate() {
-            self.pace.reach(at * VICTIM_STEPS);
+            self.throttle.reach(at * VICTIM_STEPS);
             let live = match self.read_live(*victim, &mut moving.bytes).await {
                 // Unreadable data stays in place and pins its segment. Continue with the other victims.
                 Err(error) if error.is_of_data() => {
@@ -101,7 +105,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 live => live?,
             };
             // On failure, the relocations completed so far remain valid.
-            self.move_out(*victim, &live, moving).await?;
+            self.relocate(*victim, &live, moving).await?;
             moved = true;
         }
         Ok(moved)
@@ -202,27 +206,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(Vec::new());
         }
         self.segment_bytes(victim, bytes).await?;
-        self.pace.step();
+        self.throttle.step();
         let items = self.items(victim, bytes)?;
         let live = self.live_items(victim, &items).await?;
-        self.pace.step();
+        self.throttle.step();
         self.verify(victim, &live, bytes).await?;
-        self.pace.step();
+        self.throttle.step();
         Ok(live)
     }
 
     /// Relocates `live`, which must be all live items of `victim`, and queues the victim for deletion.
-    async fn move_out(
+    async fn relocate(
         &self,
         victim: SegmentId,
         live: &[Item],
-        moving: &mut Moving<C>,
+        moving: &mut Relocation<C>,
     ) -> Result<(), LaneError> {
-        let Moving { streams, bytes } = moving;
+        let Relocation { streams, bytes } = moving;
         let mut moves: BTreeMap<SegmentId, Vec<Run>> = BTreeMap::new();
         for (at, item) in live.iter().enumerate() {
             if at % TOGETHER == 0 {
-                self.pace.within_step(at, live.len());
+                self.throttle.within_step(at, live.len());
                 yield_now().await;
             }
             let start = item.position as usize * GRANULE_BYTES;
@@ -233,20 +237,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             let to = self.push(stream.as_mut().expect("the stream is open"), *item, stored).await?;
             let (from, granules) = (item.address.position, u32::from(item.granules));
-            let run = Run { from, granules, host: to.segment, to: to.position };
+            let run = Run { from, granules, target: to.segment, to: to.position };
             moves.entry(item.address.segment).or_default().push(run);
         }
         for stream in streams.iter_mut().flatten() {
             self.finish_stream(stream).await?;
         }
-        let hosted = !self.core().table.guests(victim).is_empty();
+        let relocated = !self.core().table.sources(victim).is_empty();
         self.activity.note(|activity| {
             activity.moved += live.len() as u64;
             activity.victims += u64::from(!live.is_empty());
             activity.empty_victims += u64::from(live.is_empty());
-            activity.moved_again += u64::from(hosted && !live.is_empty());
+            activity.moved_again += u64::from(relocated && !live.is_empty());
         });
-        self.core().moved_out(victim, moves);
+        self.core().record_relocation(victim, moves);
         if self.config.planted.delete_early {
             self.core().dead.retain(|segment| *segment != victim);
             self.segments.delete(victim, self.epoch).await?;
@@ -259,7 +263,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn verify(&self, victim: SegmentId, live: &[Item], bytes: &[u8]) -> Result<(), LaneError> {
         for (at, item) in live.iter().enumerate() {
             if at % TOGETHER == 0 {
-                self.pace.within_step(at, live.len());
+                self.throttle.within_step(at, live.len());
                 yield_now().await;
             }
             let start = item.position as usize * GRANULE_BYTES;
@@ -279,7 +283,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut live = Vec::new();
         let mut versions = Versions::new();
         for (at, some) in items.chunks(TOGETHER).enumerate() {
-            self.pace.within_step(at * TOGETHER, items.len());
+            self.throttle.within_step(at * TOGETHER, items.len());
             let unsure: Vec<_> = {
                 let core = self.core();
                 some.iter().filter(|item| !core.is_dead(victim, item)).collect()
@@ -445,18 +449,18 @@ impl Core {
 
     /// Records that the live data of `victim` has been relocated, and queues its chunks for deletion. `moves`
     /// has the new locations for each source segment whose data the victim stored.
-    pub(super) fn moved_out(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
-        let mut guests = self.table.guests(victim).to_vec();
-        guests.push(victim);
-        for guest in guests {
-            let mut runs = moves.remove(&guest).unwrap_or_default();
+    pub(super) fn record_relocation(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
+        let mut sources = self.table.sources(victim).to_vec();
+        sources.push(victim);
+        for source in sources {
+            let mut runs = moves.remove(&source).unwrap_or_default();
             // Data that was not relocated is dead. Data in other relocation targets stays there.
-            if let Some(Place::Hosted { runs: before, .. }) =
-                self.table.get(guest).map(|segment| &segment.place)
+            if let Some(Location::Relocated { runs: before, .. }) =
+                self.table.get(source).map(|segment| &segment.place)
             {
                 runs.extend(before.elsewhere(victim));
             }
-            self.table.move_to(guest, Runs::of(runs));
+            self.table.move_to(source, Runs::of(runs));
         }
         debug_assert!(moves.is_empty(), "all relocated data came from the victim");
         self.dead.push(victim);

@@ -165,7 +165,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_encoded_is_decoded() {
+    fn encoding_round_trips() {
         let id = VolumeId(uuid::Uuid::from_u128(0x1234_5678_9ABC));
         let address = crate::map::Address { segment: crate::ids::SegmentId(5), position: 9 };
         let entry = Entry::new(address, 64, 0x5EED, 3).copied(0);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn no_copy_names_what_is_no_block_or_lies_where_none_can() {
+    fn a_copy_with_invalid_entries_is_rejected() {
         let address = |position| crate::map::Address { segment: crate::ids::SegmentId(5), position };
         let copy = |first, entries: &[Entry]| {
             Control::decode(&Control::Copy { volume: 3, first, entries: entries.into() }.encode()).is_some()

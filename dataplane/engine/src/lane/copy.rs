@@ -21,7 +21,7 @@ use crate::map::Entry;
 
 use super::control::Control;
 use super::core::VolumeNumber;
-use super::place::Place;
+use super::range_guard::RangeGuard;
 use super::ranges::Range;
 use super::write::Clear;
 use super::{Inner, Lane, LaneError};
@@ -97,12 +97,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn copy_blocks(this: &Rc<Self>, piece: Piece, blocks: u64) -> Result<(), LaneError> {
         let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
         let ranges = smallvec![
-            Range { volume: piece.from, first: source, end: source + blocks, alone: true },
-            Range { volume: piece.to, first: target, end: target + blocks, alone: false },
+            Range { volume: piece.from, first: source, end: source + blocks, exclusive: true },
+            Range { volume: piece.to, first: target, end: target + blocks, exclusive: false },
         ];
-        let place = Place::of_all(this, ranges).await;
+        let guard = RangeGuard::of_all(this, ranges).await;
         let copied = this.copy_inside(piece, source, target, blocks).await;
-        place.end(copied)
+        guard.end(copied)
     }
 
     async fn copy_inside(
@@ -112,7 +112,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         target: u64,
         blocks: u64,
     ) -> Result<(), LaneError> {
-        let _inside = self.admitted().await?;
+        let _admitted = self.admitted().await?;
         let len = blocks << BLOCK_SHIFT;
         self.check_inside(piece.from, piece.start, len)?;
         self.check_inside(piece.to, piece.at, len)?;

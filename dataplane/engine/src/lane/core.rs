@@ -82,7 +82,7 @@ pub enum SnapshotPhase {
     /// Deleted, and queued for the next reclamation batch. Space accounting and compaction treat it as live.
     Deleted,
     /// Part of the current reclamation batch.
-    Reclaiming(Departure),
+    Reclaiming(Reclamation),
 }
 
 impl Snapshot {
@@ -94,9 +94,9 @@ impl Snapshot {
 
     /// Returns the state of the snapshot's reclamation, if that has begun.
     #[must_use]
-    pub const fn departure(&self) -> Option<&Departure> {
+    pub const fn reclamation(&self) -> Option<&Reclamation> {
         match &self.phase {
-            SnapshotPhase::Reclaiming(departure) => Some(departure),
+            SnapshotPhase::Reclaiming(reclamation) => Some(reclamation),
             SnapshotPhase::Live | SnapshotPhase::Deleted => None,
         }
     }
@@ -104,7 +104,7 @@ impl Snapshot {
 
 /// The state of a snapshot's reclamation. The snapshot's exclusive blocks are released in one step at the
 /// end, so a crash part-way through changes nothing.
-pub struct Departure {
+pub struct Reclamation {
     /// The last generation in which the snapshot still counts as existing.
     pub generation: u64,
     /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
@@ -118,7 +118,7 @@ pub struct Departure {
 }
 
 /// A volume version that awaits reclamation: a deleted volume, or the version that a restore replaced.
-pub struct Leaving {
+pub struct DiscardedVersion {
     /// The volume's number.
     pub volume: VolumeNumber,
     /// Blocks and pages with a birth up to this value belong to other versions.
@@ -143,7 +143,7 @@ pub struct Core {
     /// last committed checkpoint.
     pub reclaimed_uncommitted: Option<SnapshotNumber>,
     /// Volume versions that await reclamation.
-    pub leaving: Vec<Leaving>,
+    pub leaving: Vec<DiscardedVersion>,
     /// The segment table.
     pub table: Table,
     /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
@@ -181,7 +181,7 @@ pub struct Core {
 }
 
 /// Space accounting for changes to one volume's map.
-pub struct Books<'a> {
+pub struct Accounting<'a> {
     number: VolumeNumber,
     floor: u32,
     frozen: Option<u64>,
@@ -195,7 +195,7 @@ pub struct Books<'a> {
     wanted_back: Option<Address>,
 }
 
-impl Books<'_> {
+impl Accounting<'_> {
     fn within(&self, generation: u64) -> bool {
         self.frozen.is_none_or(|frozen| generation <= frozen)
     }
@@ -223,10 +223,10 @@ impl Books<'_> {
                 match &mut snapshot.phase {
                     // Defer to the snapshot that is reclaimed last: crash recovery needs the entry until
                     // then.
-                    SnapshotPhase::Reclaiming(departure) if generation > departure.generation => {
-                        let later = |last: &&mut Departure| last.generation > departure.generation;
+                    SnapshotPhase::Reclaiming(reclamation) if generation > reclamation.generation => {
+                        let later = |last: &&mut Reclamation| last.generation > reclamation.generation;
                         if !last.as_ref().is_some_and(later) {
-                            last = Some(departure);
+                            last = Some(reclamation);
                         }
                     }
                     _ => return,
@@ -234,13 +234,13 @@ impl Books<'_> {
             }
         }
         match last {
-            Some(departure) => self.table.note(&mut departure.released, old),
+            Some(reclamation) => self.table.note(&mut reclamation.released, old),
             None => self.table.release(old, within),
         }
     }
 }
 
-impl Counts for Books<'_> {
+impl Counts for Accounting<'_> {
     fn replaced(&mut self, old: Entry, new: Entry, generation: u64) {
         let within = self.within(generation);
         let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
@@ -351,7 +351,7 @@ impl Core {
         let mut copies = Vec::with_capacity(inside);
         for &entry in &entries[..inside] {
             // Take the reference before the old entry is released: both may point to the same block.
-            let written_within = self.frozen.is_none() || self.was_at_cut(entry.address());
+            let written_within = self.frozen.is_none() || self.precedes_barrier(entry.address());
             self.table.take_copy(entry, within, written_within);
             copies.push(entry.copied(self.birth));
         }
@@ -360,7 +360,7 @@ impl Core {
 
     /// Returns true if the data at `address` was written before the running checkpoint's barrier. Blocks are
     /// never readdressed while a checkpoint runs.
-    fn was_at_cut(&self, address: Address) -> bool {
+    fn precedes_barrier(&self, address: Address) -> bool {
         let is_log = self.table.get(address.segment).is_none_or(|segment| segment.kind == SegmentKind::Log);
         !is_log || address < self.frozen_at
     }
@@ -403,7 +403,7 @@ impl Core {
             return Ok(());
         }
         let entries = entries.take((beyond - block) as usize);
-        let mut books = Books {
+        let mut accounting = Accounting {
             number,
             floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
             frozen: *frozen,
@@ -414,7 +414,7 @@ impl Core {
             leaves: Some(leaves),
             wanted_back,
         };
-        *unsaved_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut books)?;
+        *unsaved_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
         for entry in entries.filter(|entry| !entry.is_copy()) {
             table.take(entry, within);
         }
@@ -547,7 +547,7 @@ impl Core {
         let Self { volumes, snapshots, generation, birth, .. } = self;
         let is_queued = |snapshot: &&mut Snapshot| matches!(snapshot.phase, SnapshotPhase::Deleted);
         for snapshot in snapshots.values_mut().rev().filter(is_queued) {
-            snapshot.phase = SnapshotPhase::Reclaiming(Departure {
+            snapshot.phase = SnapshotPhase::Reclaiming(Reclamation {
                 generation: *generation,
                 birth: *birth,
                 heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
@@ -585,12 +585,12 @@ impl Core {
         // Ignore snapshots under reclamation: they are compared with the volume as it was when their
         // reclamation began, which leaves the shared blocks to the volume.
         let holds =
-            |snapshot: &Snapshot| snapshot.departure().is_none() && snapshot.volumes.contains_key(&number);
+            |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
         let origin = gone.origin.map_or(0, |(snapshot, _)| snapshot);
         let floor = latest.map_or(0, |(number, _)| *number).max(origin);
         let birth = self.birth;
-        self.leaving.push(Leaving { volume: number, floor, birth, tree: gone.tree, saved: false });
+        self.leaving.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
         self.generation += 1;
     }
 
@@ -598,7 +598,7 @@ impl Core {
     pub fn install(&mut self, number: VolumeNumber, missing: Missing, bytes: &[u8]) -> bool {
         let Self { volumes, snapshots, table, leaves, frozen, .. } = self;
         let Some(volume) = volumes.get_mut(&number) else { return true };
-        let mut books = Books {
+        let mut accounting = Accounting {
             number,
             floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
             frozen: *frozen,
@@ -609,12 +609,12 @@ impl Core {
             leaves: Some(leaves),
             wanted_back: None,
         };
-        volume.tree.install(missing, bytes, &mut books).is_ok()
+        volume.tree.install(missing, bytes, &mut accounting).is_ok()
     }
 
     /// Returns the space accounting for a temporarily loaded version of volume `number`, whose leaves are not
     /// queued for eviction. The volume may already be deleted.
-    pub fn quiet(&mut self, number: VolumeNumber) -> Books<'_> {
+    pub fn accounting_for(&mut self, number: VolumeNumber) -> Accounting<'_> {
         let Self { volumes, snapshots, table, frozen, .. } = self;
         let volume = volumes.get_mut(&number);
         let floor = self.origins.get(&number).copied().unwrap_or(0);
@@ -622,7 +622,7 @@ impl Core {
             Some(volume) => (Some(&mut volume.space), volume.thick.as_mut()),
             None => (None, None),
         };
-        Books {
+        Accounting {
             number,
             floor,
             frozen: *frozen,
@@ -667,18 +667,18 @@ impl Core {
     /// longer counted as live, so segments must be neither freed nor compacted.
     #[must_use]
     pub fn is_reclaiming_snapshots(&self) -> bool {
-        self.snapshots.values().any(|snapshot| snapshot.departure().is_some())
+        self.snapshots.values().any(|snapshot| snapshot.reclamation().is_some())
     }
 
     /// Returns the next snapshot of the reclamation batch, if it is ready to be reclaimed.
     #[must_use]
-    pub fn next_departure(&self) -> Option<SnapshotNumber> {
+    pub fn next_to_reclaim(&self) -> Option<SnapshotNumber> {
         // Keep the order in which they joined the batch: each is compared with the snapshots that existed
         // then.
-        let began = |snapshot: &Snapshot| snapshot.departure().map(|departure| departure.generation);
+        let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
         let leaving = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
         let (_, (number, snapshot)) = leaving.min_by_key(|(generation, _)| *generation)?;
-        let saved = snapshot.departure().is_some_and(|departure| departure.saved);
+        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.saved);
         (saved && snapshot.settled).then_some(*number)
     }
 
@@ -691,7 +691,7 @@ impl Core {
     ///
     /// A segment is dead if it is sealed and has no live data, neither now nor at the checkpoint barrier. Log
     /// segments from `position` on, where replay starts, are retained.
-    pub fn dead_at_cut(&mut self, position: SegmentId) -> Vec<SegmentId> {
+    pub fn remove_dead_segments(&mut self, position: SegmentId) -> Vec<SegmentId> {
         if self.is_reclaiming_snapshots() {
             return Vec::new();
         }
@@ -701,8 +701,8 @@ impl Core {
             if segment.sealed.is_none() || replayed {
                 continue;
             }
-            let own = segment.live.now() == 0 && segment.live.at_cut() == 0;
-            if own && self.table.is_empty(id) && self.table.live_at_cut(id) == 0 {
+            let own = segment.live.now() == 0 && segment.live.at_barrier() == 0;
+            if own && self.table.is_empty(id) && self.table.live_at_barrier(id) == 0 {
                 dead.push(id);
             }
         }
@@ -723,8 +723,8 @@ impl Core {
         self.counted.retain(|(since, _)| *since > cut);
         self.leaving.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
         for snapshot in self.snapshots.values_mut() {
-            if let SnapshotPhase::Reclaiming(departure) = &mut snapshot.phase {
-                departure.saved |= departure.generation <= cut;
+            if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
+                reclamation.saved |= reclamation.generation <= cut;
             }
             if !snapshot.settled && snapshot.generation <= cut {
                 snapshot.settled = true;
@@ -747,7 +747,7 @@ impl Core {
     /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
     /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
     #[must_use]
-    pub fn floor_of(&self, version: &Leaving) -> u32 {
+    pub fn floor_of(&self, version: &DiscardedVersion) -> u32 {
         let before = self.snapshots.range(..version.birth).rev();
         let mut holding = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
         holding.next().map_or(version.floor, |(number, _)| version.floor.max(*number))

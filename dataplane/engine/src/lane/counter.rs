@@ -33,7 +33,7 @@ impl Counter {
     /// Returns the value at the barrier. It is exact once all changes before the barrier have been accounted
     /// for.
     #[must_use]
-    pub const fn at_cut(self) -> i64 {
+    pub const fn at_barrier(self) -> i64 {
         self.within
     }
 

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_says_what_the_log_said() {
+    fn a_delta_round_trips_log_events() {
         let place = Place { segment: SegmentId(9), granule: 128 };
         let sums = [BlockSum { granules: 64, crc: 5 }, BlockSum { granules: 3, crc: u32::MAX }];
         let control = Control::Snapshot { number: 4 }.encode();
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn no_digest_has_blocks_that_no_volume_can_have() {
+    fn a_delta_with_out_of_range_blocks_is_rejected() {
         let place = Place { segment: SegmentId(9), granule: 0 };
         let sums = [BlockSum { granules: 1, crc: 5 }; 2];
         let many = [sums[0]; DATA_BLOCKS_MAX + 1];

@@ -20,7 +20,7 @@ use crate::segment::ShardError;
 
 use super::core::VolumeNumber;
 use super::direct::Found;
-use super::place::Place;
+use super::range_guard::RangeGuard;
 use super::reuse::Begun;
 use super::write::Clear;
 use super::{Inner, Lane, LaneError};
@@ -153,14 +153,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Box::pin(Self::write_bytes(this, volume, start + half as u64, tail)).await;
         }
         let part = !is_whole(start, data.len());
-        let place = Place::of(this, volume, (first, end), part).await;
+        let guard = RangeGuard::of(this, volume, (first, end), part).await;
         let written = this.write_inside(volume, start, data).await;
-        place.end(written)
+        guard.end(written)
     }
 
     /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
     async fn write_inside(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
-        let _inside = self.admitted().await?;
+        let _admitted = self.admitted().await?;
         self.check_inside(volume, start, data.len() as u64)?;
         if is_whole(start, data.len()) {
             return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
@@ -202,9 +202,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (start, end) in [(start, whole), (whole, whole_end), (whole_end, end)] {
             if start < end {
                 let part = (start, end) != (whole, whole_end);
-                let place = Place::of(this, volume, blocks(start, end), part).await;
+                let guard = RangeGuard::of(this, volume, blocks(start, end), part).await;
                 let cleared = this.clear_admitted(volume, start, end, how).await;
-                place.end(cleared)?;
+                guard.end(cleared)?;
             }
         }
         Ok(())
@@ -217,7 +217,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         end: u64,
         how: Clear,
     ) -> Result<(), LaneError> {
-        let _inside = self.admitted().await?;
+        let _admitted = self.admitted().await?;
         self.check_inside(volume, start, end - start)?;
         self.clear_inside(volume, start, end, how).await
     }
@@ -268,8 +268,8 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             Some(Found::Together(direct)) => Some(direct),
             None => None,
         };
-        let (inner, rooms) = (Rc::clone(inner), &inner.directs);
-        Begun::Waits(rooms.house(async move {
+        let (inner, pool) = (Rc::clone(inner), &inner.directs);
+        Begun::Waits(pool.store_future(async move {
             let buf = match direct {
                 None => buf,
                 Some(direct) => match inner.read_direct(direct, buf).await {
@@ -278,9 +278,9 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
                     Err(None) => inner.env.buffers().alloc(len).await,
                 },
             };
-            let rooms = Rc::clone(&inner.reads);
+            let pool = Rc::clone(&inner.reads);
             let read = async move { inner.read_bytes(volume, start, buf).await };
-            rooms.house(read).await.map_err(disk_error)
+            pool.store_future(read).await.map_err(disk_error)
         }))
     }
 
@@ -296,7 +296,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             checked.map_err(disk_error)?;
             Inner::write_bytes(&inner, volume, start, data).await.map_err(disk_error)
         };
-        self.lane.0.writes.house(write)
+        self.lane.0.writes.store_future(write)
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {

@@ -16,7 +16,7 @@ use crate::log::CheckpointMin;
 use crate::salvage::read_around;
 use crate::segment::{Replica, Segments, ShardSet};
 
-use super::checkpoint::hosts_of_live;
+use super::checkpoint::targets_of_live;
 use super::core::Core;
 use super::state::{Spot, State};
 use super::{Inner, LaneError};
@@ -26,22 +26,22 @@ use super::{Inner, LaneError};
 const SEARCHED_BYTES: usize = 1 << 20;
 
 /// Why the search for a checkpoint failed.
-enum Trouble {
+enum FindError {
     Store(StoreError),
     Newer,
 }
 
-impl From<StoreError> for Trouble {
+impl From<StoreError> for FindError {
     fn from(error: StoreError) -> Self {
         Self::Store(error)
     }
 }
 
-impl From<Trouble> for LaneError {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::Store(error) => error.into(),
-            Trouble::Newer => {
+impl From<FindError> for LaneError {
+    fn from(find_error: FindError) -> Self {
+        match find_error {
+            FindError::Store(error) => error.into(),
+            FindError::Newer => {
                 Self::Damaged("a newer version of Ashlar has written its checkpoint; run that one".into())
             }
         }
@@ -65,7 +65,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
     /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
     /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
-    pub(super) fn refuse_older(
+    pub(super) fn reject_superseded(
         &self,
         found: &Found,
         applied: Result<(), LaneError>,
@@ -75,8 +75,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
         // targets.
-        let with_guests = found.state.segments.iter().filter(|segment| segment.live > 0);
-        let hosts = with_guests.flat_map(|segment| segment.hosts.iter().flatten().copied());
+        let live_sources = found.state.segments.iter().filter(|segment| segment.live > 0);
+        let hosts = live_sources.flat_map(|segment| segment.hosts.iter().flatten().copied());
         let is_whole = || {
             self.lost(|_| hosts.collect()) <= found.state.lost
                 && self.has_log_from(found.state.position.segment)
@@ -120,7 +120,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
         lost.retain(|id| self.core().table.is_here(*id));
-        let needed = self.needed(&lost, hosts_of_live);
+        let needed = self.needed(&lost, targets_of_live);
         self.lost.replace(Some(lost));
         needed
     }
@@ -178,7 +178,7 @@ pub(super) async fn newest<C: Chunks>(
         let last = match list.last(committed).await {
             Ok(last) => last,
             // Rely on the other replicas.
-            Err(Trouble::Store(_)) if segments.is_replicated() => Last::default(),
+            Err(FindError::Store(_)) if segments.is_replicated() => Last::default(),
             // This segment might hold the newest checkpoint, and the segments that only older ones need are
             // gone.
             Err(error) => return Err(error.into()),
@@ -210,7 +210,7 @@ pub(super) async fn newest<C: Chunks>(
 }
 
 /// Reads the metadata deltas that `state` depends on, followed by its own, oldest first.
-pub(super) async fn digests_of<C: Chunks>(
+pub(super) async fn read_deltas<C: Chunks>(
     segments: &Segments<C>,
     state: &State,
 ) -> Result<Vec<Vec<u8>>, LaneError> {
@@ -255,7 +255,7 @@ struct List<'a, C: Chunks> {
 }
 
 impl<C: Chunks> List<'_, C> {
-    async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, Trouble> {
+    async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, FindError> {
         let mut last = Last::default();
         let (mut at, mut len) = (0, 0);
         loop {
@@ -278,9 +278,9 @@ impl<C: Chunks> List<'_, C> {
 
     /// Reads the checkpoint at byte `at`, falling back to its duplicate. `len` is the size of the preceding
     /// checkpoint in bytes, which extends the search distance.
-    async fn one_of_two(&self, at: usize, len: usize) -> Result<Seen, Trouble> {
+    async fn one_of_two(&self, at: usize, len: usize) -> Result<Seen, FindError> {
         let mut first = self.checkpoint_at(at).await;
-        if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(Trouble::Store(_))) {
+        if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(FindError::Store(_))) {
             // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
             first = self.checkpoint_at(at).await;
         }
@@ -288,8 +288,8 @@ impl<C: Chunks> List<'_, C> {
             let end = at + len * (1 + usize::from(state.has_twin));
             return Ok(Seen::Whole(Box::new(state), end));
         }
-        if matches!(first, Err(Trouble::Newer)) {
-            return Err(Trouble::Newer);
+        if matches!(first, Err(FindError::Newer)) {
+            return Err(FindError::Newer);
         }
         if self.segments.is_replicated() {
             return first.map(|_| Seen::Nothing);
@@ -318,7 +318,7 @@ impl<C: Chunks> List<'_, C> {
 
     /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
     /// from `at`.
-    async fn twin_of(&self, at: usize, len: usize) -> Result<Seen, Trouble> {
+    async fn twin_of(&self, at: usize, len: usize) -> Result<Seen, FindError> {
         let align = self.segments.align_bytes() as usize;
         let end = (at + SEARCHED_BYTES + 2 * len).min(self.segments.segment_bytes() as usize) / align * align;
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
@@ -335,7 +335,7 @@ impl<C: Chunks> List<'_, C> {
                     match self.checkpoint_at(start).await {
                         Ok(Some((state, len))) => return Ok(Seen::Whole(Box::new(state), start + len)),
                         // The record is intact, so an older checkpoint must not be used in its place.
-                        Err(Trouble::Newer) => return Err(Trouble::Newer),
+                        Err(FindError::Newer) => return Err(FindError::Newer),
                         _ => {}
                     }
                 }
@@ -348,7 +348,7 @@ impl<C: Chunks> List<'_, C> {
 
     /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no
     /// valid one.
-    async fn checkpoint_at(&self, at: usize) -> Result<Option<(State, usize)>, Trouble> {
+    async fn checkpoint_at(&self, at: usize) -> Result<Option<(State, usize)>, FindError> {
         let (align, limit) = (self.segments.align_bytes() as usize, self.segments.segment_bytes() as usize);
         if at + align > limit {
             return Ok(None);
@@ -363,7 +363,7 @@ impl<C: Chunks> List<'_, C> {
             return Ok(None);
         }
         if State::is_newer(&bytes) {
-            return Err(Trouble::Newer);
+            return Err(FindError::Newer);
         }
         Ok(State::decode(&bytes).map(|state| (state, len)))
     }

@@ -13,19 +13,19 @@ pub struct Gate {
 }
 
 /// The shared guard of a writer.
-pub struct Inside<'a>(&'a Gate);
+pub struct SharedGuard<'a>(&'a Gate);
 
 /// The exclusive guard.
-pub struct Alone<'a>(&'a Gate);
+pub struct ExclusiveGuard<'a>(&'a Gate);
 
 impl Gate {
     /// Acquires shared access, waiting until the gate is open.
-    pub async fn enter(&self) -> Inside<'_> {
+    pub async fn enter(&self) -> SharedGuard<'_> {
         if self.closed.get() {
             self.changed.wait_until(|| !self.closed.get()).await;
         }
         self.inside.set(self.inside.get() + 1);
-        Inside(self)
+        SharedGuard(self)
     }
 
     /// Returns the number of shared guards.
@@ -34,16 +34,16 @@ impl Gate {
     }
 
     /// Acquires exclusive access: closes the gate and waits until all shared guards are dropped.
-    pub async fn close(&self) -> Alone<'_> {
+    pub async fn close(&self) -> ExclusiveGuard<'_> {
         self.changed.wait_until(|| !self.closed.get()).await;
         self.closed.set(true);
-        let alone = Alone(self);
+        let exclusive = ExclusiveGuard(self);
         self.changed.wait_until(|| self.inside.get() == 0).await;
-        alone
+        exclusive
     }
 }
 
-impl Alone<'_> {
+impl ExclusiveGuard<'_> {
     /// Keeps the gate closed until [`Gate::reopen`].
     pub fn stay(self) {
         std::mem::forget(self);
@@ -58,7 +58,7 @@ impl Gate {
     }
 }
 
-impl Drop for Inside<'_> {
+impl Drop for SharedGuard<'_> {
     fn drop(&mut self) {
         self.0.inside.set(self.0.inside.get() - 1);
         if self.0.closed.get() {
@@ -67,7 +67,7 @@ impl Drop for Inside<'_> {
     }
 }
 
-impl Drop for Alone<'_> {
+impl Drop for ExclusiveGuard<'_> {
     fn drop(&mut self) {
         self.0.reopen();
     }

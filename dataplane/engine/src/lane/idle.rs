@@ -9,7 +9,7 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::ids::SegmentKind;
 
-use super::background::Want;
+use super::background::Request;
 use super::{Inner, Lane};
 
 /// Delay from the first write not covered by a full checkpoint to the start of the [`QUIET`] period.
@@ -19,8 +19,9 @@ const AFTER: Duration = Duration::from_secs(9);
 const QUIET: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a new
-    /// segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every crash.
+    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
+    /// new segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every
+    /// crash.
     pub(crate) async fn release_empty_log_segments(&self) {
         let is_due = {
             let core = self.0.core();
@@ -30,7 +31,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         };
         if is_due && self.0.config.free_part > 0 {
             // The lane records a failure itself.
-            let _ = self.0.turn(Want::Checkpoint).await;
+            let _ = self.0.request(Request::Checkpoint).await;
         }
     }
 }
@@ -38,9 +39,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Requests timed checkpoints until the lane is closed or has failed. Arms no timer while nothing is
     /// written.
-    pub(super) async fn keep_short(self: Rc<Self>) {
+    pub(super) async fn run_timed_checkpoints(self: Rc<Self>) {
         loop {
-            let is_behind = || self.shared.logged_bytes.get() > 0 || self.digested_bytes.get() > 0;
+            let is_behind = || self.shared.logged_bytes.get() > 0 || self.delta_bytes.get() > 0;
             self.shared.grown.wait_until(|| is_behind() || self.check().is_err()).await;
             self.rest(AFTER).await;
             let position = self.log().position();
@@ -51,7 +52,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if is_behind() {
                 let quiet = self.log().position() == position;
                 // The lane records a failure itself.
-                let _ = self.turn(if quiet { Want::Checkpoint } else { Want::Log }).await;
+                let _ = self.request(if quiet { Request::Checkpoint } else { Request::Log }).await;
             }
         }
     }

@@ -11,7 +11,6 @@
 
 mod activity;
 mod allocation;
-mod amend;
 pub mod arrivals;
 mod background;
 pub mod batch;
@@ -28,28 +27,28 @@ pub mod digest;
 mod direct;
 mod disk;
 mod error;
+mod failover;
 mod find;
 mod gate;
+mod gc_requests;
+mod headroom;
 mod held;
-mod help;
 mod idle;
-mod late;
-mod leave;
-mod meanwhile;
+mod incremental;
+mod interim;
 mod open;
-mod pace;
 mod pack;
 mod pages;
 mod parts;
-mod place;
+mod range_guard;
 mod ranges;
 mod read;
 mod readdress;
+mod reclaim;
 mod repair;
 mod replay;
 mod report;
 mod reuse;
-mod room;
 pub mod runs;
 mod scan;
 mod scrub;
@@ -59,6 +58,7 @@ pub mod state;
 mod stream;
 mod table;
 mod thick;
+mod throttle;
 pub mod together;
 mod verify;
 mod walk;
@@ -124,7 +124,7 @@ struct Inner<E: Env, C: Chunks> {
     coordinator: OnceCell<Rc<dyn Coordinator>>,
     repair: repair::Repair,
     /// The checkpoint segments; `None` while a checkpoint record is being written.
-    checkpoints: RefCell<Option<checkpoint::Place<C>>>,
+    checkpoints: RefCell<Option<checkpoint::CheckpointSegments<C>>>,
     /// The stream that map pages are written to.
     pages: RefCell<Option<stream::Stream<C>>>,
     /// The streams that compaction writes relocated data to.
@@ -137,45 +137,45 @@ struct Inner<E: Env, C: Chunks> {
     /// metadata delta; `delta_bytes` is the total size of the deltas written on top of the base.
     base: RefCell<Option<state::State>>,
     base_bytes: Cell<usize>,
-    digested_bytes: Cell<usize>,
+    delta_bytes: Cell<usize>,
     /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
     unsaved_bytes_max: Cell<u64>,
     /// True if the last full checkpoint failed for lack of space.
-    has_no_room: Cell<bool>,
+    is_checkpoint_out_of_space: Cell<bool>,
     /// The incremental checkpoints written while the current full checkpoint is in progress.
-    meanwhile: RefCell<meanwhile::Meanwhile>,
+    interim: RefCell<interim::Interim>,
     /// Private buffer pools, so that the lane never waits for buffers that its callers hold.
     buffers: buffers::Buffers,
     zstd: RefCell<zstd::Zstd>,
     /// Buffers for batches.
     batches: BufPool,
     /// Wakes tasks that wait for progress of the background task.
-    worked: Signal,
+    progressed: Signal,
     /// Writes in flight.
     ranges: ranges::Ranges,
     /// Modifying operations whose futures were dropped before completion.
-    orphans: RefCell<place::Orphans>,
+    orphans: RefCell<range_guard::Orphans>,
     orphaned: Signal,
     /// Excludes writers during a restore.
     gate: gate::Gate,
     /// Throttles writers to the progress of compaction and full checkpoints.
-    pace: pace::Pace,
-    background: Cell<background::Turns>,
+    throttle: throttle::WriteThrottle,
+    background: Cell<background::Requests>,
     /// Segments reserved on the stores for thick volumes.
-    promised: Cell<u32>,
+    reserved_segments: Cell<u32>,
     /// Bytes of the space reservation claimed by writes in flight.
     held_bytes: Cell<u64>,
     /// True while a snapshot is being taken. It will share the blocks that thick volumes now own exclusively.
-    is_cutting: Cell<bool>,
+    is_snapshotting: Cell<bool>,
     /// True while a space reservation request to the stores is in flight. Only one runs at a time.
-    asking: Cell<bool>,
-    asked: Signal,
+    reserving: Cell<bool>,
+    reservation_unlocked: Signal,
     /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
     /// because a compaction round may reclaim less than a segment.
-    gained_bytes: Cell<i64>,
+    reclaimed_bytes: Cell<i64>,
     /// The next segment number at the time compaction last made no progress. Compaction is not retried until
     /// another segment has been created.
-    fruitless: Cell<u32>,
+    no_progress_segment: Cell<u32>,
     closed: Cell<bool>,
     /// True if the next full checkpoint must start new segments.
     renew: Cell<bool>,
@@ -198,12 +198,12 @@ struct Inner<E: Env, C: Chunks> {
     running: Cell<bool>,
     activity: activity::Counts,
     /// Reusable allocations for reads and writes in flight.
-    directs: Rc<reuse::Rooms>,
-    reads: Rc<reuse::Rooms>,
-    writes: Rc<reuse::Rooms>,
-    sums: Rc<reuse::Lists<u32>>,
-    entries: Rc<reuse::Lists<Entry>>,
-    runs: Rc<reuse::Lists<read::Run>>,
+    directs: Rc<reuse::FuturePool>,
+    reads: Rc<reuse::FuturePool>,
+    writes: Rc<reuse::FuturePool>,
+    sums: Rc<reuse::VecPool<u32>>,
+    entries: Rc<reuse::VecPool<Entry>>,
+    runs: Rc<reuse::VecPool<read::Run>>,
 }
 
 /// The state that the lane shares with its log, which applies completed operations to it.
@@ -315,8 +315,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Adds `bytes` to the net space reclaimed. A negative value records space consumed.
-    fn note_gain(&self, bytes: i64) {
-        self.gained_bytes.set(self.gained_bytes.get() + bytes);
+    fn note_reclaimed(&self, bytes: i64) {
+        self.reclaimed_bytes.set(self.reclaimed_bytes.get() + bytes);
     }
 
     /// Returns an error if the lane has failed or is closed; nothing may be written then.
@@ -331,7 +331,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn fail(&self, error: LaneError) -> LaneError {
         self.shared.failed.borrow_mut().get_or_insert_with(|| error.clone());
         self.shared.work.notify();
-        self.worked.notify();
+        self.progressed.notify();
         self.shared.grown.notify();
         self.orphaned.notify();
         self.repair.wanted.notify();
@@ -360,27 +360,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             left_open: RefCell::default(),
             base: RefCell::default(),
             base_bytes: Cell::new(0),
-            digested_bytes: Cell::new(0),
+            delta_bytes: Cell::new(0),
             unsaved_bytes_max: Cell::new(0),
-            has_no_room: Cell::new(false),
-            meanwhile: RefCell::default(),
+            is_checkpoint_out_of_space: Cell::new(false),
+            interim: RefCell::default(),
             buffers,
             zstd: RefCell::default(),
             batches,
-            worked: Signal::default(),
+            progressed: Signal::default(),
             ranges: ranges::Ranges::default(),
             orphans: RefCell::default(),
             orphaned: Signal::default(),
             gate: gate::Gate::default(),
-            pace: pace::Pace::default(),
+            throttle: throttle::WriteThrottle::default(),
             background: Cell::default(),
-            promised: Cell::new(0),
+            reserved_segments: Cell::new(0),
             held_bytes: Cell::new(0),
-            is_cutting: Cell::new(false),
-            asking: Cell::new(false),
-            asked: Signal::default(),
-            gained_bytes: Cell::new(0),
-            fruitless: Cell::new(0),
+            is_snapshotting: Cell::new(false),
+            reserving: Cell::new(false),
+            reservation_unlocked: Signal::default(),
+            reclaimed_bytes: Cell::new(0),
+            no_progress_segment: Cell::new(0),
             is_settled: Cell::new(false),
             is_readdressing: Cell::new(false),
             readdressed: Cell::default(),

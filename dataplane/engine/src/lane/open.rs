@@ -29,17 +29,17 @@ use crate::map::Shape;
 use crate::segment::{Segments, ShardSet};
 
 use super::arrivals;
-use super::background::Want;
+use super::background::Request;
 use super::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
-use super::checkpoint::Place;
+use super::checkpoint::CheckpointSegments;
 use super::control::Control;
-use super::core::{Core, Leaving, Volume, snapshot_of, tree_of};
+use super::core::{Core, DiscardedVersion, Volume, snapshot_of, tree_of};
 use super::counter::Counter;
 use super::digest::{Told, decode};
-use super::find::{digests_of, newest};
+use super::find::{newest, read_deltas};
 use super::runs::Runs;
 use super::state::{SegmentState, State};
-use super::table::{Place as DataPlace, Segment};
+use super::table::{Location, Segment};
 use super::thick::Thick;
 use super::{Inner, Lane, LaneConfig, LaneError, replay};
 
@@ -120,7 +120,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             store.fence(id.group, epoch).await?;
         }
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), Core::new(config.shape));
-        *inner.checkpoints.borrow_mut() = Some(Place::after(0, Vec::new()));
+        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(0, Vec::new()));
         assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&inner.shared)).await?;
@@ -202,22 +202,23 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let epoch = Epoch(before.0 + 1);
         let core = core_of(state, shape);
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), core);
-        let digests = digests_of(&segments, state).await?;
+        let digests = read_deltas(&segments, state).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
         segments.leave(state.segment, found.behind);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = state.sequence.max(epoch.0 << 32);
-        *inner.checkpoints.borrow_mut() = Some(Place::after(sequence, found.places.clone()));
+        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.places.clone()));
         if inventory == Inventory::Partial {
             // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
             // number would let such a segment pass for one of ours when its device returns.
             let epochs = (epoch.0 - state.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
             segments.skip_to(state.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
         }
-        inner.take_over(state, inventory).await?;
+        inner.load_segment_table(state, inventory).await?;
 
-        // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing device.
+        // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
+        // device.
         assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
         if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
             return Err(LaneError::Absent("the control state cannot be written".into()));
@@ -227,7 +228,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.seal_open(state, inventory).await?;
         }
         let applied = inner.apply(digests).await;
-        inner.refuse_older(&found, applied)?;
+        inner.reject_superseded(&found, applied)?;
         // The deltas have made log segments live that the last full checkpoint did not count.
         inner.check_reachable(state, inventory)?;
         if !segments.is_replicated() {
@@ -247,8 +248,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             recovery.replayed += u64::from(!matches!(event, Told::Opened(_) | Told::Sealed(..)));
             inner.replay(event).await?;
         }
-        inner.core().find_alone();
-        inner.adjust_promise(true).await;
+        inner.core().count_unshared();
+        inner.adjust_reservation(true).await;
         recovery.orphans = unfinished + inner.delete_orphans(recovered.position.segment).await?;
         let shared = Rc::clone(&inner.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
@@ -259,11 +260,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     fn start(inner: Rc<Inner<E, C>>) -> Self {
         inner.running.set(true);
         inner.env.spawn(Rc::clone(&inner).run());
-        inner.env.spawn(Rc::clone(&inner).keep_short());
-        inner.env.spawn(Rc::clone(&inner).tend_orphans());
-        inner.env.spawn(Rc::clone(&inner).help_others());
+        inner.env.spawn(Rc::clone(&inner).run_timed_checkpoints());
+        inner.env.spawn(Rc::clone(&inner).release_orphaned_locks());
+        inner.env.spawn(Rc::clone(&inner).serve_gc_requests());
         if inner.segments.is_replicated() {
-            inner.env.spawn(Rc::clone(&inner).keep_whole());
+            inner.env.spawn(Rc::clone(&inner).run_repairs());
             inner.env.spawn(Rc::clone(&inner).watch_reads());
         }
         Self(inner)
@@ -294,11 +295,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn abandon(&self) {
         self.0.closed.set(true);
         self.0.shared.work.notify();
-        self.0.worked.notify();
+        self.0.progressed.notify();
         self.0.shared.grown.notify();
         self.0.orphaned.notify();
         self.0.repair.wanted.notify();
-        self.0.worked.wait_until(|| !self.0.running.get()).await;
+        self.0.progressed.wait_until(|| !self.0.running.get()).await;
         // Let blocked writers see that the lane is closed.
         self.0.gate.reopen();
         // Releasing a space reservation is never refused.
@@ -310,7 +311,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// The checkpoint's error. No acknowledged write is lost.
     pub async fn close(&self) -> Result<(), LaneError> {
-        let saved = self.0.turn(Want::Checkpoint).await;
+        let saved = self.0.request(Request::Checkpoint).await;
         self.abandon().await;
         saved
     }
@@ -364,7 +365,7 @@ fn core_of(state: &State, shape: Shape) -> Core {
     state.shared.iter().for_each(|block| core.table.shared.restore(*block));
     for version in &state.leaving {
         let (volume, floor, tree) = (version.volume, version.floor, tree_of(shape, version.root));
-        core.leaving.push(Leaving { volume, floor, birth: version.birth, tree, saved: true });
+        core.leaving.push(DiscardedVersion { volume, floor, birth: version.birth, tree, saved: true });
     }
     core
 }
@@ -376,15 +377,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.log().roll().await?;
         self.log().roll().await?;
         self.renew.set(true);
-        self.turn(Want::Checkpoint).await?;
+        self.request(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
-        self.turn(Want::Checkpoint).await
+        self.request(Request::Checkpoint).await
     }
 
     /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
-    async fn take_over(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+    async fn load_segment_table(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
         self.segments.skip_to(state.next_segment.saturating_sub(1));
-        let mut all_hosts = BTreeSet::new();
+        let mut all_targets = BTreeSet::new();
         for SegmentState { id, kind, hosts, sealed, birth, live } in state.segments.iter().cloned() {
             let place = match hosts {
                 None => {
@@ -393,13 +394,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                         // The segment's live data is unreadable, but the rest of the group stays available.
                         self.segments.leave(id, ShardSet::first(crate::segment::SHARDS_MAX));
                     }
-                    DataPlace::Here
+                    Location::Here
                 }
                 Some(hosts) => {
-                    all_hosts.extend(hosts.iter().copied());
+                    all_targets.extend(hosts.iter().copied());
                     // Placeholder sizes; the real ones are read from the targets below.
-                    let parts = hosts.into_iter().map(|host| (host, 1)).collect();
-                    DataPlace::Hosted { parts, runs: Rc::default() }
+                    let parts = hosts.into_iter().map(|target| (target, 1)).collect();
+                    Location::Relocated { parts, runs: Rc::default() }
                 }
             };
             // A segment with the checkpoint's birth was written after the last snapshot: see `core_of`.
@@ -412,17 +413,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // Anything beyond the durable length at the checkpoint belongs to an unfinished later compaction.
         let durable =
             |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
-        let all_hosts: Vec<_> = all_hosts.into_iter().collect();
-        for hosts in all_hosts.chunks(TOGETHER) {
+        let all_targets: Vec<_> = all_targets.into_iter().collect();
+        for hosts in all_targets.chunks(TOGETHER) {
             // Pack the runs in small groups: unpacked they take 5x the memory per block, and a large lane has
             // hundreds of millions of blocks.
-            for moved in join(hosts.iter().map(|host| self.moves_to(*host, durable(*host), inventory))).await
+            for moved in
+                join(hosts.iter().map(|target| self.read_relocations(*target, durable(*target), inventory)))
+                    .await
             {
-                moved?.into_iter().for_each(|(guest, runs)| moves.entry(guest).or_default().push(runs));
+                moved?.into_iter().for_each(|(source, runs)| moves.entry(source).or_default().push(runs));
             }
         }
-        for (guest, moves) in moves {
-            self.core().table.move_to(guest, Runs::joined(moves));
+        for (source, moves) in moves {
+            self.core().table.move_to(source, Runs::joined(moves));
         }
         Ok(())
     }
@@ -478,51 +481,51 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.segments.all().iter().filter(|shard| self.sealed_on(id, kind, *shard) == Some(length)).collect()
     }
 
-    /// Reads the relocation index of `host`: for each source segment, where its blocks are in `host`. If
-    /// `host` was open at the checkpoint, only its first `durable` bytes count.
+    /// Reads the relocation index of `target`: for each source segment, where its blocks are in `target`. If
+    /// `target` was open at the checkpoint, only its first `durable` bytes count.
     ///
-    /// The next checkpoint persists the result, and blocks that it omits are reclaimed. An incomplete index is
-    /// therefore an error while an intact replica may be on a missing device.
-    async fn moves_to(
+    /// The next checkpoint persists the result, and blocks that it omits are reclaimed. An incomplete index
+    /// is therefore an error while an intact replica may be on a missing device.
+    async fn read_relocations(
         &self,
-        host: SegmentId,
+        target: SegmentId,
         durable: Option<u32>,
         inventory: Inventory,
     ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
-        if self.segments.shards(host) == ShardSet::EMPTY {
+        if self.segments.shards(target) == ShardSet::EMPTY {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
                 Inventory::Partial => Err(unreachable_segments(1)),
             };
         }
-        let guests: BTreeSet<SegmentId> = self.core().table.guests(host).iter().copied().collect();
-        let end = durable.unwrap_or_else(|| self.length_max(host));
-        let said = if durable.is_none() { self.arrivals(host, end).await } else { None };
+        let sources: BTreeSet<SegmentId> = self.core().table.sources(target).iter().copied().collect();
+        let end = durable.unwrap_or_else(|| self.length_max(target));
+        let said = if durable.is_none() { self.arrivals(target, end).await } else { None };
         if let Some(mut moves) = said {
-            moves.retain(|(guest, _)| guests.contains(guest));
+            moves.retain(|(source, _)| sources.contains(source));
             self.activity.note(|activity| activity.told_at_end += 1);
             return Ok(moves);
         }
         self.activity.note(|activity| activity.told_by_batches += 1);
         let mut moved = Vec::new();
         let collect = |items: Vec<Item>| {
-            let named = items.iter().filter(|item| guests.contains(&item.address.segment));
-            moved.extend(named.map(|item| arrivals::arrival(host, item)));
+            let named = items.iter().filter(|item| sources.contains(&item.address.segment));
+            moved.extend(named.map(|item| arrivals::arrival(target, item)));
         };
-        if self.each_batch(host, end, collect).await? < end && inventory == Inventory::Partial {
+        if self.each_batch(target, end, collect).await? < end && inventory == Inventory::Partial {
             return Err(unreachable_segments(1));
         }
-        Ok(arrivals::by_guest(moved))
+        Ok(arrivals::by_source(moved))
     }
 
-    /// Reads the relocation index at the end of `host`, which is `end` bytes long. Returns `None` if no
+    /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
     /// replica has a valid one.
-    async fn arrivals(&self, host: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
-        let len = self.arrivals_bytes_max().min(end as usize);
-        for nth in 0..self.segments.shards(host).len() {
+    async fn arrivals(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+        let len = self.index_bytes_max().min(end as usize);
+        for nth in 0..self.segments.shards(target).len() {
             let buf = self.buffers.device.alloc(len).await;
-            let read = self.segments.read_from(host, nth, end - len as u32, buf).await;
-            if let Some(said) = read.ok().and_then(|tail| arrivals::decode(&tail, host)) {
+            let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
+            if let Some(said) = read.ok().and_then(|tail| arrivals::decode(&tail, target)) {
                 return Some(said);
             }
         }
@@ -530,7 +533,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the bytes that a relocation target reserves for its relocation index.
-    pub(super) fn arrivals_bytes_max(&self) -> usize {
+    pub(super) fn index_bytes_max(&self) -> usize {
         let align = self.segments.align_bytes() as usize;
         arrivals::bytes_max(self.segments.segment_bytes(), align).min(self.config.batch_bytes)
     }

@@ -208,7 +208,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_packed_is_unpacked(
+        fn compression_round_trips(
             how in ways(), seeds in proptest::collection::vec((any::<u8>(), 1usize..4096), 1..9)
         ) {
             let mut data = Vec::new();
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_repeats_takes_less() {
+    fn repetitive_data_is_compressed() {
         let pool = BufPool::on_heap(PoolPlan::for_bytes(1 << 20));
         for how in [Compression::Lz4, Compression::Zstd] {
             let room = pool.try_alloc(2 * BLOCK_BYTES).unwrap();

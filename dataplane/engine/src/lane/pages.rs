@@ -20,7 +20,7 @@ use super::{Inner, LaneError};
 const TOGETHER: usize = 16;
 
 /// Leaves evicted between yields when the cache is over its limit: 1 MiB, which is still in the CPU cache.
-const SPARED: usize = 128;
+const EVICTED_PER_YIELD: usize = 128;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Saves `tree`, an immutable version of `volume`.
@@ -36,11 +36,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let leaves = unsaved_leaves(tree.shape(), parent);
             saved.extend(leaves.iter().map(|leaf| leaf.first));
             self.save_nodes(volume, tree, (0, leaves), stream, &mut bytes).await?;
-            if saved.len() >= SPARED.min(self.leaves_max.get()) {
-                self.spare(tree, std::mem::take(&mut saved), stream).await?;
+            if saved.len() >= EVICTED_PER_YIELD.min(self.leaves_max.get()) {
+                self.evict_saved(tree, std::mem::take(&mut saved), stream).await?;
             }
-            self.save_meanwhile(stream).await?;
-            self.pace.step();
+            self.write_interim_if_due(stream).await?;
+            self.throttle.step();
         }
         for nodes in levels.into_iter().enumerate() {
             self.save_nodes(volume, tree, nodes, stream, &mut bytes).await?;
@@ -60,7 +60,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (at, group) in nodes.chunks(TOGETHER).enumerate() {
             if level == 0 {
                 self.merge(volume, tree, group).await?;
-                self.pace.within_step(at * TOGETHER, nodes.len());
+                self.throttle.within_step(at * TOGETHER, nodes.len());
             }
             for unsaved in group {
                 self.save_node(volume, level as u8, unsaved, stream, bytes).await?;
@@ -73,13 +73,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Evicts leaves if the cache is over its limit, including those just `saved`: a merged leaf takes as
     /// much memory as hundreds of changes.
-    async fn spare(&self, tree: &Tree, saved: Vec<u64>, stream: &mut Stream<C>) -> Result<(), LaneError> {
+    async fn evict_saved(
+        &self,
+        tree: &Tree,
+        saved: Vec<u64>,
+        stream: &mut Stream<C>,
+    ) -> Result<(), LaneError> {
         if self.core().leaves.len() <= self.leaves_max.get() {
             return Ok(());
         }
         self.finish_stream(stream).await?;
         self.core().volatile_from = Some(stream.end());
-        for some in saved.chunks(SPARED) {
+        for some in saved.chunks(EVICTED_PER_YIELD) {
             some.iter().for_each(|block| tree.let_go_of_leaf(*block));
             self.core().shrink(self.leaves_max.get(), 2 * some.len());
             yield_now().await;
@@ -88,10 +93,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Evicts saved leaves until the cache is within its limit.
-    pub(super) async fn spare_all(&self) {
+    pub(super) async fn evict_all_excess(&self) {
         let tries = 2 * self.core().leaves.len();
-        for _ in 0..=tries / SPARED {
-            self.core().shrink(self.leaves_max.get(), SPARED);
+        for _ in 0..=tries / EVICTED_PER_YIELD {
+            self.core().shrink(self.leaves_max.get(), EVICTED_PER_YIELD);
             if !self.core().is_crowded {
                 break;
             }
@@ -109,9 +114,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         loop {
             let missing: Vec<_> = {
                 let mut core = self.core();
-                let mut books = core.quiet(volume);
+                let mut accounting = core.accounting_for(volume);
                 let merge = |leaf: &Unsaved| {
-                    let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut books);
+                    let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
                     merged.err().map(|missing| (leaf.clone(), missing))
                 };
                 leaves.iter().filter_map(merge).collect()
@@ -122,8 +127,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let pages = join(missing.iter().map(|(_, missing)| self.page(missing.page))).await;
             for ((leaf, missing), page) in missing.iter().zip(pages) {
                 let page = page?;
-                let merged =
-                    merge_with(&leaf.node, tree.shape(), missing.page, &page, &mut self.core().quiet(volume));
+                let merged = merge_with(
+                    &leaf.node,
+                    tree.shape(),
+                    missing.page,
+                    &page,
+                    &mut self.core().accounting_for(volume),
+                );
                 merged.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))?;
                 yield_now().await;
             }
@@ -163,7 +173,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             core.leaves.push_back((volume, unsaved.first));
         }
         core.table.take(page, true);
-        core.quiet(volume).release(old, node.birth(), node.generation());
+        core.accounting_for(volume).release(old, node.birth(), node.generation());
         Ok(())
     }
 }

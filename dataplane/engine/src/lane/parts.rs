@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_divided_is_joined_again() {
+    fn parts_round_trip() {
         for (volumes, snapshots, bytes_max) in [
             (0, 0, 1),
             (0, 3, 20),
@@ -163,20 +163,20 @@ mod tests {
     }
 
     #[test]
-    fn one_that_amends_another_has_its_lists_once() {
+    fn an_incremental_checkpoint_does_not_duplicate_lists() {
         for bytes_max in [300, 1 << 20] {
             let whole = crowded(3, 5);
             let mut base = whole.clone();
             let mut parts = base.divide(bytes_max);
-            let mut amending = State { segments: Vec::new(), ..base.clone() };
+            let mut incrementals = State { segments: Vec::new(), ..base.clone() };
             parts.push(base);
-            amending.join(parts);
-            assert_eq!(amending, whole);
+            incrementals.join(parts);
+            assert_eq!(incrementals, whole);
         }
     }
 
     #[test]
-    fn the_last_word_on_a_segment_counts() {
+    fn the_latest_entry_for_a_segment_wins() {
         let segment = |id, live| SegmentState { id: SegmentId(id), live, ..sample().segments.remove(1) };
         let state = |segments, gone: &[u32]| State {
             segments,

@@ -28,7 +28,7 @@ struct Table {
     /// The number of requests so far.
     came: u64,
     /// The number of requests with an exclusive range. While it is 0, conflict checks are skipped.
-    alone: usize,
+    exclusive: usize,
 }
 
 /// The blocks `first..end` of a volume.
@@ -41,7 +41,7 @@ pub struct Range {
     /// The block after the last.
     pub end: u64,
     /// True for an exclusive lock. Whole-block writes take shared locks, because the log orders them.
-    pub alone: bool,
+    pub exclusive: bool,
 }
 
 struct Change {
@@ -58,8 +58,8 @@ pub struct Ticket {
 }
 
 impl Change {
-    fn is_alone(&self) -> bool {
-        self.ranges.iter().any(|range| range.alone)
+    fn is_exclusive(&self) -> bool {
+        self.ranges.iter().any(|range| range.exclusive)
     }
 
     fn conflicts(&self, other: &Self) -> bool {
@@ -71,7 +71,7 @@ impl Table {
     fn add(&mut self, ranges: SmallVec<[Range; 2]>) -> Ticket {
         let change = Change { order: self.came, ranges };
         self.came += 1;
-        self.alone += usize::from(change.is_alone());
+        self.exclusive += usize::from(change.is_exclusive());
         let order = change.order;
         match self.free.pop() {
             Some(at) => {
@@ -88,13 +88,13 @@ impl Table {
     fn remove(&mut self, ticket: Ticket) {
         let change = self.changes[ticket.at].take().expect("a range lock is released once");
         debug_assert_eq!(change.order, ticket.order, "a ticket refers to its own request");
-        self.alone -= usize::from(change.is_alone());
+        self.exclusive -= usize::from(change.is_exclusive());
         self.free.push(ticket.at);
     }
 
     /// Returns true if no earlier request conflicts with `ticket`.
     fn is_free(&self, ticket: Ticket) -> bool {
-        if self.alone == 0 {
+        if self.exclusive == 0 {
             return true;
         }
         let own = self.changes[ticket.at].as_ref().expect("a waiter is in the table");
@@ -105,7 +105,7 @@ impl Table {
 
 impl Range {
     fn conflicts(&self, other: &Self) -> bool {
-        (self.alone || other.alone)
+        (self.exclusive || other.exclusive)
             && self.volume == other.volume
             && self.first < other.end
             && other.first < self.end
@@ -145,7 +145,7 @@ impl Ranges {
     pub fn may_change(&self, range: Range) -> bool {
         let table = self.table.borrow();
         let mut ranges = table.changes.iter().flatten().flat_map(|change| &change.ranges);
-        table.alone == 0 || !ranges.any(|other| range.conflicts(other))
+        table.exclusive == 0 || !ranges.any(|other| range.conflicts(other))
     }
 
     /// Releases the lock of `ticket`.
@@ -171,12 +171,12 @@ mod tests {
 
     use super::*;
 
-    fn range(first: u64, end: u64, alone: bool) -> Range {
-        Range { volume: 1, first, end, alone }
+    fn range(first: u64, end: u64, exclusive: bool) -> Range {
+        Range { volume: 1, first, end, exclusive }
     }
 
     #[test]
-    fn each_waits_for_those_that_came_before_and_for_no_others() {
+    fn a_request_waits_only_for_earlier_conflicts() {
         let ranges = Ranges::default();
         let mut cx = Context::from_waker(Waker::noop());
         let mut writer = pin!(ranges.enter(smallvec![range(0, 8, false)]));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn who_goes_while_it_waits_is_in_nobodys_way() {
+    fn a_cancelled_waiter_blocks_no_request() {
         let ranges = Ranges::default();
         let mut cx = Context::from_waker(Waker::noop());
         let mut first = pin!(ranges.enter(smallvec![range(0, 8, true)]));

@@ -17,7 +17,7 @@ use super::zstd::Zstd;
 use super::{Inner, LaneError};
 
 /// Leaves examined for eviction each time a page is loaded.
-const SHRUNK: usize = 64;
+const EVICTION_TRIES: usize = 64;
 
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
 /// old location during a read.
@@ -143,7 +143,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         let mut core = self.core();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
-        core.shrink(self.leaves_max.get(), SHRUNK);
+        core.shrink(self.leaves_max.get(), EVICTION_TRIES);
         if core.install(volume, missing, &page) {
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let page = self.page(missing.page).await?;
         let mut core = self.core();
-        let installed = tree.install(missing, &page, &mut core.quiet(volume));
+        let installed = tree.install(missing, &page, &mut core.accounting_for(volume));
         installed.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))
     }
 

@@ -150,7 +150,7 @@ impl Core {
             return Ok(false);
         }
         // A reflink in flight refers to the block by its old address.
-        let range = Range { volume: number, first: block, end: block + 1, alone: false };
+        let range = Range { volume: number, first: block, end: block + 1, exclusive: false };
         let Some(present) = self.present(number, entry).filter(|_| ranges.may_change(range)) else {
             return Ok(false);
         };

@@ -22,7 +22,7 @@ use crate::log::CheckpointMin;
 use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::segment::{Replica, SegmentWriter, ShardSet, no_answer};
 
-use super::background::Want;
+use super::background::Request;
 use super::batch::{self, HEADER_BYTES};
 use super::{Inner, Lane, LaneError, arrivals};
 use crate::signal::Signal;
@@ -59,7 +59,7 @@ pub(super) struct Repair {
 
 /// A replica to rebuild.
 #[derive(Clone, Copy, Debug)]
-struct Wanting {
+struct MissingReplica {
     segment: SegmentId,
     kind: SegmentKind,
     len: u32,
@@ -77,27 +77,27 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.is_replicated() {
             return copies;
         }
-        for (segment, _, len) in inner.all_kept() {
-            if inner.sound(segment).len() < wanted {
+        for (segment, _, len) in inner.segments_with_chunks() {
+            if inner.healthy(segment).len() < wanted {
                 copies.segments_short += 1;
                 copies.bytes_short += u64::from(len);
             }
         }
         // Checkpoint segments are not in the segment table.
-        let is_short = |segment: &SegmentId| inner.sound(*segment).len() < wanted;
+        let is_short = |segment: &SegmentId| inner.healthy(*segment).len() < wanted;
         copies.segments_short += u64::from(inner.with_checkpoints().iter().any(is_short));
         let makes: BTreeSet<_> = inner.wanting().iter().map(|wanting| wanting.segment).collect();
-        copies.segments_to_make = makes.len() as u64 + u64::from(inner.is_narrow());
+        copies.segments_to_make = makes.len() as u64 + u64::from(inner.has_under_replicated_stream());
         copies
     }
 
-    /// Returns true if devices left the pool with every replica of a segment that is in use. That includes the
-    /// segments that only a recovery would read.
+    /// Returns true if devices left the pool with every replica of a segment that is in use. That includes
+    /// the segments that only a recovery would read.
     pub async fn has_unreachable_data(&self) -> bool {
         let inner = &*self.0;
         for segment in inner.segments.ids() {
             let replicas = inner.segments.replicas(segment);
-            let mut is_reachable = replicas.is_empty() || !inner.sound(segment).is_empty();
+            let mut is_reachable = replicas.is_empty() || !inner.healthy(segment).is_empty();
             for replica in &replicas {
                 // A failed device can still be read.
                 is_reachable = is_reachable || replica.chunk.place().await.is_some();
@@ -120,17 +120,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.is_replicated() {
             return Ok(0);
         }
-        inner.go_on_whole().await?;
+        inner.roll_degraded_streams().await?;
         let wanting = inner.wanting();
         let total = wanting.iter().map(|wanting| u64::from(wanting.len)).sum();
         let (mut done, mut made, mut failed) = (0, 0, Ok(()));
         for one in wanting {
             // Check again: the intended device may have become unresponsive.
-            let remade = match inner.missing(one.segment).contains(one.shard) {
-                true => inner.remake(one).await,
+            let rebuilt = match inner.missing(one.segment).contains(one.shard) {
+                true => inner.rebuild_replica(one).await,
                 false => Ok(false),
             };
-            match remade {
+            match rebuilt {
                 Ok(is_made) => made += u64::from(is_made),
                 // Continue: the remaining replicas may go to other devices.
                 Err(LaneError::Store(error)) if error.is_of_device() => failed = failed.and(Err(error)),
@@ -176,7 +176,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
-    pub(super) async fn keep_whole(self: Rc<Self>) {
+    pub(super) async fn run_repairs(self: Rc<Self>) {
         loop {
             let any = || !self.repair.suspects.borrow().is_empty();
             self.repair.wanted.wait_until(|| any() || self.check().is_err()).await;
@@ -185,7 +185,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             let next = self.repair.suspects.borrow_mut().pop_first();
             if let Some((segment, shard)) = next {
-                self.look_at(segment, shard).await;
+                self.verify_and_repair(segment, shard).await;
             }
             yield_now().await;
         }
@@ -193,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Verifies a replica and rebuilds it if it is corrupt. If that fails, the next read or scrub finds it
     /// again.
-    async fn look_at(&self, segment: SegmentId, shard: u8) {
+    async fn verify_and_repair(&self, segment: SegmentId, shard: u8) {
         let Some((kind, len)) = self.sealed_at(segment) else { return };
         if !self.segments.shards(segment).contains(shard)
             || self.verified_end(segment, kind, shard, len).await == len
@@ -202,17 +202,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         {
             return;
         }
-        let _ = self.remake(Wanting { segment, kind, len, shard }).await;
+        let _ = self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await;
     }
 
     /// Rebuilds the corrupt replica of `segment` on `shard`. Returns true on success.
-    pub(super) async fn mend(&self, segment: SegmentId, shard: u8) -> bool {
+    pub(super) async fn repair_replica(&self, segment: SegmentId, shard: u8) -> bool {
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
-        let sound = self.sound(segment);
-        let has_device = sound.contains(shard) || self.segments.placeable(sound).contains(shard);
+        let healthy = self.healthy(segment);
+        let has_device = healthy.contains(shard) || self.segments.placeable(healthy).contains(shard);
         self.segments.is_replicated()
             && has_device
-            && self.remake(Wanting { segment, kind, len, shard }).await.is_ok_and(|made| made)
+            && self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await.is_ok_and(|made| made)
     }
 
     fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
@@ -234,39 +234,40 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
     /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
     /// need.
-    fn all_kept(&self) -> Vec<(SegmentId, bool, u32)> {
+    fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
         let core = self.core();
         let kept = core.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
         kept.map(|(id, segment)| (id, core.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
     }
 
     /// Returns the stores that have a replica of `segment` on a healthy device.
-    fn sound(&self, segment: SegmentId) -> ShardSet {
+    fn healthy(&self, segment: SegmentId) -> ShardSet {
         let replicas = self.segments.replicas(segment);
         replicas.iter().filter(|replica| !replica.chunk.is_failing()).map(|replica| replica.shard).collect()
     }
 
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
     /// recovery no longer needs the degraded ones.
-    async fn go_on_whole(&self) -> Result<(), LaneError> {
+    async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
         self.widen_log().await;
-        if self.is_narrow() {
+        if self.has_under_replicated_stream() {
             // The second checkpoint deletes the segments that the first one left behind.
             for _ in 0..2 {
                 self.renew.set(true);
-                self.turn(Want::Checkpoint).await?;
+                self.request(Request::Checkpoint).await?;
             }
         }
         if self.wanting().iter().any(|wanting| wanting.kind == SegmentKind::Log) {
             // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
             // past it.
-            self.turn(Want::Log).await?;
+            self.request(Request::Log).await?;
         }
         let wanted = self.segments.stores().len();
-        let emptied = |(id, is_here, _): &(SegmentId, bool, u32)| !is_here && self.sound(*id).len() < wanted;
-        if self.all_kept().iter().any(emptied) {
+        let emptied =
+            |(id, is_here, _): &(SegmentId, bool, u32)| !is_here && self.healthy(*id).len() < wanted;
+        if self.segments_with_chunks().iter().any(emptied) {
             // Deleting emptied segments with a checkpoint is faster than rebuilding them.
-            self.turn(Want::Checkpoint).await?;
+            self.request(Request::Checkpoint).await?;
         }
         Ok(())
     }
@@ -274,8 +275,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Tries to continue the log with as many replicas as the devices allow.
     async fn widen_log(&self) {
         let log = self.log();
-        let sound = self.sound(log.segment());
-        if !sound.is_empty() && !log.shards().without(sound).is_empty() {
+        let healthy = self.healthy(log.segment());
+        if !healthy.is_empty() && !log.shards().without(healthy).is_empty() {
             // A device failed while the log was idle, which the log only notices when it writes. The next
             // call retries a failure here.
             let _ = log.roll().await;
@@ -306,17 +307,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
-    fn is_narrow(&self) -> bool {
+    fn has_under_replicated_stream(&self) -> bool {
         let could = self.segments.placeable(ShardSet::EMPTY).len();
-        self.unfinished().into_iter().any(|segment| self.sound(segment).len() < could)
+        self.unfinished().into_iter().any(|segment| self.healthy(segment).len() < could)
     }
 
     /// Returns the missing or failed replicas for which a device is available.
-    fn wanting(&self) -> Vec<Wanting> {
+    fn wanting(&self) -> Vec<MissingReplica> {
         let mut wanting = Vec::new();
         for (segment, kind, len) in self.sealed_here() {
             let missing = self.missing(segment);
-            wanting.extend(missing.iter().map(|shard| Wanting { segment, kind, len, shard }));
+            wanting.extend(missing.iter().map(|shard| MissingReplica { segment, kind, len, shard }));
         }
         wanting
     }
@@ -326,13 +327,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.segments.shards(segment).is_empty() {
             return ShardSet::EMPTY;
         }
-        let sound = self.sound(segment);
-        self.segments.placeable(sound).without(sound)
+        let healthy = self.healthy(segment);
+        self.segments.placeable(healthy).without(healthy)
     }
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
-    async fn remake(&self, what: Wanting) -> Result<bool, LaneError> {
-        let Wanting { segment, kind, len, shard } = what;
+    async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
+        let MissingReplica { segment, kind, len, shard } = what;
         let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
         let Some(bytes) = self.whole(segment, kind, len, false).await else {
             if self.segments.shards(segment).iter().any(|shard| self.segments.is_late(segment, shard)) {
@@ -413,7 +414,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
     /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled.
-    pub(super) async fn whole_of_any(&self, segment: SegmentId) -> Option<Vec<u8>> {
+    pub(super) async fn read_from_any_replica(&self, segment: SegmentId) -> Option<Vec<u8>> {
         if !self.segments.is_replicated() {
             return None;
         }

@@ -29,7 +29,7 @@ fn check(can_be: bool, what: impl FnOnce() -> String) -> Checked {
 impl Shared {
     /// Validates and applies one event. `segment_bytes` is the capacity of a segment.
     pub(super) fn replay(self: &std::rc::Rc<Self>, told: &Told, segment_bytes: u32) -> Result<(), LaneError> {
-        let checked = self.core.borrow().check_told(told, segment_bytes);
+        let checked = self.core.borrow().check_event(told, segment_bytes);
         checked.map_err(|what| LaneError::Damaged(format!("the log says what cannot be: {what}")))?;
         let applied = match *told {
             Told::Opened(segment) => {
@@ -62,7 +62,7 @@ impl Shared {
 }
 
 impl Core {
-    fn check_told(&self, told: &Told, segment_bytes: u32) -> Checked {
+    fn check_event(&self, told: &Told, segment_bytes: u32) -> Checked {
         match *told {
             Told::Opened(segment) => self.check_log(segment, false),
             Told::Sealed(segment, length) => {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_writer_can_have_said_is_damage() {
+    fn an_impossible_event_is_corruption() {
         let (segment, unknown) = (SegmentId(1), SegmentId(9));
         for told in [
             Told::Opened(SegmentId(0)),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_writer_said_too_late_changes_nothing() {
+    fn an_operation_that_lost_a_race_is_a_no_op() {
         let lane = lane();
         let delete = Told::Control(Control::Delete { volume: 1 });
         // The volume has 256 blocks.
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_was_cut_after_a_later_one_is_what_that_is() {
+    fn an_out_of_order_snapshot_aliases_its_successor() {
         let lane = lane();
         let cut = |number| Told::Control(Control::Snapshot { number });
         for told in [data(1, 4, 1), cut(5), data(1, 9, 1), cut(4), cut(2), data(1, 4, 1), cut(7)] {
@@ -311,7 +311,7 @@ mod tests {
         }
     }
 
-    fn any_told() -> impl Strategy<Value = Told> {
+    fn any_event() -> impl Strategy<Value = Told> {
         let number = || prop_oneof![4 => 0u32..5, 1 => Just(u32::MAX)];
         let block = || prop_oneof![4 => 0u64..300, 1 => BLOCK_END_MAX - 9..BLOCK_END_MAX];
         prop_oneof![
@@ -336,7 +336,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_said_is_replayed_or_refused(all in proptest::collection::vec(any_told(), 0..40)) {
+        fn arbitrary_events_are_replayed_or_rejected(all in proptest::collection::vec(any_event(), 0..40)) {
             let lane = lane();
             for told in all {
                 let _ = lane.replay(&told, SEGMENT_BYTES);

@@ -158,8 +158,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let held = core.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
             let may_share = held || origin.is_some() || core.table.shared.len() > 0;
             let reserved_bytes = volume.thick.map_or(0, |thick| {
-                let alone = thick.alone.max(0) as u64 * GRANULE_BYTES as u64;
-                (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(alone)
+                let exclusive = thick.exclusive.max(0) as u64 * GRANULE_BYTES as u64;
+                (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(exclusive)
             });
             VolumeReport {
                 number,
@@ -190,7 +190,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
             reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
             copies: self.0.segments.stores().len() as u8,
-            promised_segments: self.0.promised.get(),
+            promised_segments: self.0.reserved_segments.get(),
             known_segments: core.table.all().count(),
             logged_bytes: self.0.shared.logged_bytes.get(),
             backlog: self.0.log().backlog(),
@@ -214,11 +214,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`LaneError::NoSnapshot`], or any error from reading the maps.
     pub async fn exclusive_bytes(&self, number: SnapshotNumber) -> Result<u64, LaneError> {
         let neighbours = self.0.core().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
-        let mut alone = Alone::default();
+        let mut exclusive = ExclusiveSpace::default();
         for (volume, this, next, floor) in neighbours {
-            self.0.walk(volume, &this, &next, floor, |met| alone.meet(met, floor, &self.0.core())).await?;
+            self.0
+                .walk(volume, &this, &next, floor, |met| exclusive.meet(met, floor, &self.0.core()))
+                .await?;
         }
-        Ok(alone.bytes(&self.0.core()))
+        Ok(exclusive.bytes(&self.0.core()))
     }
 
     /// Returns the bytes that deleting `volume` would free if its snapshots were retained. Needs no I/O if
@@ -228,13 +230,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::NoVolume`], or any error from reading the maps.
     pub async fn exclusive_bytes_of(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
-        self.0.alone_bytes(volume).await
+        self.0.volume_exclusive_bytes(volume).await
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however empty
-    /// they are, nor do slots that would only return to the lane's own reservation.
+    /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however
+    /// empty they are, nor do slots that would only return to the lane's own reservation.
     fn reclaimable_chunks(&self, chunks: u64) -> u64 {
         let segments: Vec<_> = self.core().table.all().map(|(id, _)| id).collect();
         let mut victims = Vec::new();
@@ -242,12 +244,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let live_bytes = victims.iter().map(|(worth, _)| -worth as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
         let released = ((victims.len() + self.core().dead.len()) as u64).saturating_sub(needed);
-        let reserved = u64::from(self.promised.get()) * self.segments.stores().len() as u64;
+        let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
         (released * self.log().shards().len() as u64).min(chunks.saturating_sub(reserved))
     }
 
     /// See [`Lane::exclusive_bytes_of`].
-    pub(super) async fn alone_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
+    pub(super) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {
             let core = self.core();
             let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
@@ -264,21 +266,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Some((floor, before)) => (found.tree.clone(), before, floor),
             }
         };
-        let mut alone = Alone::default();
-        self.walk(volume, &this, &before, floor, |met| alone.meet(met, floor, &self.core())).await?;
-        Ok(alone.bytes(&self.core()))
+        let mut exclusive = ExclusiveSpace::default();
+        self.walk(volume, &this, &before, floor, |met| exclusive.meet(met, floor, &self.core())).await?;
+        Ok(exclusive.bytes(&self.core()))
     }
 }
 
 /// Accumulates the space that one version owns exclusively.
 #[derive(Default)]
-struct Alone {
+struct ExclusiveSpace {
     granules: u64,
     /// For each reflinked block: the version's references to it, and its size in granules.
     shared: BTreeMap<Address, (i64, u64)>,
 }
 
-impl Alone {
+impl ExclusiveSpace {
     fn meet(&mut self, met: Met, floor: u32, core: &Core) {
         let Met::Block { this, .. } = met else { return };
         if this.is_empty() || this.birth() <= floor {

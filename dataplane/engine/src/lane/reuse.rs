@@ -8,52 +8,53 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-type Place<F> = Pin<Box<Option<F>>>;
+type FutureSlot<F> = Pin<Box<Option<F>>>;
 
 /// A pool of heap slots for the futures of one kind of operation. Some take 1 KiB, which would otherwise be
 /// embedded in every command of the caller, whatever kind of disk it addresses.
 #[derive(Default)]
-pub struct Rooms {
-    /// Each element is a `Place<F>` for the pool's one future type `F`. Any other type gets a new allocation.
+pub struct FuturePool {
+    /// Each element is a `FutureSlot<F>` for the pool's one future type `F`. Any other type gets a new
+    /// allocation.
     free: RefCell<Vec<Box<dyn Any>>>,
 }
 
-impl Rooms {
+impl FuturePool {
     /// Moves `future` into a pooled slot, which returns to the pool when the future completes or is dropped.
-    pub fn house<F: Future + 'static>(self: &Rc<Self>, future: F) -> Housed<F> {
+    pub fn store_future<F: Future + 'static>(self: &Rc<Self>, future: F) -> PooledFuture<F> {
         let free = self.free.borrow_mut().pop();
-        let mut place = match free.map(<Box<dyn Any>>::downcast::<Place<F>>) {
-            Some(Ok(place)) => place,
+        let mut slot = match free.map(<Box<dyn Any>>::downcast::<FutureSlot<F>>) {
+            Some(Ok(slot)) => slot,
             _ => Box::new(Box::pin(None)),
         };
-        (*place).as_mut().set(Some(future));
-        Housed { place: Some(place), rooms: Rc::clone(self) }
+        (*slot).as_mut().set(Some(future));
+        PooledFuture { slot: Some(slot), pool: Rc::clone(self) }
     }
 }
 
 /// A future in a pooled slot.
-pub struct Housed<F: Future + 'static> {
+pub struct PooledFuture<F: Future + 'static> {
     /// `None` once the future has completed.
-    place: Option<Box<Place<F>>>,
-    rooms: Rc<Rooms>,
+    slot: Option<Box<FutureSlot<F>>>,
+    pool: Rc<FuturePool>,
 }
 
-impl<F: Future> Housed<F> {
+impl<F: Future> PooledFuture<F> {
     fn leave(&mut self) {
-        if let Some(mut place) = self.place.take() {
+        if let Some(mut slot) = self.slot.take() {
             // Drop the future before borrowing the pool: its destructor may request a slot.
-            (*place).as_mut().set(None);
-            self.rooms.free.borrow_mut().push(place);
+            (*slot).as_mut().set(None);
+            self.pool.free.borrow_mut().push(slot);
         }
     }
 }
 
-impl<F: Future> Future for Housed<F> {
+impl<F: Future> Future for PooledFuture<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let place = self.place.as_mut().expect("a future is not polled after completion");
-        let future = (**place).as_mut().as_pin_mut().expect("the slot is filled until completion");
+        let slot = self.slot.as_mut().expect("a future is not polled after completion");
+        let future = (**slot).as_mut().as_pin_mut().expect("the slot is filled until completion");
         let output = future.poll(cx);
         if output.is_ready() {
             self.leave();
@@ -62,7 +63,7 @@ impl<F: Future> Future for Housed<F> {
     }
 }
 
-impl<F: Future> Drop for Housed<F> {
+impl<F: Future> Drop for PooledFuture<F> {
     fn drop(&mut self) {
         self.leave();
     }
@@ -74,7 +75,7 @@ pub enum Begun<F: Future + 'static> {
     /// Completed; `None` once the output has been taken.
     Done(Option<F::Output>),
     /// Still in flight.
-    Waits(Housed<F>),
+    Waits(PooledFuture<F>),
 }
 
 impl<F: Future> Unpin for Begun<F> {}
@@ -87,23 +88,23 @@ impl<F: Future> Future for Begun<F> {
             Self::Done(output) => {
                 Poll::Ready(output.take().expect("a future is not polled after completion"))
             }
-            Self::Waits(housed) => Pin::new(housed).poll(cx),
+            Self::Waits(pooled) => Pin::new(pooled).poll(cx),
         }
     }
 }
 
 /// A pool of vectors.
-pub struct Lists<T> {
+pub struct VecPool<T> {
     free: RefCell<Vec<Vec<T>>>,
 }
 
-impl<T> Default for Lists<T> {
+impl<T> Default for VecPool<T> {
     fn default() -> Self {
         Self { free: RefCell::default() }
     }
 }
 
-impl<T> Lists<T> {
+impl<T> VecPool<T> {
     /// Takes an empty vector from the pool.
     pub fn take(self: &Rc<Self>) -> List<T> {
         let items = self.free.borrow_mut().pop().unwrap_or_default();
@@ -114,7 +115,7 @@ impl<T> Lists<T> {
 /// A vector that returns its allocation to the pool on drop.
 pub struct List<T> {
     items: Vec<T>,
-    home: Rc<Lists<T>>,
+    home: Rc<VecPool<T>>,
 }
 
 impl<T> Deref for List<T> {
@@ -146,13 +147,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_room_is_used_again_when_its_future_has_ended_or_was_dropped() {
-        let rooms = Rc::new(Rooms::default());
+    fn a_slot_is_reused_after_its_future_completes_or_is_dropped() {
+        let pool = Rc::new(FuturePool::default());
         let mut cx = Context::from_waker(Waker::noop());
         let kept = Rc::new(());
         let run = |waits: bool| {
             let kept = Rc::clone(&kept);
-            rooms.house(async move {
+            pool.store_future(async move {
                 if waits {
                     std::future::pending::<()>().await;
                 }
@@ -161,19 +162,19 @@ mod tests {
         };
         let mut ended = run(false);
         assert_eq!(Pin::new(&mut ended).poll(&mut cx), Poll::Ready(2));
-        assert_eq!((rooms.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
         let mut dropped = run(true);
         assert!(Pin::new(&mut dropped).poll(&mut cx).is_pending());
-        assert_eq!((rooms.free.borrow().len(), Rc::strong_count(&kept)), (0, 2));
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (0, 2));
         drop(dropped);
-        assert_eq!((rooms.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
-        drop(rooms.house(async { 'o' }));
-        assert_eq!(rooms.free.borrow().len(), 1, "a slot of another type replaces it");
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
+        drop(pool.store_future(async { 'o' }));
+        assert_eq!(pool.free.borrow().len(), 1, "a slot of another type replaces it");
     }
 
     #[test]
-    fn a_list_is_used_again_and_comes_empty() {
-        let lists = Rc::new(Lists::default());
+    fn a_pooled_vector_is_reused_empty() {
+        let lists = Rc::new(VecPool::default());
         let mut list = lists.take();
         list.extend(0..100);
         let (address, capacity) = (list.as_ptr(), list.capacity());

@@ -6,7 +6,7 @@ use crate::ids::{BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
 use crate::map::Address;
 use crate::wire::{Reader, Writer};
 
-/// A relocated extent: `granules` granules from position `from` are now at position `to` of segment `host`.
+/// A relocated extent: `granules` granules from position `from` are now at position `to` of segment `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The position in the source segment, in granules.
@@ -14,7 +14,7 @@ pub struct Run {
     /// The length, in granules.
     pub granules: u32,
     /// The relocation target.
-    pub host: SegmentId,
+    pub target: SegmentId,
     /// The position in the target segment, in granules.
     pub to: u32,
 }
@@ -40,7 +40,7 @@ pub struct Runs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stretch {
     from: u32,
-    host: SegmentId,
+    target: SegmentId,
     to: u32,
     /// The index of the stretch's first step.
     steps: u32,
@@ -106,12 +106,12 @@ impl Runs {
         let nth = self.stretches.partition_point(|stretch| stretch.from <= from).checked_sub(1)?;
         let run = self.of_stretch(nth).find(|run| from < run.from + run.granules)?;
         let into = from.checked_sub(run.from)?;
-        Some(Address { segment: run.host, position: run.to + into })
+        Some(Address { segment: run.target, position: run.to + into })
     }
 
-    /// Returns the runs whose target is not `host`.
-    pub fn elsewhere(&self, host: SegmentId) -> impl Iterator<Item = Run> {
-        self.all().filter(move |run| run.host != host)
+    /// Returns the runs that were relocated to segments other than `target`.
+    pub fn elsewhere(&self, target: SegmentId) -> impl Iterator<Item = Run> {
+        self.all().filter(move |run| run.target != target)
     }
 
     /// Returns the relocation targets in ascending order, with the granules moved to each.
@@ -119,9 +119,9 @@ impl Runs {
     pub fn parts(&self) -> Parts {
         let mut parts = Parts::new();
         for run in self.all() {
-            match parts.iter_mut().find(|(host, _)| *host == run.host) {
+            match parts.iter_mut().find(|(target, _)| *target == run.target) {
                 Some((_, granules)) => *granules += run.granules,
-                None => parts.push((run.host, run.granules)),
+                None => parts.push((run.target, run.granules)),
             }
         }
         parts.sort_unstable();
@@ -137,12 +137,12 @@ impl Runs {
         out.bytes(&self.steps);
     }
 
-    /// Decodes runs that [`Self::put`] wrote, with `host` as their target. Returns `None` if they are
+    /// Decodes runs that [`Self::put`] wrote for segment `target`. Returns `None` if they are
     /// malformed.
-    pub fn read(fields: &mut Reader<'_>, host: SegmentId) -> Option<Self> {
+    pub fn read(fields: &mut Reader<'_>, target: SegmentId) -> Option<Self> {
         let (count, len) = (fields.count(12)?, fields.u32()? as usize);
         let mut stretch =
-            || Some(Stretch { from: fields.u32()?, host, to: fields.u32()?, steps: fields.u32()? });
+            || Some(Stretch { from: fields.u32()?, target, to: fields.u32()?, steps: fields.u32()? });
         let stretches: Vec<_> = (0..count).map(|_| stretch()).collect::<Option<_>>()?;
         let (steps, rest) = fields.0.split_at_checked(len)?;
         fields.0 = rest;
@@ -173,11 +173,11 @@ impl Runs {
 
     /// Returns the runs of the `nth` stretch.
     fn of_stretch(&self, nth: usize) -> impl Iterator<Item = Run> {
-        let Stretch { mut from, host, mut to, steps } = self.stretches[nth];
+        let Stretch { mut from, target, mut to, steps } = self.stretches[nth];
         let end = self.stretches.get(nth + 1).map_or(self.steps.len(), |next| next.steps as usize);
         self.steps[steps as usize..end].chunks(2).map(move |step| {
             let granules = granules_of(step[0]);
-            let run = Run { from, granules, host, to };
+            let run = Run { from, granules, target, to };
             from += granules + step.get(1).copied().map_or(0, granules_of);
             to += granules;
             run
@@ -206,7 +206,9 @@ impl Run {
 
     /// Returns true if `next` directly follows this run in both the source and the target.
     fn is_before(&self, next: &Self) -> bool {
-        self.host == next.host && self.from + self.granules == next.from && self.to + self.granules == next.to
+        self.target == next.target
+            && self.from + self.granules == next.from
+            && self.to + self.granules == next.to
     }
 }
 
@@ -227,7 +229,7 @@ impl Packed {
                 Some(gap) => self.put(gap),
                 None => {
                     let steps = self.steps.len() as u32;
-                    self.stretches.push(Stretch { from: run.from, host: run.host, to: run.to, steps });
+                    self.stretches.push(Stretch { from: run.from, target: run.target, to: run.to, steps });
                 }
             }
             self.put(granules);
@@ -245,7 +247,7 @@ impl Packed {
     fn gap_before(&self, run: &Run) -> Option<u32> {
         let last = self.stretches.last()?;
         let has_room = self.steps.len() - last.steps as usize + 6 <= STEPS_MAX;
-        let is_next = last.host == run.host && self.end.1 == run.to;
+        let is_next = last.target == run.target && self.end.1 == run.to;
         run.from.checked_sub(self.end.0).filter(|gap| *gap <= STEP_MAX && has_room && is_next)
     }
 
@@ -279,15 +281,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_moved_is_found(blocks in proptest::collection::vec((prop_oneof![1u32..300, (1u32..80).prop_map(|blocks| blocks * 64)], any::<bool>(), 0u32..50), 0..600)) {
-            let (mut from, mut to, mut host) = (3, 40, 1);
+        fn relocated_positions_are_translated(blocks in proptest::collection::vec((prop_oneof![1u32..300, (1u32..80).prop_map(|blocks| blocks * 64)], any::<bool>(), 0u32..50), 0..600)) {
+            let (mut from, mut to, mut target) = (3, 40, 1);
             let mut moves = Vec::new();
             let mut gaps = Vec::new();
             for (granules, live, apart) in blocks {
                 if live {
                     to += u32::from(apart == 0) * 8;
-                    host += u32::from(apart == 1);
-                    moves.push(Run { from, granules, host: SegmentId(host), to });
+                    target += u32::from(apart == 1);
+                    moves.push(Run { from, granules, target: SegmentId(target), to });
                     to += granules;
                 } else {
                     gaps.push(from);
@@ -297,8 +299,8 @@ mod tests {
             let runs = Runs::of(moves.iter().rev().copied().collect());
             for run in &moves {
                 let last = run.granules - 1;
-                prop_assert_eq!(runs.translate(run.from), Some(Address { segment: run.host, position: run.to }));
-                prop_assert_eq!(runs.translate(run.from + last), Some(Address { segment: run.host, position: run.to + last }));
+                prop_assert_eq!(runs.translate(run.from), Some(Address { segment: run.target, position: run.to }));
+                prop_assert_eq!(runs.translate(run.from + last), Some(Address { segment: run.target, position: run.to + last }));
             }
             for gap in gaps {
                 prop_assert_eq!(runs.translate(gap), None);
@@ -307,7 +309,7 @@ mod tests {
             let total: u32 = runs.parts().iter().map(|(_, granules)| granules).sum();
             prop_assert_eq!(total, moves.iter().map(|run| run.granules).sum::<u32>());
             let rest = Runs::of(runs.elsewhere(SegmentId(1)).collect());
-            prop_assert!(rest.parts().iter().all(|(host, _)| host.0 != 1));
+            prop_assert!(rest.parts().iter().all(|(target, _)| target.0 != 1));
         }
     }
 
@@ -317,9 +319,9 @@ mod tests {
         fn parts_are_joined_as_if_all_had_come_at_once(
             parts in proptest::collection::vec(proptest::collection::vec((0u32..40, 0u32..1000), 0..30), 1..5)
         ) {
-            let moves = |(host, part): (u32, &Vec<(u32, u32)>)| -> Vec<Run> {
-                let host = SegmentId(host);
-                part.iter().map(|(block, to)| Run { from: block * 64, granules: 64, host, to: to * 64 }).collect()
+            let moves = |(target, part): (u32, &Vec<(u32, u32)>)| -> Vec<Run> {
+                let target = SegmentId(target);
+                part.iter().map(|(block, to)| Run { from: block * 64, granules: 64, target, to: to * 64 }).collect()
             };
             let all: Vec<_> = (1..).zip(&parts).map(moves).collect();
             let joined = Runs::joined(all.iter().cloned().map(Runs::of).collect());
@@ -332,14 +334,14 @@ mod tests {
 
     #[test]
     fn neighbours_are_one_run() {
-        let run = |from, granules, to| Run { from, granules, host: SegmentId(7), to };
+        let run = |from, granules, to| Run { from, granules, target: SegmentId(7), to };
         let runs = Runs::of(vec![run(8, 64, 100), run(72, 64, 164), run(200, 1, 228)]);
         assert_eq!(runs.all().count(), 2);
         assert_eq!(runs.parts().as_slice(), [(SegmentId(7), 129)]);
     }
 
     #[test]
-    fn runs_that_overlap_are_not_read_nor_stretches_without_any() {
+    fn overlapping_runs_and_empty_stretches_are_rejected() {
         let read = |second: u32, step: u32| {
             let mut out = Writer::default();
             out.u32(2).u32(2).u32(0).u32(100).u32(0).u32(second).u32(300).u32(step).u8(64).u8(64);
@@ -351,7 +353,7 @@ mod tests {
 
     #[test]
     fn every_other_block_takes_little_memory() {
-        let run = |nth| Run { from: nth * 128, granules: 64, host: SegmentId(7), to: nth * 64 };
+        let run = |nth| Run { from: nth * 128, granules: 64, target: SegmentId(7), to: nth * 64 };
         let runs = Runs::of((0..8192_u32).map(run).collect());
         let bytes = size_of_val(&*runs.stretches) + runs.steps.len();
         assert!(bytes < 8192 * 3, "{bytes} bytes for 8192 runs");

@@ -27,7 +27,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let sealed = self.core().table.get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
-        if let Some(whole) = self.whole_of_any(segment).await {
+        if let Some(whole) = self.read_from_any_replica(segment).await {
             *bytes = whole;
             return Ok(());
         }
@@ -42,7 +42,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let piece = self.buffers.device.alloc(out.len()).await;
                 out.copy_from_slice(&self.segments.read(segment, start as u32, piece).await?);
             }
-            self.pace.within_step(end, len);
+            self.throttle.within_step(end, len);
             yield_now().await;
         }
         Ok(())

@@ -28,7 +28,7 @@ use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::segment::no_answer;
 
-use super::background::Want;
+use super::background::Request;
 use super::batch::{self, HEADER_BYTES};
 use super::core::VolumeNumber;
 use super::stream::Stream;
@@ -148,9 +148,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.scrub.borrow_mut().segment_done(bytes);
             yield_now().await;
         }
-        inner.leave_checkpoints();
+        inner.close_checkpoint_segment();
         // A failure means that the lane has failed or is out of space. The next pass retries.
-        let _ = inner.turn(Want::Checkpoint).await;
+        let _ = inner.request(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
         scrub.damages.retain(|(segment, ..), _| inner.core().table.is_here(*segment));
@@ -189,7 +189,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// writer is using right now, are left to the next pass.
     fn durable(&self) -> BTreeMap<SegmentId, u32> {
         let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
-        let streams = pages.iter().chain(moved.iter().flatten()).filter(|stream| stream.is_landed());
+        let streams = pages.iter().chain(moved.iter().flatten()).filter(|stream| stream.is_idle());
         let log = self.log().position();
         streams.map(Stream::durable).chain([(log.segment, log.offset)]).collect()
     }
@@ -252,7 +252,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             },
         };
         // Repair from other replicas immediately; repaired corruption is not reported.
-        let mended = !flaws.is_empty() && self.mend().await;
+        let mended = !flaws.is_empty() && self.repair_replica().await;
         let flaws = if mended { Vec::new() } else { flaws };
         let mut scrub = self.inner.scrub.borrow_mut();
         let replica = self.shard;
@@ -265,13 +265,13 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 
     /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
-    async fn mend(&self) -> bool {
+    async fn repair_replica(&self) -> bool {
         let inner = self.inner;
         let is_open = || inner.core().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
         if inner.segments.is_replicated() && is_open() && inner.roll().await.is_err() {
             return false;
         }
-        inner.mend(self.segment, self.shard).await
+        inner.repair_replica(self.segment, self.shard).await
     }
 
     fn align(&self) -> usize {

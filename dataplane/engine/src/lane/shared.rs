@@ -47,8 +47,8 @@ pub type Change = (i64, i64);
 impl Block {
     /// Returns whether the stored block is live at the barrier, and whether it is live now.
     fn live(&self) -> (bool, bool) {
-        let at_cut = self.original.at_cut() + self.copies.at_cut();
-        (at_cut > 0, self.original.now() + self.copies.now() > 0)
+        let at_barrier = self.original.at_barrier() + self.copies.at_barrier();
+        (at_barrier > 0, self.original.now() + self.copies.now() > 0)
     }
 
     fn change(&mut self, is_copy: bool, by: i64, within: bool) -> Change {
@@ -56,13 +56,13 @@ impl Block {
         let counter = if is_copy { &mut self.copies } else { &mut self.original };
         counter.add(by, within);
         let after = self.live();
-        let at_cut = i64::from(after.0) - i64::from(before.0);
-        (at_cut, i64::from(after.1) - i64::from(before.1) - at_cut)
+        let at_barrier = i64::from(after.0) - i64::from(before.0);
+        (at_barrier, i64::from(after.1) - i64::from(before.1) - at_barrier)
     }
 
     /// Returns true if the block has no reflinks, neither now nor at the running checkpoint's barrier.
     fn is_over(&self) -> bool {
-        self.copies.at_cut() == 0 && self.copies.now() == 0
+        self.copies.at_barrier() == 0 && self.copies.now() == 0
     }
 }
 
@@ -126,13 +126,13 @@ impl Shared {
     }
 
     /// Returns the reference counts at the barrier, for the running checkpoint to persist.
-    pub fn at_cut(&self) -> impl Iterator<Item = SharedState> {
-        let kept = self.0.iter().filter(|(_, block)| block.copies.at_cut() > 0);
+    pub fn at_barrier(&self) -> impl Iterator<Item = SharedState> {
+        let kept = self.0.iter().filter(|(_, block)| block.copies.at_barrier() > 0);
         kept.map(|(&address, block)| SharedState {
             address,
             granules: block.granules,
-            original: block.original.at_cut() > 0,
-            copies: block.copies.at_cut() as u32,
+            original: block.original.at_barrier() > 0,
+            copies: block.copies.at_barrier() as u32,
         })
     }
 
@@ -168,7 +168,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stored_block_is_live_while_anybody_holds_it(
+        fn a_stored_block_is_live_while_it_is_referenced(
             told in proptest::collection::vec(prop_oneof![
                 Just(Told::Copy), any::<bool>().prop_map(Told::ReleaseCopy), any::<bool>().prop_map(Told::ReleaseOriginal)
             ], 1..12),
@@ -180,9 +180,9 @@ mod tests {
             let mut live = (1, 0);
             let (mut original, mut copies) = (1, 0);
             let mut later = Vec::new();
-            let mut held_at_cut = None;
+            let mut held_at_barrier = None;
             for (at, told) in told.into_iter().enumerate() {
-                if at == cut { held_at_cut = Some((original, copies)); }
+                if at == cut { held_at_barrier = Some((original, copies)); }
                 let within = at < cut;
                 let mut note = |change: Change| { live.0 += change.0; live.1 += change.1; };
                 let (released, held_back) = match told {
@@ -206,11 +206,11 @@ mod tests {
                 live.0 += change.0;
                 live.1 += change.1;
             }
-            let at_cut = held_at_cut.unwrap_or((original, copies));
-            prop_assert_eq!(live.0, i64::from(at_cut.0 + at_cut.1 > 0));
+            let at_barrier = held_at_barrier.unwrap_or((original, copies));
+            prop_assert_eq!(live.0, i64::from(at_barrier.0 + at_barrier.1 > 0));
             prop_assert_eq!(live.0 + live.1, i64::from(original + copies > 0));
-            let kept: Vec<_> = shared.at_cut().map(|kept| (i64::from(kept.original), i64::from(kept.copies))).collect();
-            prop_assert_eq!(kept, if at_cut.1 > 0 { vec![at_cut] } else { vec![] });
+            let kept: Vec<_> = shared.at_barrier().map(|kept| (i64::from(kept.original), i64::from(kept.copies))).collect();
+            prop_assert_eq!(kept, if at_barrier.1 > 0 { vec![at_barrier] } else { vec![] });
             shared.settle();
             prop_assert_eq!(shared.len(), usize::from(copies > 0));
             prop_assert!(shared.all().all(|found| found == (entry().address(), original, copies)));

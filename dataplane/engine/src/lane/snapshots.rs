@@ -7,11 +7,11 @@ use crate::chunks::Chunks;
 use crate::ids::BLOCK_SHIFT;
 use crate::map::Tree;
 
-use super::background::Want;
+use super::background::Request;
 use super::control::Control;
 use super::core::{SnapshotNumber, VolumeNumber, blocks_of};
 use super::pack::Compression;
-use super::place::Place;
+use super::range_guard::RangeGuard;
 use super::write::Clear;
 use super::{Lane, LaneError};
 
@@ -43,11 +43,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = &*self.0;
         let volume = self.fresh_number(id)?;
         let what = "the volume could be written in full";
-        let held = inner.hold_bytes(size_bytes).await;
+        let held = inner.reserve_bytes(size_bytes).await;
         let held = held.map_err(|error| error.unreserved(what, size_bytes))?;
         let made = inner.log_control(Control::Create { volume, id, size_bytes, thick: true }).await;
         drop(held);
-        inner.adjust_promise(false).await;
+        inner.adjust_reservation(false).await;
         made.and_then(|()| self.made(volume))
     }
 
@@ -56,7 +56,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// Any error from a checkpoint.
     pub async fn make_space(&self) -> Result<(), LaneError> {
-        self.0.turn(Want::Space).await
+        self.0.request(Request::Space).await
     }
 
     /// Allocates a volume number for `id`.
@@ -76,14 +76,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
         // Lock the tail exclusively: earlier operations complete first, and later ones see the new size.
         let from = size_bytes >> BLOCK_SHIFT;
-        let place = Place::of(&self.0, volume, (from, u64::MAX), true).await;
+        let guard = RangeGuard::of(&self.0, volume, (from, u64::MAX), true).await;
         let resized = self.resize_inside(volume, size_bytes).await;
-        place.end(resized)
+        guard.end(resized)
     }
 
     async fn resize_inside(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
         let inner = &*self.0;
-        let _inside = inner.admitted().await?;
+        let _admitted = inner.admitted().await?;
         let (before, is_thick) = {
             let core = inner.core();
             let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
@@ -93,7 +93,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let what = "the volume could be written in full";
         let _held = match more {
             0 => None,
-            _ => Some(inner.hold_bytes(more).await.map_err(|error| error.unreserved(what, more))?),
+            _ => Some(inner.reserve_bytes(more).await.map_err(|error| error.unreserved(what, more))?),
         };
         if size_bytes < before {
             // The range must read as zeros if the volume grows again.
@@ -108,9 +108,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`LaneError::NoVolume`], or any error from the log.
     pub async fn delete_volume(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         // Wait for reflinks in flight from this volume to take their references.
-        let place = Place::of(&self.0, volume, (0, u64::MAX), true).await;
+        let guard = RangeGuard::of(&self.0, volume, (0, u64::MAX), true).await;
         let deleted = self.delete_inside(volume).await;
-        place.end(deleted)
+        guard.end(deleted)
     }
 
     async fn delete_inside(&self, volume: VolumeNumber) -> Result<(), LaneError> {
@@ -132,8 +132,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// error from the log.
     pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
         let inner = &*self.0;
-        if inner.promised.get() == 0 {
-            let _inside = inner.admitted().await?;
+        if inner.reserved_segments.get() == 0 {
+            let _admitted = inner.admitted().await?;
             // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
             // log.
             let number = self.next_snapshot();
@@ -141,18 +141,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.log_control_inside(Control::Snapshot { number }).await?;
             return Ok(number);
         }
-        match self.snapshot_alone().await {
+        match self.snapshot_exclusive().await {
             Err(LaneError::Unreserved { .. }) => {
-                self.make_space_for_cut().await?;
-                self.snapshot_alone().await
+                self.make_space_for_snapshot().await?;
+                self.snapshot_exclusive().await
             }
             made => made,
         }
     }
 
-    async fn snapshot_alone(&self) -> Result<SnapshotNumber, LaneError> {
+    async fn snapshot_exclusive(&self) -> Result<SnapshotNumber, LaneError> {
         // Exclude writers between the space reservation and the snapshot record.
-        let _alone = self.0.gate.close().await;
+        let _exclusive = self.0.gate.close().await;
         let number = self.next_snapshot();
         self.cut(number).await?;
         Ok(number)
@@ -160,9 +160,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Reclaims space for a snapshot that was refused. Hosts keep writing, because reclamation can take
     /// minutes.
-    pub(super) async fn make_space_for_cut(&self) -> Result<(), LaneError> {
+    pub(super) async fn make_space_for_snapshot(&self) -> Result<(), LaneError> {
         // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
-        self.0.ask(Want::Checkpoint);
+        self.0.submit_request(Request::Checkpoint);
         self.make_space().await
     }
 
@@ -176,9 +176,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub(super) async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.core().next_snapshot = number + 1;
-        let _held = match inner.promised.get() {
+        let _held = match inner.reserved_segments.get() {
             0 => None,
-            _ => Some(inner.hold_for_cut().await?),
+            _ => Some(inner.reserve_for_snapshot().await?),
         };
         inner.log_control_inside(Control::Snapshot { number }).await
     }
@@ -219,7 +219,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number)?;
         let is_behind = || inner.core().snapshots.get(&number).is_some_and(|snapshot| !snapshot.settled);
         while is_behind() {
-            inner.turn(Want::Checkpoint).await?;
+            inner.request(Request::Checkpoint).await?;
             let is_full = is_behind() && inner.background.get().is_full;
             if is_full && !inner.segments.store(0).ask_others(inner.id).await {
                 return Err(LaneError::Full);
@@ -257,7 +257,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.prepare_restore(number).await?;
         // Closing the gate also excludes new snapshots.
-        let _alone = self.0.gate.close().await;
+        let _exclusive = self.0.gate.close().await;
         self.may_restore(number)?;
         self.restore_inside(number).await
     }
@@ -270,7 +270,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.settle(number).await?;
         while self.deletion_in_progress_after(number).is_some() {
-            self.0.turn(Want::Checkpoint).await?;
+            self.0.request(Request::Checkpoint).await?;
             // If the round had enough space, only a refused commit or a new deletion can still block the
             // restore. `may_restore` reports those.
             if !self.0.background.get().is_full {

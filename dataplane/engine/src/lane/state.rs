@@ -268,7 +268,7 @@ impl State {
         for segment in &self.segments {
             out.u32(segment.id.0).u8(segment.kind as u8).u8(u8::from(segment.hosts.is_some()));
             if let Some(hosts) = &segment.hosts {
-                hosts.iter().fold(out.u32(hosts.len() as u32), |out, host| out.u32(host.0));
+                hosts.iter().fold(out.u32(hosts.len() as u32), |out, target| out.u32(target.0));
             }
             out.u32(segment.sealed.unwrap_or(OPEN));
             out.u32(segment.birth).u64(segment.live as u64);
@@ -458,13 +458,13 @@ fn leaving(fields: &mut Reader<'_>) -> Option<LeavingState> {
 fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentState> {
     let id = SegmentId(fields.u32()?);
     let kind = SegmentKind::of(fields.u8()?)?;
-    let host = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
+    let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
     let hosts = match fields.u8()? {
         0 => None,
         count if version <= VERSION_BEFORE_PARTS => {
-            Some((1..count).map(|_| host(fields)).collect::<Option<_>>()?)
+            Some((1..count).map(|_| target(fields)).collect::<Option<_>>()?)
         }
-        _ => Some(list(fields, 4, host)?),
+        _ => Some(list(fields, 4, target)?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
     Some(SegmentState { id, kind, hosts, sealed, birth: fields.u32()?, live: fields.u64()? as i64 })
@@ -566,7 +566,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_decoded_and_every_changed_byte_is_noticed() {
+    fn encoding_round_trips_and_detects_every_changed_byte() {
         let apart = State { lists_apart: true, ..sample() };
         assert_eq!(State::decode(&apart.encode()), Some(apart));
         let state = sample();
@@ -591,7 +591,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn volumes_snapshots_and_segments_take_as_much_as_they_say() {
+    fn reported_sizes_match_the_encoding() {
         let (state, mut less) = (sample(), sample());
         (less.volumes, less.snapshots, less.segments) = (Vec::new(), Vec::new(), Vec::new());
         let snapshots: usize = state.snapshots.iter().map(SnapshotState::bytes).sum();

@@ -31,7 +31,7 @@ pub struct Stream<C: Chunks> {
     lead: usize,
     /// The relocation index to write at the end of the segment, and the bytes reserved for it there.
     arrivals: Arrivals,
-    arrivals_max: usize,
+    index_reserve_bytes: usize,
     /// The append of the previous batch.
     in_flight: Option<Append>,
 }
@@ -57,8 +57,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             SegmentKind::Moved => self.segments.align_bytes() as usize,
             _ => batch::HEADER_BYTES,
         };
-        let arrivals_max = match kind {
-            SegmentKind::Moved => self.arrivals_bytes_max(),
+        let index_reserve_bytes = match kind {
+            SegmentKind::Moved => self.index_bytes_max(),
             _ => 0,
         };
         Ok(Stream {
@@ -69,7 +69,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             payload_bytes: 0,
             lead,
             arrivals: Arrivals::default(),
-            arrivals_max,
+            index_reserve_bytes,
             in_flight: None,
         })
     }
@@ -94,7 +94,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if with > self.config.batch_bytes || stream.items.len() >= ITEMS_MAX {
             self.close_batch(stream).await?;
         }
-        if stream.bytes_with(bytes.len(), self.align_bytes) + stream.arrivals_max
+        if stream.bytes_with(bytes.len(), self.align_bytes) + stream.index_reserve_bytes
             > stream.writer.room() as usize
         {
             self.roll_stream(stream).await?;
@@ -134,8 +134,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let len = header.bytes().next_multiple_of(self.align_bytes);
         batch[header.bytes()..len].fill(0);
         batch.truncate(len);
-        self.note_gain(-(len as i64));
-        stream.land().await?;
+        self.note_reclaimed(-(len as i64));
+        stream.wait_in_flight().await?;
         stream.items.clear();
         stream.payload_bytes = 0;
         // Poll once to start the append; its completion is awaited later.
@@ -152,20 +152,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await?;
         let next = self.stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
-        self.note_gain(-i64::from(full.writer.room()));
+        self.note_reclaimed(-i64::from(full.writer.room()));
         self.seal_stream(full).await
     }
 
     /// Flushes the stream: waits until all pushed items are durable.
     pub(super) async fn finish_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         self.close_batch(stream).await?;
-        stream.land().await
+        stream.wait_in_flight().await
     }
 
     /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
     pub(super) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
         let arrivals = std::mem::take(&mut stream.arrivals);
-        if let Some(said) = arrivals.encode(self.id, stream.segment(), stream.arrivals_max, self.align_bytes)
+        if let Some(said) =
+            arrivals.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
         {
             let mut batch = self.batch_memory().await;
             batch[..said.len()].copy_from_slice(&said);
@@ -203,11 +204,11 @@ impl<C: Chunks> Stream<C> {
     }
 
     /// Returns true if no append is in flight.
-    pub fn is_landed(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.in_flight.is_none()
     }
 
-    async fn land(&mut self) -> Result<(), LaneError> {
+    async fn wait_in_flight(&mut self) -> Result<(), LaneError> {
         if let Some(append) = self.in_flight.take() {
             append.await?;
         }

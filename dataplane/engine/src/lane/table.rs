@@ -19,11 +19,11 @@ use super::shared::{Change, Shared};
 
 /// The physical location of a segment's data.
 #[derive(Clone, Debug)]
-pub enum Place {
+pub enum Location {
     /// In the segment's own chunks.
     Here,
     /// Relocated to other segments.
-    Hosted {
+    Relocated {
         /// The relocation targets and the granules moved to each; empty if no data was live.
         parts: Parts,
         /// The mapping from positions in this segment to addresses in the targets.
@@ -45,7 +45,7 @@ pub struct Segment {
     /// Live granules at the barrier of the last full checkpoint.
     pub saved: i64,
     /// The physical location of the data.
-    pub place: Place,
+    pub place: Location,
 }
 
 /// All segments of a lane.
@@ -53,7 +53,7 @@ pub struct Segment {
 pub struct Table {
     segments: FxHashMap<SegmentId, Segment>,
     /// For each relocation target, the source segments whose data it stores.
-    guests: BTreeMap<SegmentId, Vec<SegmentId>>,
+    sources: BTreeMap<SegmentId, Vec<SegmentId>>,
     /// Reference counts of reflinked blocks.
     pub shared: Shared,
     /// Live granules in all segments.
@@ -92,16 +92,16 @@ impl Released {
 impl Table {
     /// Adds an empty, unsealed segment.
     pub fn add(&mut self, id: SegmentId, kind: SegmentKind, birth: u32) {
-        let (live, place) = (Counter::default(), Place::Here);
+        let (live, place) = (Counter::default(), Location::Here);
         self.segments.insert(id, Segment { kind, sealed: None, birth, live, saved: 0, place });
         self.changed.insert(id);
     }
 
     /// Adds a segment loaded from a checkpoint.
     pub fn restore(&mut self, id: SegmentId, segment: Segment) {
-        if let Place::Hosted { parts, .. } = &segment.place {
-            for (host, _) in parts {
-                self.guests.entry(*host).or_default().push(id);
+        if let Location::Relocated { parts, .. } = &segment.place {
+            for (target, _) in parts {
+                self.sources.entry(*target).or_default().push(id);
             }
         }
         self.live += segment.live.now();
@@ -129,13 +129,13 @@ impl Table {
     /// Returns true if the segment's data is in its own chunks.
     #[must_use]
     pub fn is_here(&self, id: SegmentId) -> bool {
-        self.segments.get(&id).is_some_and(|segment| matches!(segment.place, Place::Here))
+        self.segments.get(&id).is_some_and(|segment| matches!(segment.place, Location::Here))
     }
 
     /// Returns true if there are more than `hosted_part` relocated segments per segment with chunks.
     #[must_use]
     pub fn is_long(&self, hosted_part: usize) -> bool {
-        let here = self.segments.values().filter(|segment| matches!(segment.place, Place::Here)).count();
+        let here = self.segments.values().filter(|segment| matches!(segment.place, Location::Here)).count();
         self.segments.len() - here > here * hosted_part
     }
 
@@ -143,7 +143,7 @@ impl Table {
     pub fn save(&mut self) {
         self.changed.clear();
         for segment in self.segments.values_mut() {
-            segment.saved = segment.live.at_cut();
+            segment.saved = segment.live.at_barrier();
         }
     }
 
@@ -169,8 +169,8 @@ impl Table {
     #[must_use]
     pub fn resolve(&self, address: Address) -> Option<Address> {
         match &self.segments.get(&address.segment)?.place {
-            Place::Here => Some(address),
-            Place::Hosted { runs, .. } => runs.translate(address.position),
+            Location::Here => Some(address),
+            Location::Relocated { runs, .. } => runs.translate(address.position),
         }
     }
 
@@ -196,8 +196,8 @@ impl Table {
         }
     }
 
-    fn change_shared(&mut self, entry: Entry, (at_cut, after): Change) {
-        self.change(entry, at_cut * i64::from(entry.granules()), true);
+    fn change_shared(&mut self, entry: Entry, (at_barrier, after): Change) {
+        self.change(entry, at_barrier * i64::from(entry.granules()), true);
         self.change(entry, after * i64::from(entry.granules()), false);
     }
 
@@ -256,10 +256,10 @@ impl Table {
         self.shared.settle();
     }
 
-    /// Returns the source segments whose data has been relocated to `host`.
+    /// Returns the source segments whose data has been relocated to `target`.
     #[must_use]
-    pub fn guests(&self, host: SegmentId) -> &[SegmentId] {
-        self.guests.get(&host).map_or(&[], Vec::as_slice)
+    pub fn sources(&self, target: SegmentId) -> &[SegmentId] {
+        self.sources.get(&target).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the live granules stored in the chunks of `id`. This is an estimate if a source has several
@@ -273,62 +273,62 @@ impl Table {
     #[must_use]
     pub fn is_empty(&self, id: SegmentId) -> bool {
         let is_live = |segment: &Segment| segment.live.now() > 0;
-        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Place::Here));
-        let mut guests = self.guests(id).iter().filter_map(|guest| self.segments.get(guest));
-        !own.is_some_and(is_live) && !guests.any(is_live)
+        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Location::Here));
+        let mut sources = self.sources(id).iter().filter_map(|source| self.segments.get(source));
+        !own.is_some_and(is_live) && !sources.any(is_live)
     }
 
     /// Returns the live granules stored in the chunks of `id` as of the running checkpoint's barrier.
     #[must_use]
-    pub fn live_at_cut(&self, id: SegmentId) -> i64 {
-        self.sum(id, |segment| segment.live.at_cut())
+    pub fn live_at_barrier(&self, id: SegmentId) -> i64 {
+        self.sum(id, |segment| segment.live.at_barrier())
     }
 
     fn sum(&self, id: SegmentId, live: impl Fn(&Segment) -> i64) -> i64 {
-        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Place::Here));
-        let guests = self.guests(id).iter().filter_map(|guest| self.segments.get(guest));
-        own.map_or(0, &live) + guests.map(|guest| share(guest, id, live(guest))).sum::<i64>()
+        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Location::Here));
+        let sources = self.sources(id).iter().filter_map(|source| self.segments.get(source));
+        own.map_or(0, &live) + sources.map(|source| share(source, id, live(source))).sum::<i64>()
     }
 
-    /// Records that the data of segment `guest` is now at the locations in `runs`.
-    pub fn move_to(&mut self, guest: SegmentId, runs: Runs) {
-        let segment = self.get_mut(guest).expect("a relocation source is in the table");
+    /// Records that the data of segment `source` is now at the locations in `runs`.
+    pub fn move_to(&mut self, source: SegmentId, runs: Runs) {
+        let segment = self.get_mut(source).expect("a relocation source is in the table");
         let parts = runs.parts();
-        let place = Place::Hosted { parts: parts.clone(), runs: Rc::new(runs) };
+        let place = Location::Relocated { parts: parts.clone(), runs: Rc::new(runs) };
         let before = std::mem::replace(&mut segment.place, place);
-        self.leave_hosts(guest, &before);
-        for (host, _) in parts {
-            let guests = self.guests.entry(host).or_default();
-            guests.push(guest);
-            guests.sort_unstable();
+        self.unlink_targets(source, &before);
+        for (target, _) in parts {
+            let sources = self.sources.entry(target).or_default();
+            sources.push(source);
+            sources.sort_unstable();
         }
     }
 
-    fn leave_hosts(&mut self, guest: SegmentId, place: &Place) {
-        let Place::Hosted { parts, .. } = place else { return };
-        for (host, _) in parts {
-            if let Some(guests) = self.guests.get_mut(host) {
-                guests.retain(|other| *other != guest);
+    fn unlink_targets(&mut self, source: SegmentId, place: &Location) {
+        let Location::Relocated { parts, .. } = place else { return };
+        for (target, _) in parts {
+            if let Some(sources) = self.sources.get_mut(target) {
+                sources.retain(|other| *other != source);
             }
         }
     }
 
     /// Removes a segment that has no live data and no chunks left.
     pub fn remove(&mut self, id: SegmentId) {
-        self.guests.remove(&id);
+        self.sources.remove(&id);
         self.changed.insert(id);
         if let Some(segment) = self.segments.remove(&id) {
             self.live -= segment.live.now();
-            self.leave_hosts(id, &segment.place);
+            self.unlink_targets(id, &segment.place);
         }
     }
 }
 
-/// Estimates how many of the `live` granules of `guest` are in `host`: at least 1 while any is live.
-fn share(guest: &Segment, host: SegmentId, live: i64) -> i64 {
-    let Place::Hosted { parts, .. } = &guest.place else { return live };
+/// Estimates how many of the `live` granules of `source` are in `target`: at least 1 while any is live.
+fn share(source: &Segment, target: SegmentId, live: i64) -> i64 {
+    let Location::Relocated { parts, .. } = &source.place else { return live };
     let total: i64 = parts.iter().map(|(_, granules)| i64::from(*granules)).sum();
     let here: i64 =
-        parts.iter().filter(|(other, _)| *other == host).map(|(_, granules)| i64::from(*granules)).sum();
+        parts.iter().filter(|(other, _)| *other == target).map(|(_, granules)| i64::from(*granules)).sum();
     if parts.len() == 1 || total == 0 || live <= 0 { live } else { (live * here / total).max(1) }
 }

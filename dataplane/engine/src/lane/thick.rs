@@ -24,7 +24,7 @@ use crate::chunks::{Chunks, Promise};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
 use crate::map::Entry;
 
-use super::background::Want;
+use super::background::Request;
 use super::core::{Core, SnapshotNumber, VolumeNumber, blocks_of};
 use super::{Inner, LaneError};
 use crate::signal::Signal;
@@ -34,13 +34,13 @@ const FILLED: (u64, u64) = (4, 5);
 
 /// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
 /// about to be deleted.
-const SEGMENTS_BESIDE: u32 = 8;
+const OVERHEAD_SEGMENTS: u32 = 8;
 
 /// The space reservation state of a thick volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Thick {
     /// A lower bound on the granules that the volume owns exclusively.
-    pub alone: i64,
+    pub exclusive: i64,
     /// True if that number must be recounted.
     pub recount: bool,
     /// The first generation whose changes are added on top of the last count.
@@ -49,9 +49,9 @@ pub struct Thick {
 
 impl Thick {
     /// The state of a volume whose exclusive space has not been counted.
-    pub const UNKNOWN: Self = Self { alone: 0, recount: true, since: 0 };
+    pub const UNKNOWN: Self = Self { exclusive: 0, recount: true, since: 0 };
     /// The state of a volume that owns nothing exclusively.
-    pub const NOTHING: Self = Self { alone: 0, recount: false, since: 0 };
+    pub const NOTHING: Self = Self { exclusive: 0, recount: false, since: 0 };
 
     /// Returns the state of a volume that owns nothing exclusively, ignoring changes up to `generation`.
     pub const fn nothing_after(generation: u64) -> Self {
@@ -64,36 +64,36 @@ impl Thick {
         if generation < self.since {
             return;
         }
-        let alone = |entry: Entry| {
+        let exclusive = |entry: Entry| {
             let is_own = !entry.is_empty() && !entry.is_copy() && entry.birth() > floor;
             if is_own { i64::from(entry.granules()) } else { 0 }
         };
-        self.alone += alone(new) - alone(old);
+        self.exclusive += exclusive(new) - exclusive(old);
     }
 }
 
 /// A guard for bytes reserved in addition to the lane's worst-case usage.
 #[must_use = "the reservation is released when this is dropped"]
-pub(super) struct HeldBytes<'a>(&'a Cell<u64>, u64);
+pub(super) struct ReservedBytes<'a>(&'a Cell<u64>, u64);
 
 /// Why a reservation failed.
-pub(super) enum Unheld {
+pub(super) enum ReserveError {
     /// Not enough space; the value is the number of bytes that could be reserved.
     Full(u64),
     /// Space reclamation failed.
     Failed(LaneError),
 }
 
-impl From<Unheld> for LaneError {
-    fn from(why: Unheld) -> Self {
+impl From<ReserveError> for LaneError {
+    fn from(why: ReserveError) -> Self {
         match why {
-            Unheld::Full(_) => Self::Full,
-            Unheld::Failed(error) => error,
+            ReserveError::Full(_) => Self::Full,
+            ReserveError::Failed(error) => error,
         }
     }
 }
 
-impl Unheld {
+impl ReserveError {
     /// Converts to a lane error that names the purpose `what` and the size `bytes` of the reservation.
     pub(super) fn unreserved(self, what: &'static str, bytes: u64) -> LaneError {
         match self {
@@ -103,23 +103,23 @@ impl Unheld {
     }
 }
 
-impl<'a> HeldBytes<'a> {
+impl<'a> ReservedBytes<'a> {
     fn new(all: &'a Cell<u64>, bytes: u64) -> Self {
         all.set(all.get() + bytes);
         Self(all, bytes)
     }
 }
 
-impl Drop for HeldBytes<'_> {
+impl Drop for ReservedBytes<'_> {
     fn drop(&mut self) {
         self.0.set(self.0.get() - self.1);
     }
 }
 
 /// The lock guard that serialises reservation requests to the stores.
-struct Asking<'a>(&'a Cell<bool>, &'a Signal);
+struct ReservationLock<'a>(&'a Cell<bool>, &'a Signal);
 
-impl Drop for Asking<'_> {
+impl Drop for ReservationLock<'_> {
     fn drop(&mut self) {
         self.0.set(false);
         self.1.notify();
@@ -128,16 +128,16 @@ impl Drop for Asking<'_> {
 
 /// A guard held while a snapshot is taken, during which the exclusive data of thick volumes counts as shared.
 #[must_use = "the data counts as exclusive again when this is dropped"]
-pub(super) struct Cutting<'a>(&'a Cell<bool>);
+pub(super) struct SnapshotReservation<'a>(&'a Cell<bool>);
 
-impl<'a> Cutting<'a> {
-    fn new(is_cutting: &'a Cell<bool>) -> Self {
-        is_cutting.set(true);
-        Self(is_cutting)
+impl<'a> SnapshotReservation<'a> {
+    fn new(is_snapshotting: &'a Cell<bool>) -> Self {
+        is_snapshotting.set(true);
+        Self(is_snapshotting)
     }
 }
 
-impl Drop for Cutting<'_> {
+impl Drop for SnapshotReservation<'_> {
     fn drop(&mut self) {
         self.0.set(false);
     }
@@ -150,9 +150,9 @@ impl Core {
     }
 
     /// Returns the granules that thick volumes own exclusively.
-    pub fn thick_alone(&self) -> u64 {
+    pub fn thick_exclusive(&self) -> u64 {
         let thick = self.volumes.values().filter_map(|volume| volume.thick);
-        thick.map(|thick| thick.alone.max(0) as u64).sum()
+        thick.map(|thick| thick.exclusive.max(0) as u64).sum()
     }
 
     /// Returns the lane's live data, in bytes.
@@ -160,15 +160,15 @@ impl Core {
         self.table.live().max(0) as u64 * GRANULE_BYTES as u64
     }
 
-    /// Returns the lane's worst-case usage in bytes, given that thick volumes own `alone` granules
+    /// Returns the lane's worst-case usage in bytes, given that thick volumes own `exclusive` granules
     /// exclusively. Returns `None` if there are no thick volumes.
-    fn comes_to_bytes(&self, alone: u64) -> Option<u64> {
+    fn worst_case_bytes(&self, exclusive: u64) -> Option<u64> {
         let thick = || self.volumes.values().filter(|volume| volume.thick.is_some());
         thick().next()?;
         let granules = |size_bytes: u64| blocks_of(size_bytes) * u64::from(BLOCK_GRANULES);
         let sizes = thick().map(|volume| granules(volume.size_bytes)).fold(0, u64::saturating_add);
         let live = self.table.live().max(0) as u64;
-        let all = live.saturating_sub(alone).saturating_add(sizes);
+        let all = live.saturating_sub(exclusive).saturating_add(sizes);
         Some(all.saturating_mul(GRANULE_BYTES as u64))
     }
 
@@ -186,13 +186,13 @@ impl Core {
 
     /// Completes the recount of thick volumes that cannot share any block: all of their stored data is
     /// exclusive. The others stay marked for a recount.
-    pub fn find_alone(&mut self) {
+    pub fn count_unshared(&mut self) {
         let Self { volumes, snapshots, table, .. } = self;
         for (number, volume) in volumes.iter_mut() {
             let Some(thick) = volume.thick.as_mut().filter(|thick| thick.recount) else { continue };
             let held = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(number));
             if !held && volume.origin.is_none() && table.shared.len() == 0 {
-                *thick = Thick { alone: volume.space.stored.now(), ..Thick::NOTHING };
+                *thick = Thick { exclusive: volume.space.stored.now(), ..Thick::NOTHING };
             }
         }
     }
@@ -201,7 +201,7 @@ impl Core {
     /// writes are added on top of the count. The counted version is retained until a checkpoint has merged
     /// it, so that changes before and after this point are never merged with each other.
     fn begin_recount(&mut self) -> Option<(VolumeNumber, u64)> {
-        self.find_alone();
+        self.count_unshared();
         let since = self.generation + 1;
         let (number, tree) = self.volumes.iter_mut().find_map(|(number, volume)| {
             let thick = volume.thick.as_mut().filter(|thick| thick.recount)?;
@@ -218,34 +218,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the number of segments to reserve for `bytes` of data.
     fn segments_for(&self, bytes: u64) -> u32 {
         let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
-        u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(SEGMENTS_BESIDE)
+        u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(OVERHEAD_SEGMENTS)
     }
 
     /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
     /// only while no request is in flight.
-    async fn asking(&self) -> Asking<'_> {
-        self.asked.wait_until(|| !self.asking.replace(true)).await;
-        Asking(&self.asking, &self.asked)
+    async fn reserving(&self) -> ReservationLock<'_> {
+        self.reservation_unlocked.wait_until(|| !self.reserving.replace(true)).await;
+        ReservationLock(&self.reserving, &self.reservation_unlocked)
     }
 
-    async fn promise(&self, segments: u32, force: bool, _turn: &Asking<'_>) -> Result<(), u32> {
+    async fn promise(&self, segments: u32, force: bool, _lock: &ReservationLock<'_>) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
-        self.promised.set(segments.min(self.promised.get()));
+        self.reserved_segments.set(segments.min(self.reserved_segments.get()));
         let copies = self.segments.stores().len() as u8;
-        let promised = self.segments.store(0).promise(self.id, Promise { segments, copies }, force).await;
-        if promised.is_ok() {
-            self.promised.set(segments);
+        let granted = self.segments.store(0).promise(self.id, Promise { segments, copies }, force).await;
+        if granted.is_ok() {
+            self.reserved_segments.set(segments);
         }
-        promised
+        granted
     }
 
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the
     /// bytes held by operations in flight.
-    fn room_in(&self, segments: u32) -> u64 {
+    fn available_in(&self, segments: u32) -> u64 {
         let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
-        let all = u64::from(segments.saturating_sub(SEGMENTS_BESIDE)) * each;
+        let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
         let core = self.core();
-        let taken = core.comes_to_bytes(core.thick_alone()).unwrap_or_else(|| core.live_bytes());
+        let taken = core.worst_case_bytes(core.thick_exclusive()).unwrap_or_else(|| core.live_bytes());
         let room = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
         room - room % BLOCK_BYTES as u64
     }
@@ -256,19 +256,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let more = self.held_bytes.get();
         let core = self.core();
         // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
-        let alone = if self.is_cutting.get() { 0 } else { core.thick_alone() };
-        let bytes = core.comes_to_bytes(alone).or_else(|| (more > 0).then(|| core.live_bytes()));
+        let exclusive = if self.is_snapshotting.get() { 0 } else { core.thick_exclusive() };
+        let bytes = core.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| core.live_bytes()));
         bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
     }
 
     /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
     /// with `force`.
-    pub(super) async fn adjust_promise(&self, force: bool) {
-        let turn = self.asking().await;
+    pub(super) async fn adjust_reservation(&self, force: bool) {
+        let lock = self.reserving().await;
         let wanted = self.wanted();
-        if wanted != self.promised.get() {
+        if wanted != self.reserved_segments.get() {
             // A refused increase is requested again at the next change.
-            let _ = self.promise(wanted, force, &turn).await;
+            let _ = self.promise(wanted, force, &lock).await;
         }
     }
 
@@ -276,9 +276,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ///
     /// # Errors
     /// The number of segments that the stores could reserve.
-    async fn promise_wanted(&self, turn: &Asking<'_>) -> Result<(), u32> {
+    async fn reserve_needed(&self, lock: &ReservationLock<'_>) -> Result<(), u32> {
         let wanted = self.wanted();
-        if wanted <= self.promised.get() { Ok(()) } else { self.promise(wanted, false, turn).await }
+        if wanted <= self.reserved_segments.get() { Ok(()) } else { self.promise(wanted, false, lock).await }
     }
 
     /// Reserves the space needed once a snapshot shares the exclusive data of thick volumes, until the guard
@@ -286,40 +286,40 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ///
     /// # Errors
     /// [`LaneError::Unreserved`] if the stores lack the space.
-    pub(super) async fn hold_for_cut(&self) -> Result<Cutting<'_>, LaneError> {
-        let turn = self.asking().await;
-        let cutting = Cutting::new(&self.is_cutting);
-        let Err(segments) = self.promise_wanted(&turn).await else { return Ok(cutting) };
+    pub(super) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
+        let lock = self.reserving().await;
+        let cutting = SnapshotReservation::new(&self.is_snapshotting);
+        let Err(segments) = self.reserve_needed(&lock).await else { return Ok(cutting) };
         drop(cutting);
-        let bytes = self.core().thick_alone() * GRANULE_BYTES as u64;
+        let bytes = self.core().thick_exclusive() * GRANULE_BYTES as u64;
         let what = "thick volumes could be overwritten while the snapshot keeps what they hold";
-        Err(Unheld::Full(self.room_in(segments)).unreserved(what, bytes))
+        Err(ReserveError::Full(self.available_in(segments)).unreserved(what, bytes))
     }
 
     /// Reserves `bytes` in addition to the worst-case usage, until the guard is dropped. Reclaims space and
     /// retries once if the stores refuse.
     ///
     /// # Errors
-    /// [`Unheld`] if the space is still unavailable or reclamation fails.
-    pub(super) async fn hold_bytes(&self, bytes: u64) -> Result<HeldBytes<'_>, Unheld> {
+    /// [`ReserveError`] if the space is still unavailable or reclamation fails.
+    pub(super) async fn reserve_bytes(&self, bytes: u64) -> Result<ReservedBytes<'_>, ReserveError> {
         let mut bytes_max = 0;
         for again in [false, true] {
             if again {
-                self.turn(Want::Space).await.map_err(Unheld::Failed)?;
+                self.request(Request::Space).await.map_err(ReserveError::Failed)?;
             }
-            let turn = self.asking().await;
+            let lock = self.reserving().await;
             // Add the bytes only under the lock: earlier requests would otherwise include them and might be
             // refused.
-            let held = HeldBytes::new(&self.held_bytes, bytes);
-            match self.promise_wanted(&turn).await {
+            let held = ReservedBytes::new(&self.held_bytes, bytes);
+            match self.reserve_needed(&lock).await {
                 Ok(()) => return Ok(held),
                 Err(segments) => {
                     drop(held);
-                    bytes_max = self.room_in(segments);
+                    bytes_max = self.available_in(segments);
                 }
             }
         }
-        Err(Unheld::Full(bytes_max))
+        Err(ReserveError::Full(bytes_max))
     }
 
     /// Ensures that writing `bytes` to `volume` does not consume space reserved for thick volumes.
@@ -330,11 +330,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         &self,
         volume: VolumeNumber,
         bytes: u64,
-    ) -> Result<Option<HeldBytes<'_>>, LaneError> {
-        if self.promised.get() == 0 || self.core().is_thick(volume) {
+    ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
+        if self.reserved_segments.get() == 0 || self.core().is_thick(volume) {
             return Ok(None);
         }
-        Ok(Some(self.hold_bytes(bytes).await?))
+        Ok(Some(self.reserve_bytes(bytes).await?))
     }
 
     /// Recounts the exclusive space of the thick volumes for which it may have grown.
@@ -345,7 +345,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             counted |= self.core().wants_recount();
             let Some((number, generation)) = self.core().begin_recount() else { break };
             // If the map is unreadable, only data written from now on counts as exclusive.
-            let alone = self.alone_bytes(number).await.unwrap_or(0);
+            let exclusive = self.volume_exclusive_bytes(number).await.unwrap_or(0);
             let mut core = self.core();
             let same = core.generation == generation;
             if let Some(thick) = core.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
@@ -354,11 +354,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     thick.recount = true;
                     break;
                 }
-                thick.alone += (alone / GRANULE_BYTES as u64) as i64;
+                thick.exclusive += (exclusive / GRANULE_BYTES as u64) as i64;
             }
         }
         if counted {
-            self.adjust_promise(false).await;
+            self.adjust_reservation(false).await;
         }
     }
 }

@@ -179,7 +179,7 @@ impl<E: Env, C: Chunks> Member for Lane<E, C> {
     }
 
     async fn make_space(&self) -> Result<(), LaneError> {
-        self.make_space_for_cut().await
+        self.make_space_for_snapshot().await
     }
 
     async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {

@@ -10,7 +10,7 @@ use crate::log::{LogError, Op};
 
 use super::control::Control;
 use super::core::VolumeNumber;
-use super::gate::Inside;
+use super::gate::SharedGuard;
 use super::pack::{Compression, Packing, sums_of, zeros_in};
 use super::{Inner, LaneError, OPERATION_BYTES};
 
@@ -19,10 +19,10 @@ const CLEAR_BLOCKS_MAX: u64 = 1 << 16;
 
 /// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
 /// they reclaim none either.
-const FRUITLESS_MAX: u32 = 2;
+const STALLED_ROUNDS_MAX: u32 = 2;
 
 /// The limit on GC rounds without progress for a lane that has a space reservation.
-const FRUITLESS_MAX_RESERVED: u32 = 16;
+const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
 
 /// Bytes compressed between yields.
 const PACKED_TOGETHER: usize = 64 << 10;
@@ -58,7 +58,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let compression = self.core().compression;
         let is_packed = compression != Compression::None || in_a_row >= HOLE_BLOCKS_MIN;
         let data_bytes = if is_packed { (count - zeros) * BLOCK_BYTES } else { data.len() };
-        self.pace.keep(data_bytes as u64 + OPERATION_BYTES).await;
+        self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
         let _thin = self.admit_bytes(volume, data_bytes as u64).await?;
         let packed = if !is_packed {
             None
@@ -118,12 +118,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn append(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let _inside = self.admitted().await?;
+        let _admitted = self.admitted().await?;
         self.append_inside(op).await
     }
 
     /// Waits until a write is admitted. No restore can run while the returned guard is held.
-    pub(super) async fn admitted(&self) -> Result<Inside<'_>, LaneError> {
+    pub(super) async fn admitted(&self) -> Result<SharedGuard<'_>, LaneError> {
         self.admit().await?;
         let inside = self.gate.enter().await;
         // The lane may have been closed during the wait at the gate.
@@ -133,23 +133,25 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     async fn append_inside(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let mut fruitless = 0;
+        let mut stalled_rounds = 0;
         loop {
             match self.log().append(op()).await {
                 Ok(()) => {
-                    if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes || self.may_need_room()
+                    if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
+                        || self.may_need_headroom()
                     {
                         self.shared.work.notify();
                     }
                     return self.check();
                 }
-                Err(LogError::Full) if fruitless < self.fruitless_max() => {
+                Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
                     // While GC makes progress, delay the write instead of failing it.
-                    fruitless = if Box::pin(self.gains_space()).await { 0 } else { fruitless + 1 };
+                    stalled_rounds =
+                        if Box::pin(self.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
                     self.check()?;
                 }
                 Err(LogError::Full) if Box::pin(self.segments.store(0).ask_others(self.id)).await => {
-                    fruitless = 0
+                    stalled_rounds = 0
                 }
                 Err(LogError::Full) => return Err(LaneError::Full),
                 Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Refused(_))) => {
@@ -162,8 +164,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
     /// more rounds to reclaim.
-    fn fruitless_max(&self) -> u32 {
-        if self.promised.get() > 0 { FRUITLESS_MAX_RESERVED } else { FRUITLESS_MAX }
+    fn stalled_rounds_max(&self) -> u32 {
+        if self.reserved_segments.get() > 0 { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
     }
 
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
@@ -172,9 +174,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
         if !may() {
             self.shared.work.notify();
-            self.worked.wait_until(may).await;
+            self.progressed.wait_until(may).await;
         }
-        self.find_room().await;
+        self.wait_for_headroom().await;
         self.check()
     }
 }

@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
-use crate::lane::background::Want;
+use crate::lane::background::Request;
 use crate::lane::core::{Core, SnapshotNumber, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
@@ -49,7 +49,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
         };
         // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
-        self.turn(Want::Checkpoint).await?;
+        self.request(Request::Checkpoint).await?;
         let core = self.core();
         let live = |id: SegmentId| Some((id, core.table.get(id)?.live.now()));
         let before = core
@@ -65,7 +65,7 @@ impl Counted {
         // A reflink created and released during the pass leaves the count unchanged, but its block is found
         // twice.
         if held.iter().any(|held| held.entry.is_copy()) {
-            self.give_up();
+            self.abort();
         }
         if self.before.is_some() {
             for held in held.iter().filter(|held| held.saved) {
@@ -82,7 +82,7 @@ impl Counted {
     }
 
     /// Abandons the count check, because the traversal will not find every reference exactly once.
-    pub fn give_up(&mut self) {
+    pub fn abort(&mut self) {
         self.before = None;
     }
 }

@@ -27,7 +27,7 @@ use crate::ids::SegmentId;
 use crate::map::{Entry, Tree};
 
 use self::counts::Counted;
-use super::background::Want;
+use super::background::Request;
 use super::core::{Core, SnapshotNumber, VolumeNumber};
 use super::walk::Seen;
 use super::{Inner, Lane, LaneError};
@@ -140,7 +140,7 @@ struct Pass<'a, E: Env, C: Chunks> {
     /// The locations of the corruption found: (segment, replica, byte offset).
     places: BTreeSet<(SegmentId, u8, u32)>,
     /// Replicas whose repair failed, so that it is not retried for each of their blocks.
-    unmendable: BTreeSet<(SegmentId, u8)>,
+    unrepairable: BTreeSet<(SegmentId, u8)>,
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             done: BTreeSet::new(),
             counted,
             places: BTreeSet::new(),
-            unmendable: BTreeSet::new(),
+            unrepairable: BTreeSet::new(),
         };
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {
@@ -266,18 +266,22 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                         // The corruption may be in the predecessor, and already reported. Walk without it,
                         // which visits the shared blocks again.
                         alone = true;
-                        self.counted.give_up();
+                        self.counted.abort();
                     }
-                    self.let_change().await?;
+                    self.wait_before_retry().await?;
                     continue;
                 }
                 Err(broken) => {
-                    self.counted.give_up();
+                    self.counted.abort();
                     let told = self.places.len();
                     self.verify_held(version, &held).await?;
                     held.clear();
                     if self.places.len() == told {
-                        self.tell_unreadable(version, broken.first.max(from)..=broken.end - 1, &broken.error);
+                        self.report_unreadable(
+                            version,
+                            broken.first.max(from)..=broken.end - 1,
+                            &broken.error,
+                        );
                     }
                     Some(broken.end)
                 }
@@ -294,10 +298,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Waits before a retry, to let an unreadable item be relocated or become readable.
-    async fn let_change(&self) -> Result<(), LaneError> {
+    async fn wait_before_retry(&self) -> Result<(), LaneError> {
         if self.inner.core().volatile_from.is_some() {
             // A checkpoint is writing pages, which are not readable until it completes.
-            return self.inner.turn(Want::Checkpoint).await;
+            return self.inner.request(Request::Checkpoint).await;
         }
         self.inner.env.sleep_until(self.inner.env.now().plus(PAUSE)).await;
         Ok(())

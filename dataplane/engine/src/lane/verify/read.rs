@@ -31,7 +31,7 @@ const REST: u32 = 3;
 const REST_MIN: Duration = Duration::from_micros(200);
 
 /// Failed reads at an unchanged location that confirm corruption.
-const SURE: usize = 2;
+const CONFIRMATIONS: usize = 2;
 
 /// Items that are contiguous in a segment.
 struct Piece {
@@ -44,7 +44,7 @@ struct Piece {
 }
 
 /// The result of reading an item from one replica.
-enum Looked {
+enum ReadOutcome {
     Sound,
     Wrong,
     Unreadable(StoreError),
@@ -78,7 +78,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             self.inner.check()?;
         }
         for (at, shard) in suspects {
-            self.look_again(version, held[at], shard).await?;
+            self.recheck(version, held[at], shard).await?;
         }
         let mut report = self.report.borrow_mut();
         let pages = held.iter().filter(|held| held.level.is_some()).count() as u64;
@@ -139,40 +139,40 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Rechecks an item that failed verification on one replica. It may have been released or relocated
     /// since.
-    async fn look_again(&mut self, version: Version, held: Held, shard: u8) -> Result<(), LaneError> {
+    async fn recheck(&mut self, version: Version, held: Held, shard: u8) -> Result<(), LaneError> {
         let mut sure = 0;
-        let mut last = (None, Looked::Wrong);
+        let mut last = (None, ReadOutcome::Wrong);
         for _ in 0..TRIES {
             self.inner.check()?;
             let place = self.inner.core().table.resolve(held.entry.address());
-            let looked = match place {
+            let outcome = match place {
                 Some(place) => self.inner.look(held.entry, place, shard).await,
-                None => Looked::Unreadable(StoreError::NotFound),
+                None => ReadOutcome::Unreadable(StoreError::NotFound),
             };
-            if matches!(looked, Looked::Sound) || !self.inner.still_holds(version, held).await? {
+            if matches!(outcome, ReadOutcome::Sound) || !self.inner.still_holds(version, held).await? {
                 return Ok(());
             }
             let stayed = place.is_some() && self.inner.core().table.resolve(held.entry.address()) == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
-            let is_there = !matches!(looked, Looked::Unreadable(StoreError::NotFound));
-            last = (place, looked);
+            let is_there = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
+            last = (place, outcome);
             if stayed && is_there {
                 sure += 1;
-                if sure == SURE {
+                if sure == CONFIRMATIONS {
                     break;
                 }
             } else {
-                self.let_change().await?;
+                self.wait_before_retry().await?;
             }
         }
-        let (place, looked) = last;
+        let (place, outcome) = last;
         if let Some(place) = place
             && !self.inner.segments.shards(place.segment).contains(shard)
             && !self.inner.segments.shards(place.segment).is_empty()
         {
             return Ok(());
         }
-        self.found(version, held, shard, place, &looked).await;
+        self.found(version, held, shard, place, &outcome).await;
         Ok(())
     }
 
@@ -183,11 +183,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         held: Held,
         shard: u8,
         place: Option<Address>,
-        looked: &Looked,
+        outcome: &ReadOutcome,
     ) {
         let inner = self.inner;
         let replica = place.map(|place| (place.segment, shard));
-        let was_tried = replica.is_some_and(|replica| self.unmendable.contains(&replica));
+        let was_tried = replica.is_some_and(|replica| self.unrepairable.contains(&replica));
         let place = match place {
             Some(place) => {
                 let replicas = inner.segments.replicas(place.segment);
@@ -209,24 +209,24 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             return;
         }
         let mended = match replica {
-            Some((segment, shard)) if !was_tried => inner.mend(segment, shard).await,
+            Some((segment, shard)) if !was_tried => inner.repair_replica(segment, shard).await,
             _ => false,
         };
         if !mended {
-            self.unmendable.extend(replica);
+            self.unrepairable.extend(replica);
         }
         let others = inner.segments.all().without(ShardSet::of(shard));
         let mut elsewhere = false;
         if let Some(place) = place.filter(|_| !mended) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
             for other in others.iter() {
-                elsewhere |= matches!(inner.look(held.entry, at, other).await, Looked::Sound);
+                elsewhere |= matches!(inner.look(held.entry, at, other).await, ReadOutcome::Sound);
             }
         }
-        let mut what = match looked {
-            Looked::Unreadable(StoreError::NotFound) => "it is on no device".to_owned(),
-            Looked::Unreadable(error) => format!("it cannot be read: {error}"),
-            Looked::Wrong | Looked::Sound => "it has a wrong checksum".to_owned(),
+        let mut what = match outcome {
+            ReadOutcome::Unreadable(StoreError::NotFound) => "it is on no device".to_owned(),
+            ReadOutcome::Unreadable(error) => format!("it cannot be read: {error}"),
+            ReadOutcome::Wrong | ReadOutcome::Sound => "it has a wrong checksum".to_owned(),
         };
         if elsewhere {
             what += ", and another copy serves it,";
@@ -240,7 +240,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 
     /// Reports `blocks` as unreachable because a map page above them is unreadable.
-    pub(super) fn tell_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
+    pub(super) fn report_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
         let is_told = self.report.borrow().damages.iter().any(|damage| {
             damage.is_page
                 && damage.number == version.volume
@@ -290,14 +290,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Reads and verifies `entry` at `place` on one replica.
-    async fn look(&self, entry: Entry, place: Address, shard: u8) -> Looked {
+    async fn look(&self, entry: Entry, place: Address, shard: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.cover(start, start + bytes_of(entry));
         let buf = self.buffers.device.alloc(to - from).await;
         match self.segments.read_shard(place.segment, shard, from as u32, buf).await {
-            Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => Looked::Sound,
-            Ok(_) => Looked::Wrong,
-            Err(error) => Looked::Unreadable(error),
+            Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
+                ReadOutcome::Sound
+            }
+            Ok(_) => ReadOutcome::Wrong,
+            Err(error) => ReadOutcome::Unreadable(error),
         }
     }
 

@@ -17,14 +17,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut silent = Vec::new();
         while self.unless_ended(async { silent = self.segments.silent().await }).await {
             for chunk in silent.drain(..) {
-                self.env.spawn(Rc::clone(&self).ask_again(chunk));
+                self.env.spawn(Rc::clone(&self).probe_device(chunk));
             }
         }
     }
 
     /// Probes an unresponsive device with a small read. Once that completes, the device is used for reads
     /// again.
-    async fn ask_again(self: Rc<Self>, chunk: C::Chunk) {
+    async fn probe_device(self: Rc<Self>, chunk: C::Chunk) {
         let buf = own_memory(self.align_bytes).await;
         let _ = chunk.read(0, buf).await;
         self.segments.has_answered(&chunk);

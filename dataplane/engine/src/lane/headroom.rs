@@ -16,7 +16,7 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 
 use super::Inner;
-use super::background::Want;
+use super::background::Request;
 
 /// Dirty map bytes may reach the lane's live bytes divided by this value.
 const LIVE_PART: u64 = 200;
@@ -30,30 +30,34 @@ const UNSAVED_BYTES_MIN: u64 = 64 << 10;
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
     /// should be written while it still fits.
-    pub(super) fn needs_room(&self) -> bool {
+    pub(super) fn needs_headroom(&self) -> bool {
         let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
         let room_bytes = (self.core().live_bytes() / LIVE_PART).max(free_bytes / FREE_PART);
         self.unsaved_bytes_max.set(room_bytes.max(UNSAVED_BYTES_MIN));
-        self.may_need_room()
+        self.may_need_headroom()
     }
 
     /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
-    pub(super) fn may_need_room(&self) -> bool {
+    pub(super) fn may_need_headroom(&self) -> bool {
         self.core().unsaved_bytes > self.unsaved_bytes_max.get()
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
-    pub(super) async fn find_room(&self) {
-        while self.lacks_room() {
-            let turn = self.ask(Want::Log);
-            let is_over = || self.background.get().ended >= turn || self.check().is_err();
-            self.worked.wait_until(|| !self.lacks_room() || is_over()).await;
+    pub(super) async fn wait_for_headroom(&self) {
+        while self.lacks_headroom() {
+            let request = self.submit_request(Request::Log);
+            let is_over = || self.background.get().ended >= request || self.check().is_err();
+            self.progressed.wait_until(|| !self.lacks_headroom() || is_over()).await;
         }
     }
 
-    fn lacks_room(&self) -> bool {
+    fn lacks_headroom(&self) -> bool {
         let lacks = || self.core().unsaved_bytes > self.unsaved_bytes_max.get() / 4 * 5;
         // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
-        lacks() && self.needs_room() && lacks() && !self.has_no_room.get() && self.check().is_ok()
+        lacks()
+            && self.needs_headroom()
+            && lacks()
+            && !self.is_checkpoint_out_of_space.get()
+            && self.check().is_ok()
     }
 }

@@ -26,7 +26,7 @@ use crate::log::Position;
 use crate::map::{Changes, Entry};
 use crate::segment::ShardSet;
 
-use super::checkpoint::{Place, segment_state};
+use super::checkpoint::{CheckpointSegments, segment_state};
 use super::core::Core;
 use super::state::{Spot, State};
 use super::{Inner, LaneError};
@@ -40,7 +40,7 @@ const SLOTS_PER_KEPT: u32 = 256;
 const CHANGED_LEAF_BYTES: usize = 320;
 
 /// Size of a single-block write in a metadata delta, in bytes.
-pub(super) const DIGEST_BYTES: usize = 28;
+pub(super) const DELTA_BYTES_PER_WRITE: usize = 28;
 
 /// Metadata deltas may grow to the size of the maps divided by this value.
 const MAP_PART: usize = 32;
@@ -48,16 +48,16 @@ const MAP_PART: usize = 32;
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
     /// their limits, and nothing else requires a full checkpoint.
-    pub(super) fn may_amend(&self) -> bool {
+    pub(super) fn may_be_incremental(&self) -> bool {
         let pending = self.shared.digest.borrow().len();
-        self.digested_bytes.get() + pending <= self.digest_bytes_max()
-            && self.amendments_left(pending) > 0
+        self.delta_bytes.get() + pending <= self.digest_bytes_max()
+            && self.incrementals_left(pending) > 0
             && !self.renew.get()
             && !self.is_readdressing.get()
-            && !self.has_leaves_to_spare()
+            && !self.is_leaf_cache_overfull()
             && !self.snapshots_hold_maps()
-            && !self.needs_room()
-            && !self.is_amending_narrow()
+            && !self.needs_headroom()
+            && !self.is_base_under_replicated()
     }
 
     /// Returns true if snapshots may pin more map memory than the leaf cache budget. A snapshot pins the old
@@ -72,7 +72,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
     /// each has a delta of `digest_bytes` bytes.
-    pub(super) fn amendments_left(&self, digest_bytes: usize) -> usize {
+    pub(super) fn incrementals_left(&self, digest_bytes: usize) -> usize {
         if self.base.borrow().is_none() || self.core().has_pending_deletions() {
             return 0;
         }
@@ -98,19 +98,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
         let apart = memory / (CHANGED_LEAF_BYTES + Changes::EACH_BYTES);
         let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::EACH_BYTES;
-        let held = apart.max(together) * DIGEST_BYTES;
+        let held = apart.max(together) * DELTA_BYTES_PER_WRITE;
         self.config.digest_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
     }
 
     /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
     /// could be placed now, for example because a device was briefly slow.
-    fn is_amending_narrow(&self) -> bool {
+    fn is_base_under_replicated(&self) -> bool {
         if !self.segments.is_replicated() {
             return false;
         }
         let could = self.segments.placeable(ShardSet::EMPTY).len();
         let place = self.checkpoints.borrow();
-        let mut needed = place.iter().flat_map(Place::needed);
+        let mut needed = place.iter().flat_map(CheckpointSegments::needed);
         needed.any(|segment| self.segments.shards(segment).len() < could)
     }
 
@@ -122,26 +122,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
     /// are no longer needed. Returns once the checkpoint is durable.
-    pub(super) async fn save_log(&self) -> Result<(), LaneError> {
+    pub(super) async fn checkpoint_log(&self) -> Result<(), LaneError> {
         let position = self.log().settled().await?;
         // The state read below matches `position` until the next await.
-        if !self.may_amend() {
+        if !self.may_be_incremental() {
             return self.checkpoint().await;
         }
         let logged_bytes = self.shared.logged_bytes.get();
-        self.core().empty_out(position.segment);
+        self.core().free_empty_chunks(position.segment);
         let digest = self.shared.digest.borrow_mut().take();
-        self.amend_by(position, digest, None).await?;
+        self.write_incremental(position, digest, None).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged_bytes);
         self.activity.note(|activity| activity.amended += 1);
-        self.adjust_promise(false).await;
+        self.adjust_reservation(false).await;
         self.settle_space(position.segment).await
     }
 
     /// Durably writes an incremental checkpoint whose delta `digest` leads to log position `position`, and
     /// returns its address. `pages` is the map segment that a concurrent full checkpoint is writing, with its
     /// durable length in bytes.
-    pub(super) async fn amend_by(
+    pub(super) async fn write_incremental(
         &self,
         position: Position,
         digest: Vec<u8>,
@@ -163,11 +163,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 .borrow_mut()
                 .as_mut()
                 .expect("no checkpoint write is in flight")
-                .amending
+                .incrementals
                 .push(spot);
         }
         self.base_bytes.set(bytes - digest_bytes);
-        self.digested_bytes.set(self.digested_bytes.get() + digest_bytes);
+        self.delta_bytes.set(self.delta_bytes.get() + digest_bytes);
         Ok(spot)
     }
 
@@ -193,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             segments,
             gone,
             open: self.open_streams(),
-            earlier: place.as_ref().expect("no checkpoint write is in flight").amending.clone(),
+            earlier: place.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
             digest,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()
         }
@@ -203,7 +203,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 impl Core {
     /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
     /// table. Log segments from `position` on, where replay starts, are retained.
-    fn empty_out(&mut self, position: SegmentId) {
+    fn free_empty_chunks(&mut self, position: SegmentId) {
         let is_empty = |id: SegmentId, segment: &super::table::Segment| {
             let replayed = segment.kind == SegmentKind::Log && id >= position;
             segment.sealed.is_some() && !replayed && self.table.is_here(id) && self.table.is_empty(id)
@@ -211,7 +211,7 @@ impl Core {
         let empty = self.table.all().filter(|(id, segment)| is_empty(*id, segment));
         let empty: BTreeSet<_> = empty.map(|(id, _)| id).collect();
         for id in empty {
-            self.moved_out(id, BTreeMap::new());
+            self.record_relocation(id, BTreeMap::new());
         }
     }
 }

@@ -21,21 +21,21 @@ pub(super) type Orphans = Vec<(Ticket, Append)>;
 
 /// A range lock guard. An operation that runs to completion must call [`Self::end`].
 #[must_use = "the range lock is released when this is dropped"]
-pub(super) struct Place<E: Env, C: Chunks> {
+pub(super) struct RangeGuard<E: Env, C: Chunks> {
     inner: Rc<Inner<E, C>>,
     ticket: Ticket,
     ended: bool,
 }
 
-impl<E: Env, C: Chunks> Place<E, C> {
-    /// Locks the blocks `first..end` of `volume`; see [`Range::alone`].
+impl<E: Env, C: Chunks> RangeGuard<E, C> {
+    /// Locks the blocks `first..end` of `volume`; see [`Range::exclusive`].
     pub async fn of(
         inner: &Rc<Inner<E, C>>,
         volume: VolumeNumber,
         (first, end): (u64, u64),
-        alone: bool,
+        exclusive: bool,
     ) -> Self {
-        Self::of_all(inner, smallvec![Range { volume, first, end, alone }]).await
+        Self::of_all(inner, smallvec![Range { volume, first, end, exclusive }]).await
     }
 
     /// Locks several ranges at once.
@@ -51,7 +51,7 @@ impl<E: Env, C: Chunks> Place<E, C> {
     }
 }
 
-impl<E: Env, C: Chunks> Drop for Place<E, C> {
+impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
     fn drop(&mut self) {
         let inner = &self.inner;
         if self.ended || inner.check().is_err() || inner.config.planted.leave_early {
@@ -66,7 +66,7 @@ impl<E: Env, C: Chunks> Drop for Place<E, C> {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Releases the range locks of dropped operations, until the lane is closed or has failed.
-    pub(super) async fn tend_orphans(self: Rc<Self>) {
+    pub(super) async fn release_orphaned_locks(self: Rc<Self>) {
         loop {
             let is_one = || !self.orphans.borrow().is_empty() || self.check().is_err();
             self.orphaned.wait_until(is_one).await;

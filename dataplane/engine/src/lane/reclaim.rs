@@ -28,7 +28,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let versions = self.core().leaving.iter().take_while(|version| version.saved).count();
         let mut any = versions > 0;
         loop {
-            let next = self.core().next_departure();
+            let next = self.core().next_to_reclaim();
             let Some(number) = next else { break };
             self.reclaim_snapshot(number).await?;
             any = true;
@@ -49,15 +49,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.forget_base();
         let mut core = self.core();
         let phase = core.snapshots.remove(&number).map(|snapshot| snapshot.phase);
-        let Some(SnapshotPhase::Reclaiming(departure)) = phase else {
+        let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
             panic!("snapshot {number} left its reclamation batch");
         };
-        let under_writes = !departure.released.is_empty();
+        let under_writes = !reclamation.released.is_empty();
         self.activity.note(|activity| {
             activity.departed += 1;
             activity.departed_under_writes += u64::from(under_writes);
         });
-        released.join(departure.released);
+        released.join(reclamation.released);
         core.release_all(&released);
         core.reclaimed_uncommitted = core.reclaimed_uncommitted.max(Some(number));
         core.want_recount();
@@ -135,15 +135,15 @@ impl Core {
         number: SnapshotNumber,
     ) -> Option<Vec<(VolumeNumber, Tree, Tree, u32)>> {
         let snapshot = self.snapshots.get(&number)?;
-        let until = snapshot.departure().map_or(u32::MAX, |departure| departure.birth);
+        let until = snapshot.reclamation().map_or(u32::MAX, |reclamation| reclamation.birth);
         let mut all = Vec::new();
         for (volume, held) in &snapshot.volumes {
             let with = |range| {
                 let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
                 others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
             };
-            let head = match snapshot.departure() {
-                Some(departure) => departure.heads.get(volume).cloned(),
+            let head = match snapshot.reclamation() {
+                Some(reclamation) => reclamation.heads.get(volume).cloned(),
                 None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
             };
             let next = with(number + 1..until).next().map(|(_, next)| next.tree.clone()).or(head);

@@ -18,7 +18,7 @@ const BURST_BYTES: u64 = 256 << 10;
 
 /// The write throttle of a lane.
 #[derive(Default)]
-pub struct Pace {
+pub struct WriteThrottle {
     /// Total bytes that writers have logged or have asked to log.
     logged: Cell<u64>,
     /// The value of `logged` up to which writers may proceed; `None` outside a round.
@@ -31,9 +31,9 @@ pub struct Pace {
     waiting: RefCell<BTreeMap<u64, Waker>>,
 }
 
-impl Pace {
+impl WriteThrottle {
     /// Waits until `bytes` more may be logged. Writers are admitted in FIFO order.
-    pub async fn keep(&self, bytes: u64) {
+    pub async fn acquire(&self, bytes: u64) {
         let at = self.logged.get();
         self.logged.set(at + bytes);
         poll_fn(|cx| {
@@ -58,11 +58,11 @@ impl Pace {
     /// Limits writers to `bytes` during a checkpoint of `steps` steps, capped by the remaining budget of the
     /// enclosing compaction round. Returns true if no round was active.
     pub fn begin_checkpoint(&self, bytes: u64, steps: usize) -> bool {
-        let is_alone = self.bound.get().is_none();
+        let is_standalone = self.bound.get().is_none();
         let (from, free) = self.begun.get();
         let left = from.saturating_add(free).saturating_sub(self.logged.get());
-        self.begin(if is_alone { bytes } else { bytes.min(left) }, steps);
-        is_alone
+        self.begin(if is_standalone { bytes } else { bytes.min(left) }, steps);
+        is_standalone
     }
 
     /// Sets the number of completed steps to `done`.
@@ -116,61 +116,64 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writers_go_as_far_as_the_round_is_done() {
-        let pace = Pace::default();
+    fn the_budget_follows_the_progress_of_the_round() {
+        let throttle = WriteThrottle::default();
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pin!(pace.keep(1 << 40)).as_mut().poll(&mut cx).is_ready(), "no throttling outside a round");
-        pace.begin(1 << 20, 4);
-        assert!(pin!(pace.keep(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
-        let mut first = pin!(pace.keep(256 << 10));
-        let mut second = pin!(pace.keep(1));
+        assert!(
+            pin!(throttle.acquire(1 << 40)).as_mut().poll(&mut cx).is_ready(),
+            "no throttling outside a round"
+        );
+        throttle.begin(1 << 20, 4);
+        assert!(pin!(throttle.acquire(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
+        let mut first = pin!(throttle.acquire(256 << 10));
+        let mut second = pin!(throttle.acquire(1));
         assert!(first.as_mut().poll(&mut cx).is_pending());
         assert!(second.as_mut().poll(&mut cx).is_pending());
-        pace.within_step(1, 2);
+        throttle.within_step(1, 2);
         assert!(first.as_mut().poll(&mut cx).is_pending(), "progress is less than one burst");
-        pace.step();
+        throttle.step();
         assert!(second.as_mut().poll(&mut cx).is_pending(), "writers are admitted in FIFO order");
         assert!(first.as_mut().poll(&mut cx).is_ready());
-        pace.reach(9);
+        throttle.reach(9);
         assert!(second.as_mut().poll(&mut cx).is_ready());
-        let mut last = pin!(pace.keep(1 << 30));
+        let mut last = pin!(throttle.acquire(1 << 30));
         assert!(last.as_mut().poll(&mut cx).is_ready());
-        let mut waits = pin!(pace.keep(1));
+        let mut waits = pin!(throttle.acquire(1));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
-        pace.end();
+        throttle.end();
         assert!(waits.as_mut().poll(&mut cx).is_ready());
     }
 
     #[test]
-    fn who_may_log_without_bound_never_waits() {
-        let pace = Pace::default();
+    fn an_unlimited_budget_never_throttles() {
+        let throttle = WriteThrottle::default();
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pin!(pace.keep(1 << 20)).as_mut().poll(&mut cx).is_ready());
-        pace.begin_checkpoint(u64::MAX, 1);
-        pace.step();
-        assert!(pin!(pace.keep(1 << 40)).as_mut().poll(&mut cx).is_ready());
-        assert!(pin!(pace.keep(1)).as_mut().poll(&mut cx).is_ready());
+        assert!(pin!(throttle.acquire(1 << 20)).as_mut().poll(&mut cx).is_ready());
+        throttle.begin_checkpoint(u64::MAX, 1);
+        throttle.step();
+        assert!(pin!(throttle.acquire(1 << 40)).as_mut().poll(&mut cx).is_ready());
+        assert!(pin!(throttle.acquire(1)).as_mut().poll(&mut cx).is_ready());
     }
 
     #[test]
-    fn a_checkpoint_is_kept_pace_with_within_what_its_round_allows() {
-        let pace = Pace::default();
+    fn a_checkpoint_budget_is_capped_by_its_round() {
+        let throttle = WriteThrottle::default();
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pace.begin_checkpoint(4 << 20, 2), "no round is active");
-        assert!(pin!(pace.keep(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
-        let mut waits = pin!(pace.keep(2 << 20));
+        assert!(throttle.begin_checkpoint(4 << 20, 2), "no round is active");
+        assert!(pin!(throttle.acquire(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
+        let mut waits = pin!(throttle.acquire(2 << 20));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
-        pace.within_step(1, 4);
+        throttle.within_step(1, 4);
         assert!(waits.as_mut().poll(&mut cx).is_ready());
-        let mut waits = pin!(pace.keep(1));
+        let mut waits = pin!(throttle.acquire(1));
         assert!(waits.as_mut().poll(&mut cx).is_pending());
-        pace.step();
+        throttle.step();
         assert!(waits.as_mut().poll(&mut cx).is_pending(), "half of the budget is used up");
-        pace.end();
-        pace.begin(1 << 20, 4);
-        assert!(!pace.begin_checkpoint(1 << 30, 1));
-        pace.step();
-        assert!(pin!(pace.keep(BURST_BYTES + (1 << 20))).as_mut().poll(&mut cx).is_ready());
-        assert!(pin!(pace.keep(1)).as_mut().poll(&mut cx).is_pending(), "the round is not done");
+        throttle.end();
+        throttle.begin(1 << 20, 4);
+        assert!(!throttle.begin_checkpoint(1 << 30, 1));
+        throttle.step();
+        assert!(pin!(throttle.acquire(BURST_BYTES + (1 << 20))).as_mut().poll(&mut cx).is_ready());
+        assert!(pin!(throttle.acquire(1)).as_mut().poll(&mut cx).is_pending(), "the round is not done");
     }
 }
