@@ -1,4 +1,4 @@
-//! The volumes a target may meet, as one type.
+//! An enum over all volume types that a target can serve.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,18 +14,18 @@ use crate::persist::{NoStore, ReservationStore};
 use crate::remote::{Carries, Remote};
 use crate::striped::Striped;
 
-/// A volume of any kind there is, dispatched without indirection.
+/// A volume of any kind, with static dispatch.
 ///
 /// `E`, `D` and `S` are environment, disk and reservation store of pass-through volumes; `X` and `M` the mesh
 /// and the message by which other reactors are reached.
 pub enum AnyVolume<E, D, X, M, S = NoStore> {
-    /// A disk of this reactor.
+    /// A pass-through volume on this reactor.
     PassThrough(PassThrough<E, D, S>),
-    /// No disk.
+    /// A null volume, which has no disk.
     Null(Null),
-    /// A volume of another reactor.
+    /// A volume on another reactor.
     Remote(Remote<X, M>),
-    /// A volume of several reactors.
+    /// A volume striped across several reactors.
     Striped(Striped<E, D, X, M, S>),
 }
 
@@ -40,7 +40,7 @@ impl<E, D, X, M, S> Clone for AnyVolume<E, D, X, M, S> {
     }
 }
 
-/// The future of whichever volume it is.
+/// The operation future of each [`AnyVolume`] variant.
 enum Either<A, B, C, D> {
     PassThrough(A),
     Null(B),
@@ -67,7 +67,7 @@ where
     }
 }
 
-/// The execution of an operation.
+/// The future of a volume operation.
 pub(crate) trait Executes: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static {}
 
 impl<F: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static> Executes for F {}
@@ -80,7 +80,7 @@ where
     M: Carries,
     S: ReservationStore,
 {
-    /// [`Volume::execute`], of a type that does not name the borrow.
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
         match self {
             Self::PassThrough(volume) => Either::PassThrough(volume.start(issuer, operation)),

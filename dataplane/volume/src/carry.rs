@@ -1,12 +1,11 @@
-//! Operations that go on when their future is dropped, without a task or an allocation for each.
+//! Detach on drop: operations that outlive their future, without a task or an allocation per operation.
 //!
-//! An operation lives in a box taken from a store of boxes and is polled in place by the [`Carried`] handed
-//! out. When that is dropped before the end, the box moves to a task of the volume (the carrier) that polls it
-//! to its end. So a connection that breaks in the middle of a read-modify-write leaves no lock behind and no
-//! half of it undone, and what it overlaps goes on waiting for it.
+//! Each operation lives in a pooled box and is polled in place by the caller's future. If that future is
+//! dropped early, the box moves to the volume's background task, which polls it to completion. A connection
+//! that breaks during a read-modify-write therefore leaves no stale lock and no partial update, and
+//! overlapping commands keep waiting for the operation.
 //!
-//! The type of an operation's future has no name, so the store is found by its type id; see
-//! [`Carrier::start`].
+//! The type of an operation's future cannot be named, so the pool is type-erased; see [`Carrier::start`].
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -19,28 +18,28 @@ use ashlar_env::Spawn;
 
 type Place<F> = Pin<Box<Option<F>>>;
 
-/// The boxes of a volume and the task that carries on what was dropped.
+/// A volume's pool of boxes and the background task that completes its detached operations.
 #[derive(Default)]
 pub(crate) struct Carrier {
-    /// A `Store<F>`, for the one `F` of this volume.
+    /// A `Store<F>` for this volume's single future type `F`.
     store: OnceCell<Rc<dyn Any>>,
 }
 
 struct Store<F> {
     idle: RefCell<Vec<Place<F>>>,
-    /// Dropped before the end, not yet taken over by the carrier.
+    /// Detached operations that the background task has not picked up yet.
     orphans: RefCell<Vec<Place<F>>>,
-    /// The carrier's.
+    /// Wakes the background task.
     waker: Cell<Option<Waker>>,
-    /// Whether the carrier exists still: not so once its reactor has ended or crashed.
+    /// False once the background task is gone because its reactor stopped or crashed.
     carrying: Cell<bool>,
 }
 
 impl Carrier {
-    /// Makes `operation` ready to be polled; it starts with the first poll. Where `goes_on` is set it is
-    /// carried on when the future is dropped after that.
+    /// Wraps `operation`, which starts on the first poll. If `goes_on` is set, dropping the returned future
+    /// after that poll detaches the operation instead of cancelling it.
     ///
-    /// All calls on one carrier must be with the same type `F`: that of one `async` block.
+    /// All calls on one instance must use the same type `F`, that is, the same `async` block.
     pub(crate) fn start<F>(&self, spawn: &impl Spawn, operation: F, goes_on: bool) -> Carried<F>
     where
         F: Future + 'static,
@@ -55,7 +54,8 @@ impl Carrier {
             spawn.spawn(carry(Rc::downgrade(&store)));
             store
         });
-        let store = Rc::clone(store).downcast::<Store<F>>().expect("one carrier, one type of operation");
+        let store =
+            Rc::clone(store).downcast::<Store<F>>().expect("all operations have the same future type");
         let idle = store.idle.borrow_mut().pop();
         let mut place = idle.unwrap_or_else(|| Box::pin(None));
         place.as_mut().set(Some(operation));
@@ -78,14 +78,14 @@ impl<F> Store<F> {
 
 impl<F> Drop for Store<F> {
     fn drop(&mut self) {
-        // The carrier ends when its store is gone.
+        // The background task exits once its store is dropped.
         self.wake();
     }
 }
 
-/// An operation under way.
+/// An operation in flight.
 pub(crate) struct Carried<F: 'static> {
-    /// `None` once it has ended.
+    /// `None` after completion.
     place: Option<Place<F>>,
     store: Rc<Store<F>>,
     goes_on: bool,
@@ -98,11 +98,11 @@ impl<F: Future + 'static> Future for Carried<F> {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = &mut *self;
         this.started = true;
-        let place = this.place.as_mut().expect("not polled after its end");
-        let operation = place.as_mut().as_pin_mut().expect("a place in use holds an operation");
+        let place = this.place.as_mut().expect("not polled after completion");
+        let operation = place.as_mut().as_pin_mut().expect("a box in use holds an operation");
         let output = operation.poll(cx);
         if output.is_ready() {
-            let place = this.place.take().expect("it was there");
+            let place = this.place.take().expect("checked above");
             this.store.put_back(place);
         }
         output
@@ -121,7 +121,7 @@ impl<F> Drop for Carried<F> {
     }
 }
 
-/// Marks the store when the carrier goes, and drops what nobody will carry on.
+/// Records that the background task is gone, and drops the operations it can no longer complete.
 struct Alive<F>(Weak<Store<F>>);
 
 impl<F> Drop for Alive<F> {
@@ -134,7 +134,7 @@ impl<F> Drop for Alive<F> {
     }
 }
 
-/// Polls the orphans to their ends. They are rare, so each wake polls all of them.
+/// Polls detached operations to completion. They are rare, so every wakeup polls all of them.
 async fn carry<F: Future + 'static>(store: Weak<Store<F>>) {
     let alive = Alive(store);
     let mut carried: Vec<Place<F>> = Vec::new();

@@ -1,4 +1,4 @@
-//! What every volume asks of an operation before it looks at the data.
+//! Validation that every volume applies to an operation before it accesses data.
 
 use ashlar_env::VolumeError;
 use ashlar_env::buf::MAX_BYTES;
@@ -7,19 +7,19 @@ use ashlar_env::volume::{Operation, VolumeInfo};
 
 use crate::reservation::Access;
 
-/// The most sources of one copy.
+/// Maximum number of source ranges in one copy.
 pub const COPY_SOURCES_MAX: usize = 256;
 
-/// The most blocks that one copy moves.
+/// Maximum number of blocks in one copy.
 pub const COPY_BLOCKS_MAX: u64 = 1 << 17;
 
-/// What the operation is to reservations; `None` for those that see to it themselves.
+/// Returns the access type to check against reservations, or `None` if the operation does its own checking.
 #[must_use]
 pub fn access(operation: &Operation) -> Option<Access> {
     use Operation as O;
     match operation {
         O::Read { .. } | O::Compare { .. } | O::Verify { .. } | O::Allocation { .. } => Some(Access::Read),
-        // Whoever may write may read, so that one question is enough for those that do both.
+        // Write access implies read access, so one check covers operations that do both.
         O::Write { .. }
         | O::Flush
         | O::WriteZeroes { .. }
@@ -33,7 +33,7 @@ pub fn access(operation: &Operation) -> Option<Access> {
     }
 }
 
-/// Whether the operation's ranges and lengths are right for a volume like this, and whether it may be written.
+/// Validates an operation's ranges and data lengths, and rejects writes to a read-only volume.
 ///
 /// # Errors
 /// [`VolumeError::Invalid`] for an empty or too long range, data of another length than their range, and a copy
@@ -76,10 +76,10 @@ pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError
     }
 }
 
-/// Whether the range lies within the volume now.
+/// Checks that `range` lies within the volume's current size.
 ///
 /// # Errors
-/// [`VolumeError::Invalid`] where it is empty, [`VolumeError::OutOfRange`].
+/// [`VolumeError::Invalid`] if the range is empty, [`VolumeError::OutOfRange`] if it ends beyond the volume.
 pub fn within(info: &VolumeInfo, range: BlockRange) -> Result<(), VolumeError> {
     if range.blocks() == 0 {
         return Err(VolumeError::Invalid);
@@ -89,7 +89,7 @@ pub fn within(info: &VolumeInfo, range: BlockRange) -> Result<(), VolumeError> {
 
 fn transfer(info: &VolumeInfo, range: BlockRange, lengths: &[usize]) -> Result<(), VolumeError> {
     within(info, range)?;
-    // A volume's size in bytes fits 64 bits, so that of a range within does.
+    // The volume's size in bytes fits in 64 bits, so this cannot overflow.
     let bytes = range.blocks() << info.block_size.shift();
     let fits = bytes <= MAX_BYTES as u64 && lengths.iter().all(|&len| len as u64 == bytes);
     if fits { Ok(()) } else { Err(VolumeError::Invalid) }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_shape_has_its_error() {
+    fn invalid_operations_get_the_right_error() {
         let end = 1 << 20;
         let cases = [
             (write(range(0, 2), 1024), Ok(())),
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_volume_refuses_what_changes_it() {
+    fn a_read_only_volume_rejects_writes() {
         let info = VolumeInfo { read_only: true, ..info() };
         assert_eq!(check(&info, &write(range(0, 1), 512)), Err(VolumeError::ReadOnly));
         assert_eq!(check(&info, &copy(&[range(0, 1)], 1)), Err(VolumeError::ReadOnly));

@@ -1,7 +1,7 @@
-//! The reservation state of a volume, as every reactor sees it that has the volume or a part of it.
+//! A volume's reservation state, shared by all reactors that own the volume or one of its parts.
 //!
-//! One part changes it, all follow at once: a change is in force everywhere with the number of the new version. What each
-//! command asks stays on its own reactor, but for a look at that number.
+//! One part updates the state. An update takes effect on all reactors when the version number is incremented.
+//! The per-command check reads only that number and a reactor-local cache.
 
 use std::cell::{Cell, Ref, RefCell};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,20 +13,20 @@ use ashlar_env::units::VolumeId;
 
 use crate::reservation::Reservations;
 
-/// The state, shared. Cloning gives the same.
+/// Reservation state shared between reactors. Clones refer to the same state.
 #[derive(Clone, Debug)]
 pub struct Ledger(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    /// Of whole volumes that of the volume.
+    /// The id of the whole volume, if it has several parts.
     volume: Option<VolumeId>,
     version: AtomicU64,
     state: Mutex<Arc<Reservations>>,
 }
 
 impl From<Reservations> for Ledger {
-    /// The state of a volume that is in one piece.
+    /// Creates the shared state of a volume with a single part.
     fn from(state: Reservations) -> Self {
         Self::new(None, state)
     }
@@ -38,13 +38,13 @@ impl Ledger {
         Self(Arc::new(Shared { volume, version: AtomicU64::new(0), state }))
     }
 
-    /// The state of `volume`, whose parts have names of their own.
+    /// Creates the shared state of `volume`, whose parts have ids of their own.
     #[must_use]
     pub fn of_parts(volume: VolumeId, state: Reservations) -> Self {
         Self::new(Some(volume), state)
     }
 
-    /// The volume whose hosts are told, where the part that has this is `part`.
+    /// Returns the host-visible id of the volume that `part` belongs to.
     pub(crate) fn volume(&self, part: VolumeId) -> VolumeId {
         self.0.volume.unwrap_or(part)
     }
@@ -54,25 +54,25 @@ impl Ledger {
     }
 }
 
-/// What a reactor has seen of a ledger last.
+/// A reactor's cached copy of the shared reservation state.
 pub(crate) struct Seen {
     ledger: Ledger,
     version: Cell<u64>,
     state: RefCell<Arc<Reservations>>,
-    /// Whether anything is reserved: what each command asks first.
+    /// True if a reservation is held. Every command checks this first.
     held: Cell<bool>,
 }
 
 impl Seen {
     pub fn of(ledger: Ledger) -> Self {
-        // Should it change between the two, the next look takes it over once more.
+        // If the state changes between these two reads, the next check reloads it.
         let version = Cell::new(ledger.0.version.load(Ordering::Acquire));
         let state = ledger.now();
         let held = Cell::new(state.excludes());
         Self { ledger, version, state: RefCell::new(state), held }
     }
 
-    /// Whether `host` may do this now.
+    /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
     pub fn check(&self, host: HostId, access: Access) -> Result<(), VolumeError> {
         if self.ledger.0.version.load(Ordering::Acquire) != self.version.get() {
             self.follow();
@@ -92,13 +92,13 @@ impl Seen {
         *self.state.borrow_mut() = state;
     }
 
-    /// The state now.
+    /// Returns the current state.
     pub fn state(&self) -> Ref<'_, Reservations> {
         self.follow();
         Ref::map(self.state.borrow(), |state| &**state)
     }
 
-    /// Puts `next` in force, everywhere. Only one part of a volume does.
+    /// Publishes `next` to all reactors. Only one part of a volume may call this.
     pub fn set(&self, next: Reservations) {
         *self.ledger.0.state.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         self.ledger.0.version.fetch_add(1, Ordering::Release);
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_in_force_at_once_for_all() {
+    fn an_update_is_visible_to_all_reactors_immediately() {
         let ledger = Ledger::from(Reservations::default());
         let (one, other) = (Seen::of(ledger.clone()), Seen::of(ledger));
         let (holder, stranger) = (HostId([1; 16]), HostId([2; 16]));

@@ -1,17 +1,17 @@
-//! Volumes: what implements [`ashlar_env::Volume`] so far.
+//! Implementations of [`ashlar_env::Volume`].
 //!
-//! * [`PassThrough`] serves a disk of the environment as it is.
-//! * [`Replaceable`] is a disk for it that may be taken out and put in again.
-//! * [`Null`] serves nothing, fast.
-//! * [`Remote`] is a volume that lives on another reactor; an [`Exchange`] per reactor connects them.
-//! * [`Striped`] is a volume whose stripes lie on several reactors, each a part of its own.
-//! * [`AnyVolume`] is any of these.
-//! * [`Watched`] notes changes for those who rely on a volume's blocks.
+//! * [`PassThrough`] exposes a disk of the environment directly.
+//! * [`Replaceable`] wraps such a disk so that it can be hot-removed and reinserted.
+//! * [`Null`] discards writes and reads zeros.
+//! * [`Remote`] forwards to a volume on another reactor, through one [`Exchange`] per reactor.
+//! * [`Striped`] is striped across several reactors, with one part on each.
+//! * [`AnyVolume`] is an enum over the volume types.
+//! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
 //!
-//! [`reservation`] is the state machine of persistent reservations, [`range_lock`] keeps overlapping commands
-//! apart.
+//! [`reservation`] is the persistent reservation state machine. [`range_lock`] serializes overlapping
+//! commands.
 //!
-//! **Architecture invariant:** no I/O of its own, no `unsafe`, and nothing but what the environment gives.
+//! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
 pub mod any;
 mod carry;

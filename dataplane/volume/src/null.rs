@@ -1,5 +1,4 @@
-//! A volume that is nothing: it reads as zeros and forgets what is written. What the transport costs by itself
-//! is measured with it.
+//! A null volume: reads return zeros and writes are discarded. Used to measure transport overhead.
 
 use std::future::{Future, ready};
 
@@ -18,7 +17,7 @@ pub struct Null {
 }
 
 impl Null {
-    /// A volume of `blocks` blocks, or `None` where that is above 2^64 bytes.
+    /// Creates a volume of `blocks` blocks. Returns `None` if its size in bytes overflows 64 bits.
     #[must_use]
     pub fn new(id: VolumeId, block_size: BlockSize, blocks: u64) -> Option<Self> {
         let info = VolumeInfo {
@@ -36,7 +35,7 @@ impl Null {
         (blocks <= u64::MAX >> block_size.shift()).then_some(Self { info })
     }
 
-    /// [`Volume::execute`], of a type that does not name the borrow.
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, operation: &Operation) -> impl Executes + use<> {
         ready(self.answer(operation))
     }
@@ -45,7 +44,7 @@ impl Null {
         check(&self.info, operation)?;
         match operation {
             Operation::Read { range } => {
-                // At most MAX_BYTES, as was checked.
+                // `check` limited this to MAX_BYTES.
                 let len = (range.blocks() << self.info.block_size.shift()) as usize;
                 Ok(Outcome::Data(Buf::zeroes(len)))
             }

@@ -1,22 +1,21 @@
-//! A disk served as it is: a raw image, a block device, or memory.
+//! Pass-through volumes, which expose a raw image, a block device or memory directly.
 //!
-//! Every command has the range it works on to itself while it changes it, and shares it while it reads
-//! ([`crate::range_lock`]). So commands that overlap have one order, a command's range is one register to every
-//! other command (long zeroing, verifying and copying excepted: those work piece by piece, and each piece is),
-//! and a volume whose blocks are smaller than the disk's can be written by reading the disk's block, changing
-//! it and writing it back.
+//! Every command locks its range: exclusively to write, shared to read ([`crate::range_lock`]). Overlapping
+//! commands are therefore totally ordered and atomic with respect to each other. The exceptions are long
+//! zeroing, verify and copy commands, which are atomic per step. The lock also makes read-modify-write safe
+//! when the volume's blocks are smaller than the disk's.
 //!
-//! Reads and writes that the disk's blocks suit take the short way: one look at ranges and reservations, one
-//! place in the range table, one call of the disk, no allocation. What the disk has at hand is not even copied
-//! ([`Disk::peek`]). Everything else is in `windows` (what does not suit the blocks) and `long` (what has more
-//! than one step).
+//! Reads and writes aligned to the disk's blocks take the fast path: one bounds and reservation check, one
+//! range lock, one disk call and no allocation. Data that the disk holds in memory is returned without a copy
+//! ([`Disk::peek`]). Module `windows` handles unaligned I/O, and module `long` multi-step operations.
 //!
-//! Buffers: a read takes its buffer from the reactor's pool before it asks for its range, because a write that
-//! waits for that range holds one, too. Whatever needs memory of its own while it has a range takes it from a
-//! separate scratch pool, one buffer at a time, and never waits for a range while it has it.
+//! Deadlock avoidance: a read allocates its buffer from the reactor's pool before it requests its range lock,
+//! because writes waiting for that range hold buffers too. Code that needs memory while it holds a range lock
+//! uses a separate scratch pool, one buffer at a time, and never waits for a range lock while it holds a
+//! scratch buffer.
 //!
-//! An operation whose future is dropped after it was first polled goes on in the background (module `carry`),
-//! reads excepted, which nobody misses.
+//! If an operation's future is dropped after its first poll, the operation completes in the background
+//! (module `carry`). Reads are cancelled instead.
 
 mod allocation;
 mod beside;
@@ -48,25 +47,25 @@ pub use beside::Neighbours;
 /// The largest scratch buffer, in bytes.
 pub(crate) const SCRATCH_BYTES: u64 = 256 << 10;
 
-/// The host under which the node itself has ranges.
-const NOBODY: HostId = HostId([0; 16]);
+/// The host id under which the node itself takes range locks.
+const NODE_HOST: HostId = HostId([0; 16]);
 
-/// A pool of scratch memory for all pass-through volumes of one reactor: at most 1.2 MiB, made when first
-/// needed.
+/// Creates the scratch pool for all pass-through volumes of one reactor: at most 1.2 MiB, allocated on
+/// demand.
 #[must_use]
 pub fn scratch_pool() -> BufPool {
     BufPool::on_heap(PoolPlan { limits: [16, 8, 0, 4, 0] })
 }
 
-/// What a pass-through volume is to be.
+/// The configuration of a pass-through volume.
 pub struct Settings {
-    /// Its identity.
+    /// The volume's id.
     pub id: VolumeId,
-    /// Its blocks; may be smaller or larger than the disk's.
+    /// The logical block size. May be smaller or larger than the disk's.
     pub block_size: BlockSize,
-    /// Whether to refuse writes to a disk that could be written.
+    /// Rejects writes even if the disk is writable.
     pub read_only: bool,
-    /// Its reservations. They start with those stored, after [`Reservations::after_power_loss`].
+    /// The reservation state. Initially the stored state, after [`Reservations::after_power_loss`].
     pub reservations: Ledger,
     /// See [`scratch_pool`].
     pub scratch: BufPool,
@@ -75,41 +74,41 @@ pub struct Settings {
 /// Why a disk cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// not even one block fits
+    /// the disk is smaller than one block
     #[error("the disk has {size_bytes} bytes, less than one block of {block_bytes}")]
     TooSmall {
         /// the disk's size
         size_bytes: u64,
-        /// the volume's block
+        /// the volume's block size
         block_bytes: u32,
     },
-    /// the disk's own block is not a power of two up to 4096
+    /// the disk's block size is not a power of two, or exceeds 4096 bytes
     #[error("the disk has blocks of {block_bytes} bytes, which cannot be served")]
     DiskBlock {
-        /// the disk's block
+        /// the disk's block size
         block_bytes: u32,
     },
 }
 
-/// Why a volume could not be resized. It is then as it was.
+/// Why a volume could not be resized. The volume is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResizeError {
-    /// not a multiple of the blocks, or nothing
+    /// the size is zero or not a multiple of the block size
     #[error("a size must be a multiple of {granule_bytes} bytes and above 0")]
     Granule {
-        /// what it must be a multiple of
+        /// the required multiple
         granule_bytes: u32,
     },
-    /// smaller than now, and that was not asked for
+    /// the size is below the current one, and shrinking was not requested
     #[error("the volume has {size_bytes} bytes; to make it smaller loses what lies beyond the new end")]
     WouldShrink {
-        /// the size now
+        /// the current size
         size_bytes: u64,
     },
-    /// the disk has a size of its own
+    /// the disk has a fixed size
     #[error("the disk below has {size_bytes} bytes and does not change its size")]
     Fixed {
-        /// the disk's size now
+        /// the disk's current size
         size_bytes: u64,
     },
     /// the disk failed
@@ -117,7 +116,7 @@ pub enum ResizeError {
     Disk(#[from] DiskError),
 }
 
-/// A pass-through volume. Cloning gives the same volume.
+/// A pass-through volume. Clones refer to the same volume.
 pub struct PassThrough<E, D, S = NoStore> {
     inner: Rc<Inner<E, D, S>>,
 }
@@ -132,19 +131,19 @@ pub(crate) struct Inner<E, D, S> {
     env: E,
     disk: D,
     info: Cell<VolumeInfo>,
-    /// The disk's block in bytes.
+    /// The disk's block size in bytes.
     disk_block: u32,
-    /// How many of the volume's blocks make one of the disk's; 1 where the volume's are no smaller.
+    /// Volume blocks per disk block; 1 if the volume's blocks are at least as large.
     blocks_per_disk_block: u64,
     locks: RangeLocks,
     desk: Desk<S>,
     scratch: BufPool,
     carrier: Carrier,
-    /// Its share of the reactor, where volumes share.
+    /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
-    /// The volumes from which it may copy without moving data.
+    /// The volumes from which this one can reflink.
     neighbours: OnceCell<Neighbours<E, D, S>>,
-    /// One resize at a time.
+    /// Serializes resizes.
     resizing: RangeLocks,
 }
 
@@ -162,14 +161,14 @@ fn describe(settings: &Settings, disk: &impl Disk) -> VolumeInfo {
         thin: frees,
         unmap_granularity_blocks: if frees { in_blocks(disk.discard_granularity_bytes).max(1) } else { 0 },
         preferred_write_blocks: in_blocks(disk.physical_block_bytes.max(disk.block_bytes)).max(1),
-        // Commands keep out of each other's way in any case: what they write is bounded by the disk alone.
+        // Range locks already isolate commands from each other, so only the disk limits write atomicity.
         atomic_write_blocks: in_blocks(disk.atomic_write_bytes).max(1),
         atomic_boundary_blocks: 0,
     }
 }
 
 impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
-    /// Serves `disk`. Reservations that are to survive power loss go to `store`.
+    /// Creates a volume on `disk`. Reservations that persist through power loss are saved to `store`.
     ///
     /// # Errors
     /// See [`OpenError`].
@@ -200,60 +199,60 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         Ok(Self { inner: Rc::new(inner) })
     }
 
-    /// [`Volume::execute`], of a type that does not name the borrow.
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, S> {
         let goes_on = !matches!(operation, Operation::Read { .. });
         let run = Rc::clone(&self.inner).run(issuer, operation);
         self.inner.carrier.start(&self.inner.env, run, goes_on)
     }
 
-    /// Lets the volume take turns with the others of its reactor. Only the first call counts.
+    /// Adds the volume to its reactor's fair-share scheduler. Later calls have no effect.
     pub fn share(&self, shares: &FairShare) {
         self.inner.member.get_or_init(|| shares.join());
     }
 
-    /// The reservation state now.
+    /// Returns the current reservation state.
     #[must_use]
     pub fn reservations(&self) -> Reservations {
         self.inner.desk.state().clone()
     }
 
-    /// How many commands hold a range of the volume or wait for one. For metrics and tests.
+    /// Returns the number of commands that hold or wait for a range lock. For metrics and tests.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.inner.locks.in_flight()
     }
 
-    /// Gives the volume the size of `size_bytes`, the disk along with it. Making it smaller needs `shrink`, and
-    /// waits for the commands beyond the new end. A block device is not resized, but its new size is taken note
-    /// of when it is the one asked for. Hosts learn of it from [`Volume::info`].
+    /// Resizes the volume and its disk to `size_bytes`. Shrinking requires `shrink` and waits for commands in
+    /// flight beyond the new end. A block device is not resized: the call succeeds if the device already has
+    /// the requested size. Hosts see the new size through [`Volume::info`].
     ///
     /// # Errors
     /// See [`ResizeError`].
     pub async fn resize(&self, size_bytes: u64, shrink: bool) -> Result<VolumeInfo, ResizeError> {
-        let _turn = self.turn_to_resize().await;
+        let _guard = self.lock_resize().await;
         let (size, blocks) = self.resize_disk(size_bytes, shrink).await?;
-        size.keep(blocks);
+        size.commit(blocks);
         Ok(self.inner.info.get())
     }
 
-    /// Makes the disk as large as the volume is to be. Nobody sees that until [`Self::resize`], which has nothing left that could fail
-    /// for want of space.
+    /// Grows the disk to `size_bytes` without changing the size that hosts see. A following [`Self::resize`]
+    /// then cannot fail for lack of space.
     ///
     /// # Errors
     /// See [`ResizeError`].
     pub async fn grow_disk(&self, size_bytes: u64) -> Result<(), ResizeError> {
-        let _turn = self.turn_to_resize().await;
+        let _guard = self.lock_resize().await;
         self.resize_disk(size_bytes, false).await.map(drop)
     }
 
-    /// One change of size at a time.
-    async fn turn_to_resize(&self) -> Held<'_> {
-        let one = BlockRange::new(Lba(0), 1).expect("it is short");
-        self.inner.resizing.request(one, Hold::Exclusive, NOBODY).granted().await
+    /// Takes the lock that serializes resizes.
+    async fn lock_resize(&self) -> Held<'_> {
+        let one = BlockRange::new(Lba(0), 1).expect("one block is a valid range");
+        self.inner.resizing.request(one, Hold::Exclusive, NODE_HOST).granted().await
     }
 
-    /// Gives the disk another size, and yields the volume's change to it, with the blocks that it comes to.
+    /// Resizes the disk. Returns the volume's uncommitted size change and the new size in blocks.
     async fn resize_disk(&self, size_bytes: u64, shrink: bool) -> Result<(SizeChange<'_>, u64), ResizeError> {
         let inner = &self.inner;
         let before = inner.info.get();
@@ -269,7 +268,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         if blocks < before.blocks {
             size.set(blocks);
             let tail = BlockRange::new(Lba(blocks), before.blocks - blocks).expect("it lies in the volume");
-            drop(inner.locks.request(tail, Hold::Exclusive, NOBODY).granted().await);
+            drop(inner.locks.request(tail, Hold::Exclusive, NODE_HOST).granted().await);
         }
         let resized = inner.disk.resize(size_bytes).await;
         let disk_bytes = inner.disk.info().size_bytes;
@@ -284,7 +283,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     }
 }
 
-/// A change of size under way; undone when dropped before [`Self::keep`].
+/// A size change in progress. Rolled back if dropped before [`Self::commit`].
 struct SizeChange<'a> {
     info: &'a Cell<VolumeInfo>,
     before: u64,
@@ -295,7 +294,7 @@ impl SizeChange<'_> {
         self.info.set(VolumeInfo { blocks, ..self.info.get() });
     }
 
-    fn keep(mut self, blocks: u64) {
+    fn commit(mut self, blocks: u64) {
         self.before = blocks;
     }
 }
@@ -332,7 +331,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Volume for PassThrough<E, D, S> {
 }
 
 impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
-    /// One operation, from its checks to its end.
+    /// Validates and executes one operation.
     async fn run(self: Rc<Self>, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
         check(&self.info.get(), &operation)?;
         if let Some(access) = access(&operation) {
@@ -349,24 +348,25 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                     Some(buf) => buf,
                     None => pool.for_holder(issuer.holder).alloc(len).await,
                 };
-                // After the buffer: writes that wait for their turn hold some.
-                let _place = self.turn(len as u64).await;
+                // Allocate the buffer first: writes queued in the scheduler hold buffers too.
+                let _permit = self.turn(len as u64).await;
                 let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
                 let read = self.disk.read(self.byte_start(range), buf).await;
                 Ok(Outcome::Data(read.map_err(|error| VolumeError::from_read(&error))?.freeze()))
             }
             Operation::Write { range, data, durability } if self.suits_disk(range) => {
-                let _place = self.turn(data.len() as u64).await;
+                let _permit = self.turn(data.len() as u64).await;
                 let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
                 self.write_disk(self.byte_start(range), data, durability).await?;
                 Ok(Outcome::Done)
             }
             Operation::Flush => self.flush().await,
             Operation::Permit(_) => Ok(Outcome::Done),
-            // It takes a buffer of the pool on its way, which those that wait for their turn may hold.
+            // Skips the scheduler: this read allocates a pool buffer, and queued operations may hold them
+            // all.
             Operation::Read { .. } => Box::pin(self.run_rare(issuer, operation)).await,
             other => {
-                let _place = match data_bytes(&other, self.info.get().block_size) {
+                let _permit = match data_bytes(&other, self.info.get().block_size) {
                     Some(bytes) => self.turn(bytes).await,
                     None => None,
                 };
@@ -375,7 +375,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
     }
 
-    /// The operation's turn among those of the reactor's other volumes, where volumes share.
+    /// Waits for admission by the reactor's fair-share scheduler, if enabled.
     async fn turn(&self, bytes: u64) -> Option<Place<'_>> {
         let place = self.member.get()?.enter(bytes, self.env.now());
         Some(if place.waits() { place.turn().await } else { place })
@@ -434,14 +434,15 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(Outcome::Done)
     }
 
-    /// The bytes of a range where the disk has them at hand and nobody changes them.
+    /// Returns the range without copying, if the disk has it in memory and no write conflicts.
     fn peek(&self, issuer: Issuer, range: BlockRange) -> Option<Buf> {
         let data = self.disk.peek(self.byte_start(range), self.byte_len(range) as usize)?;
         let held = self.locks.request(self.widen(range), Hold::Shared, issuer.host);
         held.is_granted().then_some(data)
     }
 
-    /// The same, copied, where the disk is memory and the volume need not wait for others.
+    /// Copies the range synchronously, if the disk is memory and neither scheduler nor range lock would
+    /// block.
     fn read_now(&self, issuer: Issuer, range: BlockRange) -> Option<Buf> {
         if !self.disk.is_memory() {
             return None;
@@ -456,7 +457,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         (held.is_granted() && self.disk.read_now(self.byte_start(range), &mut buf)).then(|| buf.freeze())
     }
 
-    /// Writes a range that the caller has, whether or not it suits the disk.
+    /// Writes an aligned or unaligned range. The caller holds the range lock.
     async fn write_any(
         &self,
         range: BlockRange,
@@ -473,8 +474,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         self.disk.write(start, data, durability).await.map_err(|error| VolumeError::from_write(&error))
     }
 
-    /// Waits for the range, widened to whole blocks of the disk. What was checked before may have changed
-    /// meanwhile and is checked again.
+    /// Locks the range, widened to whole disk blocks. After a wait, checks bounds and reservations again,
+    /// because both may have changed.
     async fn enter(
         &self,
         issuer: Issuer,
@@ -495,12 +496,12 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         self.desk.check(issuer.host, access)
     }
 
-    /// Whether the disk can transfer the range as it is.
+    /// Returns true if the range is aligned to the disk's blocks.
     fn suits_disk(&self, range: BlockRange) -> bool {
         (range.first().0 | range.blocks()) & (self.blocks_per_disk_block - 1) == 0
     }
 
-    /// The range in whole blocks of the disk.
+    /// Rounds the range outwards to whole disk blocks.
     fn widen(&self, range: BlockRange) -> BlockRange {
         let mask = self.blocks_per_disk_block - 1;
         let first = range.first().0 & !mask;

@@ -1,4 +1,4 @@
-//! Reservations in use: one action at a time, stored before it is acknowledged.
+//! Applies reservation actions one at a time and persists each before it is acknowledged.
 
 use std::cell::Ref;
 use std::future::Future;
@@ -15,13 +15,13 @@ use crate::reservation::{Access, Effect, Reservations};
 /// Why a reservation state could not be stored or read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// nothing is kept here: persistence through power loss cannot be had
+    /// the store does not support persistence through power loss
     #[error("reservations of this volume cannot be kept through power loss")]
     Unsupported,
-    /// no space is left for it
+    /// the store is full
     #[error("no space is left to store the reservation state")]
     NoSpace,
-    /// anything else
+    /// any other failure
     #[error("the reservation state could not be stored: {0}")]
     Failed(String),
 }
@@ -36,13 +36,13 @@ impl From<StoreError> for VolumeError {
     }
 }
 
-/// Where reservation states outlive the process.
+/// Persistent storage for reservation state.
 pub trait ReservationStore: 'static {
-    /// Stores the state of `volume`, durable before this ends. Called for one state of a volume at a time. A
-    /// state that does not persist any more is stored, too: it takes the place of one that did.
+    /// Durably stores the state of `volume`. Calls for one volume never overlap. A state with persistence
+    /// turned off is stored too, because it replaces the earlier persistent one.
     ///
     /// # Errors
-    /// The state stored before is then still there, or the new one is.
+    /// After a failure, the store holds either the previous state or the new one.
     fn save(
         &self,
         volume: VolumeId,
@@ -50,7 +50,7 @@ pub trait ReservationStore: 'static {
     ) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }
 
-/// Keeps nothing: reservations last as long as the process, and asking for more is refused.
+/// A store that saves nothing. Reservations last until the process exits, and requests for persistence fail.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoStore;
 
@@ -68,12 +68,12 @@ impl ReservationStore for NoStore {
 pub(crate) struct Desk<S> {
     volume: VolumeId,
     state: Seen,
-    /// Lets one action in at a time, first come first served.
+    /// Serializes actions in FIFO order.
     turn: RangeLocks,
     store: S,
 }
 
-const DESK: BlockRange = BlockRange::new(Lba(0), 1).expect("it is short");
+const LOCK_RANGE: BlockRange = BlockRange::new(Lba(0), 1).expect("one block is a valid range");
 
 impl<S: ReservationStore> Desk<S> {
     pub(crate) fn new(volume: VolumeId, ledger: Ledger, store: S) -> Self {
@@ -81,17 +81,17 @@ impl<S: ReservationStore> Desk<S> {
         Self { volume, state: Seen::of(ledger), turn: RangeLocks::default(), store }
     }
 
-    /// Whether `host` may do this now.
+    /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
     pub(crate) fn check(&self, host: HostId, access: Access) -> Result<(), VolumeError> {
         self.state.check(host, access)
     }
 
-    /// The state now.
+    /// Returns the current state.
     pub(crate) fn state(&self) -> Ref<'_, Reservations> {
         self.state.state()
     }
 
-    /// Does what the host asks, as [`Self::change`].
+    /// Executes a host's reservation action; see [`Self::change`].
     pub(crate) async fn act(
         &self,
         host: HostId,
@@ -99,14 +99,14 @@ impl<S: ReservationStore> Desk<S> {
         commands: &RangeLocks,
     ) -> Result<Outcome, VolumeError> {
         if action == ReservationAction::Report {
-            let _turn = self.turn.request(DESK, Hold::Exclusive, host).granted().await;
+            let _turn = self.turn.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
             let report = Some(Box::new(self.state().report()));
             return Ok(Outcome::Reservation { report, notices: Box::default() });
         }
         self.change(host, commands, |state| state.apply(host, action)).await
     }
 
-    /// Does what the nexus asks, as [`Self::change`].
+    /// Executes a SCSI nexus's reservation action; see [`Self::change`].
     pub(crate) async fn act_nexus(
         &self,
         issuer: Issuer,
@@ -116,15 +116,15 @@ impl<S: ReservationStore> Desk<S> {
         self.change(issuer.host, commands, |state| state.apply_nexus(issuer, action)).await
     }
 
-    /// Changes the state. The new one is in force once it is stored, and with an abort this ends only after the
-    /// commands of the victims in `commands` have.
+    /// Updates the state. The new state takes effect once it is stored. For preempt and abort, also waits
+    /// until the preempted hosts' commands in `commands` have completed.
     async fn change(
         &self,
         host: HostId,
         commands: &RangeLocks,
         apply: impl FnOnce(&mut Reservations) -> Result<Effect, VolumeError>,
     ) -> Result<Outcome, VolumeError> {
-        let turn = self.turn.request(DESK, Hold::Exclusive, host).granted().await;
+        let turn = self.turn.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
         let mut next = self.state().clone();
         let Effect { changed, notices, to_abort } = apply(&mut next)?;
         if changed {

@@ -1,12 +1,12 @@
-//! Which blocks are being worked on: a table of ranges in flight that keeps overlapping commands apart.
+//! Range locks, which serialize overlapping commands.
 //!
-//! Reads share a range, everything that changes it has it alone. Whoever conflicts with an earlier request
-//! waits for exactly the earlier ones it overlaps, so the order is first come first served per block, nobody
-//! starves, and because every wait points to an earlier request there is no cycle. A request counts the
-//! earlier ones that stand in its way; the one that leaves lowers the counts of those after it.
+//! Reads lock a range shared and writes lock it exclusively. A request waits for exactly the earlier
+//! conflicting requests that it overlaps. The order is therefore FIFO per block and free of starvation, and
+//! because every wait points to an earlier request there is no deadlock. Each request counts its blockers;
+//! releasing a request decrements the counts of later ones.
 //!
-//! The steady state allocates nothing. Looking for conflicts is a scan over the requests in flight, which are
-//! few (the sum of the queue depths) and lie side by side.
+//! The steady state allocates nothing. Conflict detection is a linear scan over the requests in flight, which
+//! are few (the sum of the queue depths) and contiguous in memory.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -16,16 +16,16 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::BlockRange;
 
-/// How a range is held.
+/// The lock mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
-    /// Together with others that share.
+    /// Compatible with other shared locks.
     Shared,
-    /// Alone.
+    /// Conflicts with every overlapping lock.
     Exclusive,
 }
 
-/// The ranges in flight of one volume.
+/// The range lock table of one volume.
 #[derive(Default)]
 pub struct RangeLocks {
     table: RefCell<Table>,
@@ -33,15 +33,15 @@ pub struct RangeLocks {
 
 #[derive(Default)]
 struct Table {
-    /// Where each request lies; a vacant place is empty and so overlaps nothing. Apart from the rest because
-    /// this is what every request scans.
+    /// The range of each request. A vacant entry is empty and overlaps nothing. Stored separately from
+    /// `requests` because every new request scans it.
     spans: Vec<Span>,
     requests: Vec<Request>,
     vacant: Vec<u32>,
     next_sequence: u64,
     /// How many requests are waiting.
     waiting: usize,
-    /// Who waits for requests of certain hosts to end.
+    /// Tasks waiting for earlier requests to drain.
     drains: Vec<Waker>,
 }
 
@@ -52,9 +52,9 @@ struct Span {
 }
 
 struct Request {
-    /// When it came, compared with the others.
+    /// Arrival order.
     sequence: u64,
-    /// How many earlier requests stand in its way; 0 means that it holds the range.
+    /// The number of earlier conflicting requests; 0 means that the lock is granted.
     blockers: u32,
     hold: Hold,
     host: HostId,
@@ -70,7 +70,7 @@ impl Span {
 }
 
 impl Table {
-    /// Takes a place, and says how many stand in its way.
+    /// Inserts a request. Returns its index and its number of blockers.
     fn enter(&mut self, span: Span, hold: Hold, host: HostId) -> (u32, u32) {
         let mut blockers = 0;
         for (other, request) in self.spans.iter().zip(&self.requests) {
@@ -93,16 +93,17 @@ impl Table {
         (at, blockers)
     }
 
-    /// The next request from `*from` on that need not wait for the one that left any more.
+    /// Decrements the blocker counts from index `*from` on for the released range `left`. Stops at the first
+    /// request that becomes granted and has a waker, and returns that waker.
     fn unblock_next(&mut self, left: Span, hold: Hold, sequence: u64, from: &mut usize) -> Option<Waker> {
         while *from < self.spans.len() {
             let at = *from;
             *from += 1;
             let request = &mut self.requests[at];
-            let stood_in_way = left.overlaps(self.spans[at])
+            let was_blocked = left.overlaps(self.spans[at])
                 && request.sequence > sequence
                 && (hold == Hold::Exclusive || request.hold == Hold::Exclusive);
-            if !stood_in_way {
+            if !was_blocked {
                 continue;
             }
             request.blockers -= 1;
@@ -118,8 +119,8 @@ impl Table {
 }
 
 impl RangeLocks {
-    /// Asks for `range`. The answer takes its place in the queue at once, before it is first polled; dropping
-    /// it gives the place up.
+    /// Requests a lock on `range`. The request is queued immediately, without being polled. Dropping the
+    /// returned guard cancels or releases it.
     #[must_use]
     pub fn request(&self, range: BlockRange, hold: Hold, host: HostId) -> Held<'_> {
         let span = Span { first: range.first().0, end: range.end().0 };
@@ -127,12 +128,12 @@ impl RangeLocks {
         Held { locks: self, at, at_once: blockers == 0 }
     }
 
-    /// Waits until every request of `hosts` (ascending) that is in the table now has left it.
+    /// Waits until all current requests of `hosts` (sorted ascending) have been released.
     pub fn drain(&self, hosts: &[HostId]) -> impl Future<Output = ()> {
         self.drain_those(|host| hosts.binary_search(&host).is_ok())
     }
 
-    /// Waits until every request that is in the table now has left it.
+    /// Waits until all current requests have been released.
     pub fn settle(&self) -> impl Future<Output = ()> {
         self.drain_those(|_| true)
     }
@@ -154,7 +155,7 @@ impl RangeLocks {
         })
     }
 
-    /// How many requests hold or wait. For tests and metrics.
+    /// Returns the number of granted and waiting requests. For tests and metrics.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         let table = self.table.borrow();
@@ -175,7 +176,7 @@ impl RangeLocks {
             }
             (span, hold, sequence, table.waiting > 0)
         };
-        // No borrow is held while a waker runs: it may do as it likes.
+        // No borrow is held while a waker runs, because it may re-enter the table.
         let mut from = 0;
         while waiting {
             let next = self.table.borrow_mut().unblock_next(span, hold, sequence, &mut from);
@@ -191,22 +192,22 @@ impl RangeLocks {
     }
 }
 
-/// A place in the table. As a future it ends when the range is held; the range is given up when it is dropped.
+/// A range lock guard, granted or still waiting. Dropping it releases the lock or cancels the request.
 pub struct Held<'a> {
     locks: &'a RangeLocks,
     at: u32,
-    /// Nothing stood in the way.
+    /// True if the lock was granted without waiting.
     at_once: bool,
 }
 
 impl Held<'_> {
-    /// Whether the range is held already.
+    /// Returns true if the lock is granted.
     #[must_use]
     pub fn is_granted(&self) -> bool {
         self.at_once || self.locks.table.borrow().requests[self.at as usize].blockers == 0
     }
 
-    /// Waits until the range is held.
+    /// Waits until the lock is granted.
     pub async fn granted(self) -> Self {
         Granted { held: &self }.await;
         self
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_gives_up_waiting_lets_the_next_pass() {
+    fn a_cancelled_request_unblocks_the_next() {
         let locks = RangeLocks::default();
         let reader = locks.request(range(0, 8), Hold::Shared, HOST);
         let writer = locks.request(range(0, 8), Hold::Exclusive, HOST);
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn draining_waits_for_those_hosts_and_only_for_what_was_there() {
+    fn drain_waits_only_for_earlier_requests_of_the_given_hosts() {
         let locks = RangeLocks::default();
         let victim = HostId([2; 16]);
         let other = locks.request(range(0, 1), Hold::Exclusive, HOST);
@@ -309,7 +310,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against the definition: a request is granted exactly when no earlier live one conflicts.
+        /// Checks the definition: a request is granted exactly when no earlier live request conflicts.
         #[test]
         fn grants_follow_the_order_of_arrival(
             steps in proptest::collection::vec((any::<bool>(), 0..20_u64, 1..6_u64, any::<bool>(), any::<usize>()), 1..120)
@@ -321,7 +322,7 @@ mod tests {
                     let hold = if shared { Hold::Shared } else { Hold::Exclusive };
                     live.push((range(first, blocks), hold, locks.request(range(first, blocks), hold, HOST)));
                 } else {
-                    // Those that hold and those that wait leave alike.
+                    // Release granted and waiting requests alike.
                     let at = pick % live.len();
                     live.remove(at);
                 }

@@ -1,13 +1,13 @@
-//! A volume that lives on another reactor.
+//! Access to a volume that is owned by another reactor.
 //!
-//! Each reactor has one [`Exchange`]. It makes the [`Remote`]s through which this reactor reaches volumes of
-//! others, and its task ([`Exchange::run`]) executes what others send for the volumes published here. An
-//! operation crosses as the value it is, buffers by reference, and the result comes back to a slot that waits
-//! for it; in the steady state nothing is allocated.
+//! Each reactor has one [`Exchange`]. It creates the [`Remote`] handles for other reactors' volumes, and its
+//! task ([`Exchange::run`]) executes their requests for the volumes published here. An operation is sent by
+//! value, its buffers by reference, and the result returns to a slot in the pending-call table. The steady
+//! state allocates nothing.
 //!
-//! Nothing is lost and nothing waits in a circle: a reactor never stops receiving. What it has received and not
-//! answered yet is bounded by the calls its peers may have open ([`Limits::calls_max`] each), and only senders
-//! wait for room in a link.
+//! No message is lost and there is no deadlock, because a reactor never stops receiving. Its backlog is
+//! bounded by its peers' pending calls ([`Limits::calls_max`] each), and only senders wait for space in a
+//! link.
 
 mod calls;
 mod exchange;
@@ -28,29 +28,28 @@ pub use calls::CallId;
 use calls::Calls;
 pub use exchange::{Event, Exchange, Limits};
 
-/// What crosses between reactors for volumes. A node's own message type carries it as one of its kinds: see
-/// [`Carries`].
+/// A volume message between reactors. The node's message type embeds it as a variant; see [`Carries`].
 #[derive(Debug)]
 pub enum VolumeMessage {
-    /// Execute this.
+    /// A request to execute an operation.
     Request {
-        /// whose answer it will be
+        /// the pending call that receives the reply
         call: CallId,
-        /// on which volume
+        /// the target volume
         volume: VolumeId,
-        /// for whom
+        /// the origin of the operation
         issuer: Issuer,
-        /// what
+        /// the operation to execute
         operation: Operation,
     },
-    /// This came of it.
+    /// The result of a request.
     Reply {
         /// the call of the request
         call: CallId,
-        /// how it ended
+        /// the operation's result
         result: Result<Outcome, VolumeError>,
     },
-    /// The volume is like this from now on.
+    /// The volume's properties have changed.
     Info(VolumeInfo),
 }
 
@@ -59,9 +58,11 @@ pub trait Carries: From<VolumeMessage> + TryInto<VolumeMessage, Error = Self> + 
 
 impl<M: From<VolumeMessage> + TryInto<VolumeMessage, Error = M> + Send + 'static> Carries for M {}
 
-/// A volume that lives on another reactor (or on this one: the way is the same). Made by [`Exchange::remote`].
+/// A handle to a volume on another reactor, created by [`Exchange::remote`]. It also works, by the same path,
+/// for a volume on this reactor.
 ///
-/// An operation whose future is dropped before it found room in the link never happens; later, it goes on.
+/// An operation whose future is dropped before the request is sent is never executed. Once sent, it runs to
+/// completion.
 pub struct Remote<X, M> {
     home: ReactorId,
     info: Rc<Cell<VolumeInfo>>,
@@ -75,13 +76,13 @@ impl<X, M> Clone for Remote<X, M> {
 }
 
 impl<X: Mesh<M>, M: Carries> Remote<X, M> {
-    /// The reactor where the volume lives.
+    /// Returns the reactor that owns the volume.
     #[must_use]
     pub fn home(&self) -> ReactorId {
         self.home
     }
 
-    /// [`Volume::execute`], of a type that does not name the borrow.
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<X, M> {
         let volume = self.info.get().id;
         let step = Step::Open { volume, issuer, operation };
@@ -90,7 +91,7 @@ impl<X: Mesh<M>, M: Carries> Remote<X, M> {
 }
 
 impl<X: Mesh<M>, M: Carries> Volume for Remote<X, M> {
-    /// What the volume was when its home last told.
+    /// Returns the properties last announced by the owning reactor.
     fn info(&self) -> VolumeInfo {
         self.info.get()
     }
@@ -104,7 +105,7 @@ impl<X: Mesh<M>, M: Carries> Volume for Remote<X, M> {
     }
 }
 
-/// An operation on its way. Written out because an `async` block would be several times as large.
+/// A remote operation in flight. Hand-written because an `async` block would be several times as large.
 struct RemoteCall<X: Mesh<M>, M: Carries> {
     calls: Rc<Calls<X, M>>,
     home: ReactorId,
@@ -112,17 +113,17 @@ struct RemoteCall<X: Mesh<M>, M: Carries> {
 }
 
 enum Step<M> {
-    /// A call is wanted.
+    /// Waiting for a slot in the pending-call table.
     Open { volume: VolumeId, issuer: Issuer, operation: Operation },
-    /// Room in the link is wanted.
+    /// Waiting for space in the link.
     Send { id: CallId, request: Option<M> },
-    /// The answer is wanted.
+    /// Waiting for the reply.
     Wait { id: CallId },
-    /// Over.
+    /// Completed.
     Ended,
 }
 
-// Nothing in it is ever pinned.
+// No field is structurally pinned.
 impl<X: Mesh<M>, M: Carries> Unpin for RemoteCall<X, M> {}
 
 impl<X: Mesh<M>, M: Carries> Future for RemoteCall<X, M> {
@@ -133,7 +134,7 @@ impl<X: Mesh<M>, M: Carries> Future for RemoteCall<X, M> {
         if let Step::Open { .. } = step {
             let call = ready!(calls.poll_open(cx));
             let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Ended) else {
-                unreachable!("it was seen above")
+                unreachable!("matched above")
             };
             let request = VolumeMessage::Request { call, volume, issuer, operation };
             *step = Step::Send { id: call, request: Some(request.into()) };
@@ -142,7 +143,7 @@ impl<X: Mesh<M>, M: Carries> Future for RemoteCall<X, M> {
             ready!(calls.poll_send(cx, *home, request));
             *step = Step::Wait { id: *id };
         }
-        let Step::Wait { id } = step else { panic!("polled after its end") };
+        let Step::Wait { id } = step else { panic!("polled after completion") };
         let answer = ready!(calls.poll_answer(cx, *id));
         *step = Step::Ended;
         Poll::Ready(answer)

@@ -1,16 +1,16 @@
-//! A disk that may be taken out of the machine while it is served, and put in again.
+//! A disk that can be hot-removed and reinserted while it is being served.
 //!
-//! While it is out, every operation ends with [`DiskError::Gone`]: hosts are told that this path does not reach the volume
-//! now, and ask again. What was under way ends the same way, so they do that again, too.
+//! While the disk is missing, every operation fails with [`DiskError::Gone`]: hosts get a path error and
+//! retry. Operations in flight at removal fail in the same way and are retried too.
 //!
-//! What had ended well may be lost all the same. A disk with a volatile cache loses with its power what no flush has made
-//! durable, and whoever wrote that was told that it was done. So this counts what rests in the cache, as the disk's driver does,
-//! and a disk that went with any of it has failed: reads might give what was there before, and a later flush would call
-//! durable what is nowhere. The same holds for one that had failed a write or a flush before it went. Then operations end with
-//! errors of the medium until somebody who knows of it puts the disk in again.
+//! Acknowledged writes may still be lost, because a disk that loses power loses its unflushed volatile cache.
+//! This wrapper therefore counts unflushed writes, as the disk's driver does. A disk removed with unflushed
+//! writes is marked as failed: reads might return old data, and a later flush would report lost writes as
+//! durable. The same applies if a write or flush failed before the removal. Operations then fail with medium
+//! errors until an operator accepts the loss and reinserts the disk.
 //!
-//! The kernel fails what is under way on a disk that is pulled out, and forgets the disk after that. Until then those failures look
-//! like the medium's. So whoever meets the first of them waits a little for the news that the disk is out.
+//! The kernel fails I/O in flight on a removed disk before it reports the removal, and those failures look
+//! like medium errors. The first failure therefore waits briefly for a removal notification.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -23,15 +23,15 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 
-/// How long a change that failed waits for the news that its disk is out, and how often it looks.
-const NEWS: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(100);
+/// How long a failed write waits for a removal notification, and how often it polls.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a disk that went with unflushed writes is not used again without a word.
+/// The failure reason for a disk that was removed with unflushed writes.
 const LOST_CACHE: &str =
     "its disk went with writes in its volatile cache that no flush had made durable: some may be lost";
 
-/// A disk that can be exchanged below whoever uses it. Cloning gives the same one.
+/// A disk that can be removed and reinserted while in use. Clones refer to the same disk.
 pub struct Replaceable<D> {
     inner: Rc<Inner<D>>,
 }
@@ -43,60 +43,61 @@ impl<D> Clone for Replaceable<D> {
 }
 
 struct Inner<D> {
-    /// None while it is out.
+    /// `None` while the disk is missing.
     disk: RefCell<Option<D>>,
-    /// What it was when it was last seen.
+    /// The disk's last known properties.
     info: Cell<DiskInfo>,
-    /// How often it was taken out.
-    outings: Cell<u64>,
-    /// Changes that ended in the volatile cache.
+    /// The number of removals so far.
+    removals: Cell<u64>,
+    /// The number of writes completed into the volatile cache.
     cached: Cell<u64>,
-    /// How many of those a flush has made durable.
+    /// How many of the `cached` writes a flush has made durable.
     flushed: Cell<u64>,
-    /// The first change or flush that failed; or that writes may be lost.
+    /// The first write or flush error, or the reason why writes may be lost.
     failure: RefCell<Option<String>>,
-    /// Ends after [`LOOK`].
+    /// Sleeps for [`REMOVAL_POLL_INTERVAL`].
     pause: Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>,
 }
 
-/// What an operation does to the disk's cache, when it ends well.
+/// The effect of a successful operation on the disk's volatile cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Effect {
-    /// Nothing: it is durable.
+    /// None: the write is durable.
     None,
-    /// It rests there.
-    Rests,
-    /// So many changes are durable.
+    /// The write stays in the cache.
+    Cached,
+    /// This many cached writes are now durable.
     Flushes(u64),
 }
 
 impl Effect {
     fn of(durability: Durability) -> Self {
-        if durability == Durability::Fua { Self::None } else { Self::Rests }
+        if durability == Durability::Fua { Self::None } else { Self::Cached }
     }
 }
 
 impl<D: Disk + Clone> Replaceable<D> {
-    /// A disk that is there.
+    /// Wraps a disk that is present.
     pub fn new(clock: impl Clock + 'static, disk: D) -> Self {
         let inner = Inner {
             info: Cell::new(disk.info()),
             disk: RefCell::new(Some(disk)),
-            outings: Cell::new(0),
+            removals: Cell::new(0),
             cached: Cell::new(0),
             flushed: Cell::new(0),
             failure: RefCell::default(),
-            pause: Box::new(move || Box::pin(clock.sleep_until(clock.now().plus(LOOK)))),
+            pause: Box::new(move || Box::pin(clock.sleep_until(clock.now().plus(REMOVAL_POLL_INTERVAL)))),
         };
         Self { inner: Rc::new(inner) }
     }
 
-    /// Lets go of the disk. Why it must not be put in again without an operator's word, if it must not.
+    /// Releases the disk after its removal. Returns the failure reason if reinsertion needs an operator's
+    /// consent.
     pub fn take_out(&self) -> Option<String> {
         let inner = &self.inner;
         if let Some(disk) = inner.disk.take() {
             inner.info.set(disk.info());
-            inner.outings.set(inner.outings.get() + 1);
+            inner.removals.set(inner.removals.get() + 1);
             if disk.info().volatile_cache && inner.cached.get() > inner.flushed.get() {
                 inner.failure.borrow_mut().get_or_insert_with(|| LOST_CACHE.into());
             }
@@ -104,10 +105,11 @@ impl<D: Disk + Clone> Replaceable<D> {
         self.failure()
     }
 
-    /// Puts the disk in again, as good as new: whoever does that knows what [`Self::take_out`] said.
+    /// Reinserts the disk and clears any failure. The caller accepts the loss that [`Self::take_out`]
+    /// reported.
     ///
     /// # Errors
-    /// In words, where it is not what it was: hosts were told of that.
+    /// A description of the mismatch if the disk's properties differ from those reported to hosts.
     pub fn put_in(&self, disk: D) -> Result<(), String> {
         let (inner, now) = (&self.inner, disk.info());
         let before = inner.info.get();
@@ -126,38 +128,39 @@ impl<D: Disk + Clone> Replaceable<D> {
         Ok(())
     }
 
-    /// Whether it is out.
+    /// Returns true while the disk is missing.
     #[must_use]
     pub fn is_out(&self) -> bool {
         self.inner.disk.borrow().is_none()
     }
 
-    /// The first change or flush that failed, or that writes may be lost.
+    /// Returns the first write or flush error, or the reason why writes may be lost.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.inner.failure.borrow().clone()
     }
 
-    /// The disk that an operation goes to.
+    /// Returns the current disk, or the error to report while it is missing.
     fn now(&self) -> Result<D, DiskError> {
         let disk = self.inner.disk.borrow().clone();
         disk.ok_or_else(|| self.failure().map_or(DiskError::Gone, DiskError::Latched))
     }
 
-    /// Whether a change that began after so many `outings` may have failed because the disk is going.
-    fn is_doubtful(&self, outings: u64, result: &Result<(), DiskError>) -> bool {
+    /// Returns true if a write, started at removal count `removals`, may have failed because of a removal that
+    /// has not been reported yet.
+    fn may_be_removal(&self, removals: u64, result: &Result<(), DiskError>) -> bool {
         let inner = &self.inner;
         matches!(result, Err(DiskError::Medium(_) | DiskError::Latched(_)))
-            && outings == inner.outings.get()
+            && removals == inner.removals.get()
             && inner.failure.borrow().is_none()
     }
 
-    /// Ends when the disk is out, or would be by now.
-    fn news(&self, outings: u64) -> Pin<Box<dyn Future<Output = ()>>> {
+    /// Waits until the disk is reported as removed, or until [`REMOVAL_TIMEOUT`] has passed.
+    fn wait_for_removal(&self, removals: u64) -> Pin<Box<dyn Future<Output = ()>>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
-            for _ in 0..NEWS.as_millis() / LOOK.as_millis() {
-                if outings != inner.outings.get() {
+            for _ in 0..REMOVAL_TIMEOUT.as_millis() / REMOVAL_POLL_INTERVAL.as_millis() {
+                if removals != inner.removals.get() {
                     break;
                 }
                 (inner.pause)().await;
@@ -165,16 +168,16 @@ impl<D: Disk + Clone> Replaceable<D> {
         })
     }
 
-    /// Takes note of how a change or a flush ended that began after so many `outings`.
-    fn ended(&self, outings: u64, effect: Effect, result: Result<(), DiskError>) -> Result<(), DiskError> {
+    /// Records the result of a write or flush that started at removal count `removals`.
+    fn ended(&self, removals: u64, effect: Effect, result: Result<(), DiskError>) -> Result<(), DiskError> {
         let inner = &self.inner;
-        if outings != inner.outings.get() {
-            // However it ended on the disk as it was before, what is there now nobody knows.
+        if removals != inner.removals.get() {
+            // The disk was removed in between, so the data's state is unknown whatever the result.
             return Err(DiskError::Gone);
         }
         match (&result, effect) {
             (Ok(()), Effect::None) => {}
-            (Ok(()), Effect::Rests) => inner.cached.set(inner.cached.get() + 1),
+            (Ok(()), Effect::Cached) => inner.cached.set(inner.cached.get() + 1),
             (Ok(()), Effect::Flushes(covers)) => inner.flushed.set(inner.flushed.get().max(covers)),
             (Err(DiskError::Medium(why) | DiskError::Latched(why)), _) => {
                 inner.failure.borrow_mut().get_or_insert_with(|| why.clone());
@@ -185,21 +188,22 @@ impl<D: Disk + Clone> Replaceable<D> {
     }
 }
 
-/// The future of an operation. Every command under way has room for one, so it keeps the disk's own future and little more.
+/// Builds the future of a modifying operation. Every command in flight reserves space for one, so it holds
+/// little more than the disk's own future.
 macro_rules! change {
     ($this:expr, $effect:expr, $disk:ident => $operation:expr) => {{
         let this = $this.clone();
         async move {
-            let (outings, effect) = (this.inner.outings.get(), $effect(&this));
+            let (removals, effect) = (this.inner.removals.get(), $effect(&this));
             let result = {
                 let $disk = this.now()?;
                 $operation
             }
             .await;
-            if this.is_doubtful(outings, &result) {
-                this.news(outings).await;
+            if this.may_be_removal(removals, &result) {
+                this.wait_for_removal(removals).await;
             }
-            this.ended(outings, effect, result)
+            this.ended(removals, effect, result)
         }
     }};
 }
@@ -228,7 +232,7 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        change!(self, |_: &Self| Effect::Rests, disk => disk.discard(range))
+        change!(self, |_: &Self| Effect::Cached, disk => disk.discard(range))
     }
 
     fn write_zeroes(

@@ -1,20 +1,20 @@
 //! The reservation state machine of a volume: NVMe Base specification 2.x, "Reservations".
 //!
-//! Pure: a state, a host and an action give the next state and the notices, or an error and the state as it
-//! was. What the text leaves to the implementation, or is easily read in two ways:
+//! It is pure: a state, a host and an action yield the next state and the notifications, or an error with the
+//! state unchanged. Where the specification is ambiguous or leaves a choice:
 //!
-//! * The generation counts every register, unregister and replace that succeeds, every preempt and every
-//!   clear; acquire and release do not count.
-//! * Registering while all registrants hold makes the host a holder, too.
-//! * A preempt that names a key nobody is registered under is a conflict. Key 0 is valid only where all
-//!   registrants hold, and then names everyone else.
-//! * A preempt that takes the reservation over leaves the host's own registration alone even where it is under
-//!   the victims' key; one that merely removes registrations does not.
-//! * A holder that acquires again with the same type succeeds; with another type it is a conflict. A release
-//!   by a registrant that does not hold succeeds and does nothing.
+//! * The generation is incremented by every successful register, unregister, replace, preempt and clear, but
+//!   not by acquire or release.
+//! * Registering under an all-registrants reservation also makes the host a holder.
+//! * Preempting a key that is not registered is a conflict. Key 0 is valid only under an all-registrants
+//!   reservation, where it names all other registrants.
+//! * A preempt that takes over the reservation preserves the issuer's registration even if it has the
+//!   preempted key. A preempt that only removes registrations does not.
+//! * A holder that acquires again succeeds with the same type and gets a conflict with another type. A
+//!   release by a registrant that is not a holder succeeds and has no effect.
 //!
-//! SCSI asks the same of it (SPC-4, section 5.13), except for what is in `reservation_nexus`. While the unit is
-//! reserved as a whole, nobody changes registrations; while anyone is registered, nobody reserves the unit.
+//! SCSI (SPC-4, section 5.13) uses the same rules, plus those in `reservation_nexus`. An SPC-2 reservation of
+//! the logical unit blocks changes to registrations, and any registration blocks an SPC-2 reservation.
 
 use std::sync::Arc;
 
@@ -27,12 +27,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::reservation_record::ReservationRecord;
 
-/// How many hosts may be registered with a volume.
+/// Maximum number of hosts registered with one volume.
 pub const REGISTRANTS_MAX: usize = 256;
 
 /// The registrants of a volume and the reservation held, if any.
 ///
-/// Serialises as a [`ReservationRecord`]; what does not describe a possible state is refused when read.
+/// Serialises as a [`ReservationRecord`]. Deserialisation rejects invalid states.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ReservationRecord", into = "ReservationRecord")]
 pub struct Reservations {
@@ -41,7 +41,7 @@ pub struct Reservations {
     pub(crate) held: Option<Held>,
     /// Ascending by host.
     pub(crate) registrants: Vec<Registration>,
-    /// The reservation of the unit as a whole, which is never stored.
+    /// The SPC-2 reservation of the logical unit. Never persisted.
     pub(crate) unit: Option<UnitHolder>,
 }
 
@@ -50,15 +50,15 @@ pub struct Reservations {
 pub(crate) struct Registration {
     pub(crate) host: HostId,
     pub(crate) key: u64,
-    /// The SCSI nexus that the host stands for.
+    /// The SCSI nexus that this host id represents.
     pub(crate) nexus: Option<Arc<Nexus>>,
 }
 
-/// Who has reserved the unit as a whole (SPC-2's RESERVE).
+/// The holder of an SPC-2 RESERVE on the logical unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnitHolder {
     pub(crate) host: HostId,
-    /// The session that did, which may end when the host has another one already.
+    /// The reserving session. It may end after the host has opened a new one.
     pub(crate) session: u64,
 }
 
@@ -66,35 +66,35 @@ pub(crate) struct UnitHolder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) kind: ReservationType,
-    /// The one that holds it; `None` where all registrants do.
+    /// The holder; `None` for an all-registrants reservation.
     pub(crate) holder: Option<HostId>,
 }
 
-/// What an action brought about.
+/// The effects of a reservation action.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effect {
-    /// Whether the state differs from before (and so has to be stored, if it persists).
+    /// True if the state changed, and must be stored if it is persistent.
     pub changed: bool,
-    /// Who is to be told what, in the order of hosts.
+    /// The notifications to send, ordered by host.
     pub notices: Vec<(HostId, NoticeKind)>,
     /// The hosts whose commands must end before the action completes, ascending.
     pub to_abort: Vec<HostId>,
 }
 
-/// Whether the types differ in who holds: all registrants, or one of them.
+/// Returns true for the all-registrants reservation types.
 pub(crate) const fn all_registrants_hold(kind: ReservationType) -> bool {
     use ReservationType as T;
     matches!(kind, T::WriteExclusiveAllRegistrants | T::ExclusiveAccessAllRegistrants)
 }
 
-/// Whether the registrants share in the reservation, so that its end concerns them.
+/// Returns true if the type grants access to registrants, who must then be notified of its release.
 pub(crate) const fn concerns_registrants(kind: ReservationType) -> bool {
     use ReservationType as T;
     !matches!(kind, T::WriteExclusive | T::ExclusiveAccess)
 }
 
 impl Reservations {
-    /// Whether `host` may do this now.
+    /// Returns true if `host` is currently allowed this access.
     #[must_use]
     pub fn allows(&self, host: HostId, access: Access) -> bool {
         use ReservationType as T;
@@ -118,11 +118,11 @@ impl Reservations {
         }
     }
 
-    /// Does what `host` asks. [`ReservationAction::Report`] does nothing here; see [`Self::report`].
+    /// Applies an action of `host`. [`ReservationAction::Report`] has no effect here; see [`Self::report`].
     ///
     /// # Errors
-    /// [`VolumeError::ReservationConflict`], [`VolumeError::Invalid`], [`VolumeError::TooManyRegistrants`];
-    /// the state is then as it was.
+    /// [`VolumeError::ReservationConflict`], [`VolumeError::Invalid`] or [`VolumeError::TooManyRegistrants`].
+    /// The state is then unchanged.
     pub fn apply(&mut self, host: HostId, action: ReservationAction) -> Result<Effect, VolumeError> {
         use ReservationAction as A;
         if self.unit.is_some() && !matches!(action, A::SetPersist(_) | A::Report) {
@@ -146,7 +146,7 @@ impl Reservations {
         }
     }
 
-    /// The state as hosts are told it.
+    /// Returns the state as reported to hosts.
     #[must_use]
     pub fn report(&self) -> ReservationReport {
         let holds = |host| self.held.is_some_and(|held| held.holder.is_none_or(|holder| holder == host));
@@ -163,12 +163,12 @@ impl Reservations {
         }
     }
 
-    /// Whether anything is reserved, so that commands have to ask.
+    /// Returns true if any reservation is held, so that commands need an access check.
     pub(crate) fn excludes(&self) -> bool {
         self.held.is_some() || self.unit.is_some()
     }
 
-    /// Whether the two are stored alike.
+    /// Returns true if both states have the same stored form.
     pub(crate) fn is_stored_like(&self, other: &Self) -> bool {
         let kept = |state: &Self| (state.generation, state.persist, state.held);
         kept(self) == kept(other) && self.registrants == other.registrants
@@ -180,7 +180,7 @@ impl Reservations {
         self.persist
     }
 
-    /// What is left of a stored state after a restart: all of it if it persists, else nothing.
+    /// Returns the state after a restart: unchanged if it is persistent, otherwise empty.
     #[must_use]
     pub fn after_power_loss(self) -> Self {
         if self.persist { self } else { Self::default() }
@@ -194,7 +194,7 @@ impl Reservations {
         self.registrants.binary_search_by_key(&host, |registration| registration.host)
     }
 
-    /// Where the host is registered, if it is, and under this key.
+    /// Returns the host's index among the registrants, or a conflict unless it is registered under `key`.
     pub(crate) fn check_key(&self, host: HostId, key: u64) -> Result<usize, VolumeError> {
         let at = self.find(host).map_err(|_| VolumeError::ReservationConflict)?;
         if self.registrants[at].key == key { Ok(at) } else { Err(VolumeError::ReservationConflict) }
@@ -252,7 +252,7 @@ impl Reservations {
         Ok(self.registered(persist))
     }
 
-    /// The common end of the register actions.
+    /// Completes a register action: increments the generation and updates persistence.
     pub(crate) fn registered(&mut self, persist: Option<bool>) -> Effect {
         self.count();
         self.persist = persist.unwrap_or(self.persist);
@@ -273,7 +273,7 @@ impl Reservations {
         Ok(self.removed(at, persist))
     }
 
-    /// The common end of the unregister actions: `at` is who goes.
+    /// Completes an unregister action by removing the registrant at index `at`.
     pub(crate) fn removed(&mut self, at: usize, persist: Option<bool>) -> Effect {
         let mut effect = self.registered(persist);
         let host = self.registrants.remove(at).host;
@@ -346,7 +346,7 @@ impl Reservations {
                 notices.extend(self.notices_for_others(host, NoticeKind::ReservationReleased));
             }
         } else if self.registrants.is_empty() {
-            // All registrants held, and the host has removed itself with the rest.
+            // The host has removed all holders of an all-registrants reservation, including itself.
             self.held = None;
         }
         notices.sort_unstable_by_key(|&(host, _)| host);

@@ -1,5 +1,5 @@
-//! What only SCSI asks of the reservation state: SPC-4's REGISTER and REGISTER AND MOVE (sections 5.13.7 and 5.13.8),
-//! and SPC-2's RESERVE and RELEASE of the unit as a whole, with the exceptions that SPC-4 makes for hosts that use both
+//! SCSI-only reservation actions: SPC-4's REGISTER and REGISTER AND MOVE (sections 5.13.7 and 5.13.8), and
+//! SPC-2's RESERVE and RELEASE of the logical unit, with SPC-4's exceptions for hosts that use both kinds
 //! (section 5.13.3, CRH).
 
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use crate::reservation::{
     Effect, Held, Registration, Reservations, UnitHolder, all_registrants_hold, concerns_registrants,
 };
 
-/// What became of a state's visible part.
+/// The effect of a state change that needs no notifications or aborts.
 const CHANGED: Effect = Effect { changed: true, notices: Vec::new(), to_abort: Vec::new() };
 
-/// What a REGISTER asks for.
+/// The parameters of REGISTER.
 struct Register<'a> {
     nexus: &'a Arc<Nexus>,
     key: u64,
@@ -24,7 +24,7 @@ struct Register<'a> {
     persist: bool,
 }
 
-/// What a REGISTER AND MOVE asks for.
+/// The parameters of REGISTER AND MOVE.
 struct Move<'a> {
     to: &'a Arc<Nexus>,
     key: u64,
@@ -34,11 +34,12 @@ struct Move<'a> {
 }
 
 impl Reservations {
-    /// Does what the nexus of `issuer` asks.
+    /// Applies an action of the nexus of `issuer`.
     ///
     /// # Errors
-    /// [`VolumeError::ReservationConflict`], [`VolumeError::Invalid`] (a nexus that is not the issuer's, a move to the
-    /// issuer itself or under key 0), [`VolumeError::TooManyRegistrants`]; the state is then as it was.
+    /// [`VolumeError::ReservationConflict`], [`VolumeError::Invalid`] (a nexus that is not the issuer's, a
+    /// move to the issuer itself or under key 0) or [`VolumeError::TooManyRegistrants`]. The state is then
+    /// unchanged.
     pub fn apply_nexus(&mut self, issuer: Issuer, action: &NexusAction) -> Result<Effect, VolumeError> {
         use NexusAction as A;
         let host = issuer.host;
@@ -101,9 +102,9 @@ impl Reservations {
         Ok(self.registered(Some(ask.persist)))
     }
 
-    /// What RESERVE and RELEASE mean while there are registrants: no effect for those who share in the reservation,
-    /// a conflict for everyone else. `None` where there are none.
-    fn beside_registrants(&self, host: HostId) -> Option<Result<Effect, VolumeError>> {
+    /// Returns the result of RESERVE or RELEASE while registrants exist: no effect for hosts that share the
+    /// reservation, a conflict for all others. Returns `None` if there are no registrants.
+    fn result_with_registrants(&self, host: HostId) -> Option<Result<Effect, VolumeError>> {
         if self.registrants.is_empty() {
             return None;
         }
@@ -114,7 +115,7 @@ impl Reservations {
     }
 
     fn reserve_unit(&mut self, issuer: Issuer) -> Result<Effect, VolumeError> {
-        if let Some(answer) = self.beside_registrants(issuer.host) {
+        if let Some(answer) = self.result_with_registrants(issuer.host) {
             return answer;
         }
         if self.unit.is_some_and(|unit| unit.host != issuer.host) {
@@ -125,7 +126,7 @@ impl Reservations {
     }
 
     fn release_unit(&mut self, issuer: Issuer) -> Result<Effect, VolumeError> {
-        if let Some(answer) = self.beside_registrants(issuer.host) {
+        if let Some(answer) = self.result_with_registrants(issuer.host) {
             return answer;
         }
         let unit = UnitHolder { host: issuer.host, session: issuer.session };

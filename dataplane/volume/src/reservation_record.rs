@@ -17,17 +17,17 @@ pub struct ReservationRecord {
     pub persist: bool,
     /// The code of the type held (NVMe RTYPE), if any.
     pub kind: Option<u8>,
-    /// Who holds, where one host does.
+    /// The holder, unless all registrants hold the reservation.
     pub holder: Option<[u8; 16]>,
     /// Host and key, ascending by host.
     pub registrants: Vec<([u8; 16], u64)>,
-    /// The SCSI nexuses among the registrants, in the same order. Absent where there are none, as in records written
-    /// before there was iSCSI.
+    /// The SCSI nexuses among the registrants, in the same order. Omitted if empty, as in records that
+    /// predate iSCSI support.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nexuses: Vec<NexusRecord>,
 }
 
-/// A SCSI nexus as it is stored. Its host follows from it.
+/// A stored SCSI nexus. Its host id is derived from these fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NexusRecord {
@@ -39,19 +39,19 @@ pub struct NexusRecord {
     pub port: u16,
 }
 
-/// Why a stored reservation state is not one.
+/// Why a stored reservation state is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// more hosts than can be registered
     #[error("the stored reservation state has more than {REGISTRANTS_MAX} registrants")]
     TooManyRegistrants,
-    /// hosts out of order or twice, or a key of 0
+    /// unsorted or duplicate hosts, or a key of 0
     #[error("the stored reservation state has registrants out of order, twice, or without a key")]
     Registrants,
-    /// an unknown type, or a holder that does not go with it
+    /// an unknown type, or a holder that is inconsistent with it
     #[error("the stored reservation state has an impossible type or holder")]
     Holder,
-    /// a nexus that none can be, that is not registered, or out of order
+    /// an invalid, unregistered or unsorted nexus
     #[error(
         "the stored reservation state has a SCSI nexus that is impossible, not registered, or out of order"
     )]
@@ -92,7 +92,7 @@ impl TryFrom<ReservationRecord> for Reservations {
         let mut registrants: Vec<_> = (record.registrants.into_iter())
             .map(|(host, key)| Registration { host: HostId(host), key, nexus: None })
             .collect();
-        name(&mut registrants, &record.nexuses)?;
+        attach_nexuses(&mut registrants, &record.nexuses)?;
         let registered = |host: HostId| registrants.iter().any(|other| other.host == host);
         let held = match (record.kind, record.holder.map(HostId)) {
             (None, None) => None,
@@ -113,8 +113,8 @@ impl TryFrom<ReservationRecord> for Reservations {
     }
 }
 
-/// Gives the registrants their nexuses, which come in the same order.
-fn name(registrants: &mut [Registration], records: &[NexusRecord]) -> Result<(), RecordError> {
+/// Attaches each nexus to its registrant. Both lists are in the same order.
+fn attach_nexuses(registrants: &mut [Registration], records: &[NexusRecord]) -> Result<(), RecordError> {
     let mut rest = registrants.iter_mut();
     for record in records {
         let nexus = Nexus::new(&record.initiator, record.isid, record.port).ok_or(RecordError::Nexus)?;

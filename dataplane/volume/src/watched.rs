@@ -1,4 +1,4 @@
-//! A volume whose changes are noticed by who relies on its blocks.
+//! A volume that reports writes to the node's [`Watch`].
 
 use std::future::Future;
 use std::rc::Rc;
@@ -8,7 +8,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, Unbegun, VolumeInfo};
 use ashlar_env::watch::Watch;
 use ashlar_env::{Clock, Instant, Volume, VolumeError};
 
-/// A reactor's way to the node's [`Watch`]. Cloning shares it.
+/// A reactor's handle to the node's [`Watch`]. Clones refer to the same handle.
 #[derive(Clone)]
 pub struct Watcher(Rc<Inner>);
 
@@ -18,13 +18,13 @@ struct Inner {
 }
 
 impl Watcher {
-    /// On the reactor of `clock`.
+    /// Creates the handle for the reactor that owns `clock`.
     pub fn new(watch: Arc<Watch>, clock: impl Clock + 'static) -> Self {
         Self(Rc::new(Inner { watch, now: Box::new(move || clock.now()) }))
     }
 }
 
-/// A volume as hosts reach it, by whichever protocol: a change is noted before it begins.
+/// A volume as hosts of any protocol access it. Each write is recorded before it starts.
 #[derive(Clone)]
 pub struct Watched<V> {
     volume: V,
@@ -32,17 +32,17 @@ pub struct Watched<V> {
 }
 
 impl<V> Watched<V> {
-    /// `volume`, watched.
+    /// Wraps `volume`.
     pub const fn new(volume: V, watcher: Watcher) -> Self {
         Self { volume, watcher }
     }
 
-    /// The volume itself.
+    /// Returns the wrapped volume.
     pub const fn volume(&self) -> &V {
         &self.volume
     }
 
-    /// The same, to be changed.
+    /// Returns the wrapped volume mutably.
     pub const fn volume_mut(&mut self) -> &mut V {
         &mut self.volume
     }

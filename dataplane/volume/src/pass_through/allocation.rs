@@ -1,4 +1,4 @@
-//! Which blocks have space below.
+//! Allocation status of a volume's blocks.
 
 use ashlar_env::disk::{Disk, DiskExtent};
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
@@ -12,13 +12,13 @@ use crate::persist::ReservationStore;
 const USAGE_QUERIES_MAX: usize = 16;
 
 impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
-    /// A look at the disk as it is, without a place in the range table: who asks knows that it may change at once.
+    /// Queries the disk without a range lock. The result may be out of date as soon as it is returned.
     pub(super) async fn allocation(&self, range: BlockRange) -> Result<Outcome, VolumeError> {
         self.extents(range).await.map(Outcome::Extents)
     }
 
     async fn extents(&self, range: BlockRange) -> Result<Box<[Extent]>, VolumeError> {
-        // The disk wants its own blocks whole.
+        // The disk requires a block-aligned range.
         let wide = self.bytes(self.widen(range));
         let found = self.disk.allocation(wide).await.map_err(|error| VolumeError::from_read(&error))?;
         Ok(in_blocks(range, self.info.get().block_size, &found))
@@ -47,14 +47,14 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     }
 }
 
-/// The disk's extents as blocks of `range`. A block that is allocated in part is allocated.
+/// Converts the disk's extents to block extents within `range`. A partly allocated block counts as allocated.
 fn in_blocks(range: BlockRange, size: BlockSize, found: &[DiskExtent]) -> Box<[Extent]> {
     let mut extents = Vec::new();
     let mut at = range.first().0;
     for piece in found {
         let whole = piece.range.end() >> size.shift();
         let end = if piece.allocated { piece.range.end().div_ceil(u64::from(size.bytes())) } else { whole };
-        // A hole begins after the block in which what was before it ends: `at` is there already.
+        // A hole starts after the block in which the previous extent ends; `at` already points there.
         push(&mut extents, &mut at, end.min(range.end().0), piece.allocated);
     }
     if extents.is_empty() {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn extents_are_cut_to_the_range_and_joined() {
+    fn extents_are_clipped_and_merged() {
         let found = [(0, 4096, true), (4096, 4096, true), (8192, 65536, false)];
         assert_eq!(blocks((3, 20), BlockSize::B512, &found), [(3, 13, true), (16, 7, false)]);
         assert_eq!(blocks((16, 1), BlockSize::B512, &found), [(16, 1, false)]);
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_early_ends_early() {
+    fn a_short_disk_report_gives_a_short_result() {
         assert_eq!(blocks((0, 100), BlockSize::B512, &[(0, 5120, false)]), [(0, 10, false)]);
         assert_eq!(blocks((7, 3), BlockSize::B512, &[]), [(7, 3, true)]);
     }

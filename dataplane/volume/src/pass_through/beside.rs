@@ -1,4 +1,4 @@
-//! Copies from one volume of a reactor to another, where their disks can do that without moving data.
+//! Reflink copies between volumes of one reactor, for disks that can copy without moving data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,12 +15,12 @@ use crate::persist::ReservationStore;
 use crate::range_lock::Hold;
 use crate::reservation::Access;
 
-/// How much is copied while nobody else changes it, in bytes.
+/// Bytes copied per range lock acquisition.
 const STEP_BYTES: u64 = 1 << 20;
 
 type Volumes<E, D, S> = BTreeMap<VolumeId, Weak<Inner<E, D, S>>>;
 
-/// The volumes of a reactor that know each other. Cloning gives the same.
+/// The volumes of a reactor that can reflink from each other. Clones refer to the same set.
 pub struct Neighbours<E, D, S> {
     volumes: Rc<RefCell<Volumes<E, D, S>>>,
 }
@@ -44,7 +44,8 @@ impl<E, D, S> Neighbours<E, D, S> {
 }
 
 impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
-    /// Lets the volume copy from those that meet the same neighbours, and these from it. Only the first call counts.
+    /// Adds the volume to `neighbours`, allowing reflinks to and from its members. Later calls have no
+    /// effect.
     pub fn meet(&self, neighbours: &Neighbours<E, D, S>) {
         self.inner.neighbours.get_or_init(|| {
             let mut volumes = neighbours.volumes.borrow_mut();
@@ -56,7 +57,8 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
 }
 
 impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
-    /// Copies `source` of `from` to where `to` begins here. Nothing was done where it is not supported.
+    /// Copies range `source` of volume `from` to block `to` of this volume. On [`VolumeError::Unsupported`],
+    /// nothing was copied.
     pub(super) async fn copy_from(
         &self,
         issuer: Issuer,
@@ -91,7 +93,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         if !self.suits_disk(target) {
             return Err(VolumeError::Unsupported);
         }
-        // Both are asked for in one step, so two copies never wait for each other.
+        // Request both locks without yielding, so that two copies cannot deadlock.
         let write = self.locks.request(target, Hold::Exclusive, issuer.host);
         let read = from.locks.request(source, Hold::Shared, issuer.host);
         let _held = (write.granted().await, read.granted().await);

@@ -1,6 +1,5 @@
-//! Operations over long ranges, piece by piece: each piece is one register to other commands, has its own place
-//! in the range table and is checked against reservations anew, so that a host that was preempted meanwhile
-//! stops at the next piece.
+//! Multi-step operations on long ranges. Each step is atomic with respect to other commands, takes its own
+//! range lock and checks reservations again, so a preempted host stops at the next step.
 
 use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::copies::{self, CopyPath};
@@ -15,22 +14,22 @@ use crate::persist::ReservationStore;
 use crate::range_lock::{Held, Hold};
 use crate::reservation::Access;
 
-/// How much is zeroed or freed at once, in bytes.
+/// Bytes zeroed or unmapped per step.
 const ZERO_STEP_BYTES: u64 = 64 << 20;
 
-/// How much is copied at once, in bytes: with a disk block more at either side it fits a scratch buffer.
+/// Bytes copied per step. Fits in a scratch buffer with one extra disk block on each side.
 const COPY_STEP_BYTES: u64 = 128 << 10;
 
 const _: () = assert!(COPY_STEP_BYTES + 2 * 4096 <= SCRATCH_BYTES);
 
-/// The longest part of `range` whose ends are multiples of `granule`; empty where there is none.
+/// Returns the longest subrange whose ends are multiples of `granule`. It may be empty.
 fn aligned_part(range: ByteRange, granule: u64) -> ByteRange {
     let start = range.start.next_multiple_of(granule);
     let end = range.end() - range.end() % granule;
     if start < end { ByteRange { start, len: end - start } } else { ByteRange { start: range.start, len: 0 } }
 }
 
-/// What lies in `range` before and after `part`.
+/// Returns the subranges of `range` before and after `part`.
 fn edges(range: ByteRange, part: ByteRange) -> [ByteRange; 2] {
     if part.len == 0 {
         return [range, ByteRange { start: range.end(), len: 0 }];
@@ -64,7 +63,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         durability: Durability,
     ) -> Result<(), VolumeError> {
         let step = self.in_blocks(ZERO_STEP_BYTES);
-        // What is no longer than a step is one register, wherever it lies.
+        // A range no longer than one step is zeroed atomically, regardless of alignment.
         for piece in range.pieces(if range.blocks() <= step { u64::MAX } else { step }) {
             let held = self.enter(issuer, piece, Hold::Exclusive, Access::Write).await?;
             self.zero(self.bytes(piece), free, durability).await?;
@@ -74,14 +73,15 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(())
     }
 
-    /// Frees ranges, one after the other. Where none is longer than a step all are asked for at once: a host that gives the command up
-    /// may write to the last before its turn has come, and what it writes must stay.
+    /// Unmaps the ranges in order. If none is longer than one step, all locks are requested up front: a host
+    /// that aborts the command may write to the last range before it is unmapped, and that write must
+    /// survive.
     pub(super) async fn unmap(&self, issuer: Issuer, ranges: &[BlockRange]) -> Result<(), VolumeError> {
         let disk = self.disk.info();
         let granule = u64::from(disk.discard_granularity_bytes);
         let discards =
             granule > 0 && disk.discard_zeroes && granule.is_multiple_of(u64::from(self.disk_block));
-        // Pieces end where granules do, so that no granule is lost between two of them.
+        // Steps end on granule boundaries, so that no granule is split and left allocated.
         let fits = discards && granule.is_multiple_of(u64::from(self.info.get().block_size.bytes()));
         let step = if fits { granule * (ZERO_STEP_BYTES / granule).max(1) } else { ZERO_STEP_BYTES };
         let step = self.in_blocks(step);
@@ -93,14 +93,14 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         };
         let mut places = places.into_iter();
         for piece in ranges.iter().flat_map(|range| range.pieces(step)) {
-            // Those before it have left by now, also where they overlap it.
+            // Earlier ranges are unlocked by now, including those that overlap this one.
             let held = places.next().unwrap_or_else(|| ask(piece)).granted().await;
             self.check_again(issuer, piece, Access::Write)?;
             let bytes = self.bytes(piece);
             if discards {
                 self.discard(bytes, granule).await?;
             } else {
-                // The disk promises nothing about what it discarded: it is asked for zeros.
+                // Discarded blocks are not guaranteed to read as zeros on this disk, so write zeroes.
                 self.zero(bytes, granule > 0, Durability::Cached).await?;
             }
             drop(held);
@@ -109,7 +109,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(())
     }
 
-    /// Discards the granules that lie in `range` whole, and writes zeros over the rest.
+    /// Discards the granules fully inside `range` and zeroes the rest.
     async fn discard(&self, range: ByteRange, granule: u64) -> Result<(), VolumeError> {
         let part = aligned_part(range, granule);
         if part.len > 0 {
@@ -145,7 +145,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(())
     }
 
-    /// Writes zeros as data: for a disk that knows no better.
+    /// Writes buffers of zeros, for disks without a write-zeroes command.
     async fn write_zero_data(&self, range: ByteRange, durability: Durability) -> Result<(), VolumeError> {
         let mut at = range.start;
         while at < range.end() {
@@ -178,7 +178,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(())
     }
 
-    /// Waits for both ranges. They are asked for in one step, so two copies never wait for each other.
+    /// Locks both ranges. They are requested without yielding, so that two copies cannot deadlock.
     async fn enter_both(
         &self,
         issuer: Issuer,
@@ -187,7 +187,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     ) -> Result<(Held<'_>, Option<Held<'_>>), VolumeError> {
         let (wide_from, wide_to) = (self.widen(from), self.widen(to));
         let (write, read) = if wide_from.overlaps(wide_to) {
-            // Neighbours in one block of the disk: asking twice would be waiting for oneself.
+            // The ranges share a disk block: two separate locks would self-deadlock.
             let first = wide_from.first().min(wide_to.first());
             let end = wide_from.end().max(wide_to.end());
             let both = BlockRange::new(first, end.0 - first.0).expect("both lie in the volume");
@@ -224,7 +224,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         if self.suits_disk(from) && self.suits_disk(to) {
             return self.write_disk(self.byte_start(to), buf.freeze(), durability).await;
         }
-        // One scratch buffer at a time: the data leave it before the write takes another.
+        // Hold one scratch buffer at a time: copy the data out before the write allocates another.
         let skip = (wanted.start - wide.start) as usize;
         let mut data = vec![0; wanted.len as usize];
         copies::copy(CopyPath::PartialBlock, &mut data, &buf[skip..][..wanted.len as usize]);

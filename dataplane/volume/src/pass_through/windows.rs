@@ -1,6 +1,6 @@
-//! Transfers that do not suit the disk's blocks, through windows that do.
+//! Unaligned I/O, performed through block-aligned windows.
 //!
-//! A window is a run of whole disk blocks, at most a scratch buffer long. The caller has the range.
+//! A window is a run of whole disk blocks that fits in a scratch buffer. The caller holds the range lock.
 
 use ashlar_env::buf::BufMut;
 use ashlar_env::buf::MAX_BYTES;
@@ -17,15 +17,15 @@ use crate::reservation::Access;
 
 /// One step through a byte range.
 struct Window {
-    /// Where the window begins on the disk.
+    /// Disk offset of the window, in bytes.
     start: u64,
-    /// How long it is: whole blocks.
+    /// Length in bytes, a multiple of the disk's block size.
     len: usize,
-    /// Where in the window the wanted bytes begin.
+    /// Offset of the requested bytes within the window.
     skip: usize,
-    /// How many they are.
+    /// Number of requested bytes in the window.
     wanted: usize,
-    /// How many bytes of the whole range lie before them.
+    /// Offset of those bytes within the whole range.
     done: usize,
 }
 
@@ -35,7 +35,7 @@ impl Window {
     }
 }
 
-/// The windows over `range`, in order.
+/// Returns the windows that cover `range`, in order.
 fn windows(range: ByteRange, block: u32) -> impl Iterator<Item = Window> {
     let mask = u64::from(block) - 1;
     let mut at = range.start;
@@ -63,7 +63,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         ByteRange { start: self.byte_start(range), len: self.byte_len(range) }
     }
 
-    /// Reads a range that does not suit the disk.
+    /// Reads a range that is not aligned to the disk's blocks.
     pub(super) async fn read_windows(
         &self,
         issuer: Issuer,
@@ -89,7 +89,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(Outcome::Data(whole.freeze()))
     }
 
-    /// Writes `data` (or zeros) over the range; what else is in the disk's blocks stays.
+    /// Writes `data`, or zeros if `None`, by read-modify-write. The rest of each disk block is preserved.
     pub(super) async fn overlay(
         &self,
         range: ByteRange,
@@ -101,7 +101,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             let mut buf = self.scratch.alloc(window.len).await;
             if !window.is_covered() {
                 let read = self.disk.read(window.start, buf).await;
-                // To the host the write failed, whatever it took below.
+                // The host issued a write, so report a write error although the read failed.
                 buf = read.map_err(|error| VolumeError::from_write(&error))?;
             }
             let target = &mut buf[window.skip..][..window.wanted];
@@ -130,7 +130,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         Ok(())
     }
 
-    /// Reads the range and forgets it.
+    /// Reads the range and discards the data.
     pub(super) async fn read_through(&self, range: ByteRange) -> Result<(), VolumeError> {
         for window in windows(range, self.disk_block) {
             self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;

@@ -1,24 +1,24 @@
-//! A limit: so much a second, with a burst.
+//! A token bucket: a rate per second plus a burst.
 //!
-//! The bucket is kept as what was taken from it since it was made, never less than what it has earned since: the
-//! difference is how full it is. Both are whole numbers computed from the start, so nothing drifts, and what was taken
-//! is a single atomic number, so reactors share a bucket without a lock.
+//! The state is the total number of tokens taken since creation, raised to at least the number earned. The
+//! fill level follows from the difference. Both are integers computed from the epoch, so there is no drift.
+//! The total is one atomic, so reactors share a bucket without a lock.
 //!
-//! Whoever takes gets a time from which on it may begin, and has its place before all who come later. A request that is
-//! larger than the burst begins when the bucket is full and leaves it in debt.
+//! Taking tokens returns the time at which the request may start, and orders it before all later requests. A
+//! request larger than the burst starts when the bucket is full and leaves it in debt.
 //!
-//! In no time t does more begin than rate * t + burst, to within one operation or sector, of which a bucket that is
-//! full may hold a part; only a request that is larger than the burst goes beyond it, once.
+//! In any interval t, at most rate * t + burst is admitted, to within one operation or sector (a full bucket
+//! may hold a fraction of one). Only a request larger than the burst exceeds this bound, and only once.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ashlar_env::Instant;
 
-/// The unit in which bytes are counted: no transfer is smaller.
+/// The granularity of byte accounting. No transfer is smaller.
 pub(super) const SECTOR_BYTES: u64 = 512;
 const NANOS: u128 = 1_000_000_000;
 
-/// What a bucket counts.
+/// The unit that a bucket counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unit {
     /// Operations.
@@ -28,7 +28,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    /// How much of it is one of what the bucket counts in.
+    /// Returns the number of units per token (granule).
     fn granule(self) -> u64 {
         match self {
             Self::Ios => 1,
@@ -37,35 +37,35 @@ impl Unit {
     }
 }
 
-/// See the module.
+/// A lock-free token bucket; see the module documentation.
 #[derive(Debug)]
 pub struct Bucket {
-    /// How many `rate` nanoseconds earn one granule.
+    /// One granule is earned every `divisor / rate` nanoseconds.
     divisor: u128,
     rate: u64,
     /// In granules.
     burst: u64,
     epoch: Instant,
-    /// Granules taken since the epoch; where less was taken than earned, at least as much as was earned by then.
+    /// Granules taken since the epoch. Each booking first raises it to the number earned so far.
     taken: AtomicU64,
 }
 
-/// What was taken, and when it may be used.
+/// Tokens taken from a bucket, and the time at which they may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Booking {
-    /// From then on.
+    /// The earliest start time.
     pub ready: Instant,
     granules: u64,
 }
 
 impl Bucket {
-    /// A full bucket from `now` on: `rate` a second, and `burst` at once.
+    /// Creates a bucket that is full at `now`, refills at `rate` units per second and holds `burst` units.
     ///
     /// # Panics
     /// If the rate is zero.
     #[must_use]
     pub fn new(unit: Unit, rate: u64, burst: u64, now: Instant) -> Self {
-        assert!(rate > 0, "no limit is no bucket");
+        assert!(rate > 0, "the rate must be positive");
         Self {
             divisor: NANOS * u128::from(unit.granule()),
             rate,
@@ -75,7 +75,7 @@ impl Bucket {
         }
     }
 
-    /// The same with no more in it than `before` has now: to change a limit gives no new burst.
+    /// Caps the fill level at that of `before`, so that changing a limit grants no new burst.
     #[must_use]
     pub fn not_above(self, before: &Self, now: Instant) -> Self {
         let level = before.level(now).min(self.burst);
@@ -83,7 +83,7 @@ impl Bucket {
         self
     }
 
-    /// What may be taken at once, in granules.
+    /// Returns the fill level in granules.
     fn level(&self, now: Instant) -> u64 {
         let full = self.earned(now).saturating_add(self.burst);
         full.saturating_sub(self.taken.load(Ordering::Relaxed)).min(self.burst)
@@ -95,27 +95,27 @@ impl Bucket {
         u64::try_from(u128::from(nanos) * u128::from(self.rate) / self.divisor).unwrap_or(u64::MAX)
     }
 
-    /// When `granules` will have been earned.
+    /// Returns the time at which `granules` will have been earned.
     fn when(&self, granules: u64) -> Instant {
         let nanos = (u128::from(granules) * self.divisor).div_ceil(u128::from(self.rate));
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
         Instant(self.epoch.0.saturating_add(nanos))
     }
 
-    /// Takes `amount`, to be used when the booking is ready.
+    /// Takes `amount` units, which may be used from the returned booking's `ready` time.
     pub fn book(&self, amount: u64, now: Instant) -> Booking {
         let granules = if self.divisor == NANOS { amount } else { amount.div_ceil(SECTOR_BYTES) };
         let earned = self.earned(now);
         let take = |taken: u64| Some(taken.max(earned).saturating_add(granules));
         let before = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
         let before = before.unwrap_or_else(|taken| taken).max(earned);
-        // All of it, or where it is larger than the burst as much as the bucket holds, has to be there.
+        // The bucket must hold the whole request, or be full if the request exceeds the burst.
         let needed = before.saturating_add(granules.min(self.burst)).saturating_sub(self.burst);
         Booking { ready: if needed <= earned { now } else { self.when(needed) }, granules }
     }
 
-    /// Gives back what was booked and is not to be used. What could have been used by now is lost: the bucket may have
-    /// been full since, and what overflowed meanwhile is not to come back.
+    /// Refunds an unused booking, unless it is already due. The bucket may have been full since then, and
+    /// tokens that overflowed must not be restored.
     pub fn give_back(&self, booking: Booking, now: Instant) {
         if booking.ready > now {
             self.taken.fetch_sub(booking.granules, Ordering::Relaxed);
@@ -136,7 +136,7 @@ mod tests {
         let bucket = Bucket::new(Unit::Ios, 10, 3, Instant(7));
         let ready: Vec<u64> = (0..6).map(|_| bucket.book(1, Instant(7)).ready.0 - 7).collect();
         assert_eq!(ready, [0, 0, 0, SECOND / 10, SECOND / 5, SECOND * 3 / 10]);
-        // Idle for long, it is full again, and no fuller.
+        // After a long idle period the bucket holds exactly the burst.
         let later = Instant(7 + 1000 * SECOND);
         let ready: Vec<u64> = (0..4).map(|_| bucket.book(1, later).ready.0 - later.0).collect();
         assert_eq!(ready, [0, 0, 0, SECOND / 10]);
@@ -146,14 +146,14 @@ mod tests {
     fn more_than_the_burst_goes_into_debt() {
         let bucket = Bucket::new(Unit::Bytes, 1 << 20, 64 << 10, Instant(0));
         assert_eq!(bucket.book(1 << 20, Instant(0)).ready, Instant(0));
-        // All but the burst of it is owed before the bucket begins to fill, then 512 bytes more have to come.
+        // The excess over the burst is repaid first, then another 512 bytes must be earned.
         let ready = bucket.book(512, Instant(0)).ready.0;
         let owed = u128::from((1_u64 << 20) - (64 << 10) + 512) * NANOS;
         assert_eq!(u128::from(ready), owed.div_ceil(1 << 20));
     }
 
     #[test]
-    fn what_is_given_back_can_be_taken_again() {
+    fn refunded_tokens_can_be_taken_again() {
         let bucket = Bucket::new(Unit::Ios, 1, 1, Instant(0));
         bucket.book(1, Instant(0));
         let waits = bucket.book(1, Instant(0));
@@ -185,14 +185,14 @@ mod tests {
         }
         assert_eq!(now, Instant(333 * SECOND));
         assert_eq!(bucket.earned(Instant(year)), 3 * 365 * 86_400);
-        // The most bytes a second there can be, for a hundred years.
+        // The maximum byte rate does not overflow in 100 years.
         let fast = Bucket::new(Unit::Bytes, 1 << 40, 1 << 40, Instant(0));
         assert!(fast.earned(Instant(100 * year)) < u64::MAX);
     }
 
     proptest! {
-        /// In no window is more begun than rate * t + burst (and the rest of one that is larger than the burst), by
-        /// clients that begin when they may; and where there is always work, no less than the rate.
+        /// No window admits more than rate * t + burst (plus the excess of one oversized request) if clients
+        /// start when permitted. Under constant load, throughput is at least the rate.
         #[test]
         fn the_rate_holds_in_every_window(
             rate in 1_u64..5_000_000,
@@ -219,15 +219,15 @@ mod tests {
                 }
             }
             if steps.iter().all(|step| !step.2) {
-                // No faster clock than the rate was needed for what was asked.
+                // The requests took no longer than the rate requires.
                 let sum: u64 = steps.iter().map(|step| step.1).sum();
                 prop_assert!(u128::from(now) * u128::from(rate) <= u128::from(sum) * NANOS + u128::from(rate));
             }
         }
 
-        /// What is given back leaves no credit.
+        /// Refunds never create extra tokens.
         #[test]
-        fn giving_back_gives_no_credit(tries in 1_usize..50, cost in 1_u64..20, gap in 0_u64..200_000_000) {
+        fn refunds_create_no_extra_tokens(tries in 1_usize..50, cost in 1_u64..20, gap in 0_u64..200_000_000) {
             let bucket = Bucket::new(Unit::Ios, 100, 10, Instant(0));
             bucket.book(10, Instant(0));
             let (mut now, mut used) = (0, 0_u64);

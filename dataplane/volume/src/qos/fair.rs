@@ -1,11 +1,13 @@
-//! Fair shares of a reactor between the volumes that live on it.
+//! Fair-share scheduling between the volumes of one reactor.
 //!
-//! A volume alone is not held up. Where several have had work of late, no more than a bound of operations are below at
-//! once, and what exceeds it waits, each volume's in a queue of its own. Queues take turns by deficit round robin, in
-//! bytes. A volume with nothing below never waits here: so one command at a time finds at most the bound before it,
-//! however many another volume's hosts send, and a disk that hangs with all of the bound stops no volume on another.
+//! A single active volume is never delayed. If several volumes were active recently, the number of operations
+//! in flight is bounded and the excess waits in per-volume queues. The queues are served by deficit round
+//! robin, in bytes. A volume with nothing in flight never waits. A workload at queue depth 1 therefore has at
+//! most the bound ahead of it, whatever the load on other volumes, and a hung disk that uses up the bound
+//! does not stall volumes on other disks.
 //!
-//! Nothing waits long here, and nothing that waits is taken out: that is left to what is limited ([`super::Throttle`]).
+//! Waits are short, and queued operations are never aborted here. Only rate limiting does that
+//! ([`super::Throttle`]).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,36 +18,36 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-/// How long a volume that had work counts as one that the others share with.
+/// How long a volume counts as active after its last operation.
 const RECENT: Duration = Duration::from_millis(100);
-/// What a volume may send in one turn, in bytes.
+/// Bytes that a volume may submit per round.
 const QUANTUM: u64 = 64 << 10;
-/// What the smallest operation counts for, in bytes.
-const LEAST: u64 = 4096;
-/// What the largest counts for, in bytes. It has to save so many turns one by one, and a volume may be verified or zeroed
-/// with one operation.
-const MOST: u64 = 16 << 20;
+/// Minimum cost of an operation, in bytes.
+const COST_BYTES_MIN: u64 = 4096;
+/// Maximum cost of an operation, in bytes. The deficit grows by one quantum per loop iteration, and one
+/// operation may verify or zero a whole volume.
+const COST_BYTES_MAX: u64 = 16 << 20;
 
 type Ticket = u32;
 
-/// The shares of one reactor. Cloning gives the same.
+/// The fair-share scheduler of one reactor. Clones refer to the same scheduler.
 #[derive(Clone)]
 pub struct FairShare {
     state: Rc<RefCell<State>>,
 }
 
 struct State {
-    /// How many operations may be below where volumes share.
+    /// Maximum number of operations in flight while several volumes are active.
     depth: u32,
-    below: u32,
-    /// The volume that had work last, and when.
+    in_flight: u32,
+    /// The most recently active volume, and the time of its last operation.
     last: u32,
     last_at: Instant,
-    /// Until when another volume's work counts, if volumes share.
+    /// If set, several volumes count as active until this time.
     shared_until: Option<Instant>,
     queues: Vec<Queue>,
     vacant: Vec<u32>,
-    /// The volumes with something in their queue, the next one first.
+    /// The volumes with queued operations, in service order.
     ring: VecDeque<u32>,
     waiters: Vec<Waiter>,
     free: Vec<Ticket>,
@@ -53,7 +55,7 @@ struct State {
 
 #[derive(Default)]
 struct Queue {
-    below: u32,
+    in_flight: u32,
     deficit: u64,
     tickets: VecDeque<Ticket>,
 }
@@ -64,26 +66,27 @@ struct Waiter {
     waker: Option<Waker>,
 }
 
-/// A volume of the reactor.
+/// A volume's membership in the scheduler.
 pub struct Member {
     state: Rc<RefCell<State>>,
     number: u32,
 }
 
-/// An operation's place. Dropping it lets the next begin.
+/// An operation's permit, granted or still queued. Dropping it admits the next operation.
 pub struct Place<'a> {
     member: &'a Member,
     ticket: Option<Ticket>,
 }
 
 impl FairShare {
-    /// `depth`: how many operations may be below at once where volumes share; about as many as the devices below work
-    /// on at once. More than that makes volumes wait for each other in the devices; fewer leaves those idle.
+    /// Creates a scheduler that allows `depth` operations in flight while several volumes are active. Choose
+    /// about the devices' internal parallelism: more moves the queueing into the devices, less leaves them
+    /// idle.
     #[must_use]
     pub fn new(depth: u32) -> Self {
         let state = State {
             depth: depth.max(1),
-            below: 0,
+            in_flight: 0,
             last: u32::MAX,
             last_at: Instant(0),
             shared_until: None,
@@ -96,7 +99,7 @@ impl FairShare {
         Self { state: Rc::new(RefCell::new(state)) }
     }
 
-    /// Takes a volume in.
+    /// Registers a volume.
     #[must_use]
     pub fn join(&self) -> Member {
         let mut state = self.state.borrow_mut();
@@ -107,7 +110,7 @@ impl FairShare {
         Member { state: Rc::clone(&self.state), number }
     }
 
-    /// How many operations wait for their turn.
+    /// Returns the number of queued operations.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.state.borrow().queues.iter().map(|queue| queue.tickets.len()).sum()
@@ -116,33 +119,33 @@ impl FairShare {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Whoever has a place borrows the member: nothing of it is below or waits.
+        // Permits borrow the member, so it has no operation in flight or queued.
         self.state.borrow_mut().vacant.push(self.number);
     }
 }
 
 impl Member {
-    /// A place for an operation of so many bytes; it may have to wait.
+    /// Requests a permit for an operation of `bytes` bytes. The permit may be queued.
     pub fn enter(&self, bytes: u64, now: Instant) -> Place<'_> {
         let mut state = self.state.borrow_mut();
-        let ticket = if state.goes_at_once(self.number, now) {
+        let ticket = if state.admits_immediately(self.number, now) {
             state.begin(self.number);
             None
         } else {
-            Some(state.queue(self.number, bytes.clamp(LEAST, MOST)))
+            Some(state.queue(self.number, bytes.clamp(COST_BYTES_MIN, COST_BYTES_MAX)))
         };
         Place { member: self, ticket }
     }
 }
 
 impl Place<'_> {
-    /// Whether the operation has to wait.
+    /// Returns true if the operation has to wait.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.ticket.is_some()
     }
 
-    /// Waits for the turn.
+    /// Waits until the operation is admitted.
     pub async fn turn(mut self) -> Self {
         poll_fn(|cx| {
             let Some(ticket) = self.ticket else { return Poll::Ready(()) };
@@ -170,15 +173,15 @@ impl Drop for Place<'_> {
             Some(ticket) => state.leave(self.member.number, ticket),
         };
         if begun {
-            state.below -= 1;
-            state.queues[self.member.number as usize].below -= 1;
+            state.in_flight -= 1;
+            state.queues[self.member.number as usize].in_flight -= 1;
         }
         if state.ring.is_empty() {
             return;
         }
         loop {
             let Some(waker) = state.next(self.member.number) else { return };
-            // Whoever is woken may run at once.
+            // Release the borrow first: the woken task may run immediately.
             drop(state);
             if let Some(waker) = waker {
                 waker.wake();
@@ -189,7 +192,7 @@ impl Drop for Place<'_> {
 }
 
 impl State {
-    fn goes_at_once(&mut self, number: u32, now: Instant) -> bool {
+    fn admits_immediately(&mut self, number: u32, now: Instant) -> bool {
         if self.last != number {
             let recent =
                 Some(self.last_at.plus(RECENT)).filter(|until| self.last != u32::MAX && *until > now);
@@ -200,16 +203,17 @@ impl State {
         let Some(until) = self.shared_until else { return true };
         if now >= until {
             self.shared_until = None;
-            // What is queued still goes with the next that ends.
+            // Operations still queued are admitted at the next completion.
             return true;
         }
         let queue = &self.queues[number as usize];
-        queue.below == 0 && queue.tickets.is_empty() || self.ring.is_empty() && self.below < self.depth
+        queue.in_flight == 0 && queue.tickets.is_empty()
+            || self.ring.is_empty() && self.in_flight < self.depth
     }
 
     fn begin(&mut self, number: u32) {
-        self.below += 1;
-        self.queues[number as usize].below += 1;
+        self.in_flight += 1;
+        self.queues[number as usize].in_flight += 1;
     }
 
     fn queue(&mut self, number: u32, cost: u64) -> Ticket {
@@ -233,7 +237,7 @@ impl State {
         ticket
     }
 
-    /// A place is given up before its operation began by itself. Whether its turn had come.
+    /// Cancels a ticket whose operation has not started. Returns true if it was already admitted.
     fn leave(&mut self, number: u32, ticket: Ticket) -> bool {
         self.free.push(ticket);
         if self.waiters[ticket as usize].begins {
@@ -247,20 +251,20 @@ impl State {
         false
     }
 
-    /// Lets the next begin, where there is room, or where the volume of which one `ended` has nothing below any more: whom to wake, if it
-    /// was polled yet.
+    /// Admits the next operation if the depth allows it, or if volume `ended` has nothing left in flight.
+    /// Returns `None` if none was admitted, otherwise the operation's waker if it has been polled.
     fn next(&mut self, ended: u32) -> Option<Option<Waker>> {
         let queue = &self.queues[ended as usize];
-        if queue.below == 0 && !queue.tickets.is_empty() {
+        if queue.in_flight == 0 && !queue.tickets.is_empty() {
             return Some(self.begin_first(ended));
         }
-        if self.shared_until.is_some() && self.below >= self.depth {
+        if self.shared_until.is_some() && self.in_flight >= self.depth {
             return None;
         }
         loop {
             let &number = self.ring.front()?;
             let queue = &mut self.queues[number as usize];
-            let &ticket = queue.tickets.front().expect("whoever is in the ring has a queue");
+            let &ticket = queue.tickets.front().expect("a volume in the ring has queued operations");
             if queue.deficit < self.waiters[ticket as usize].cost {
                 queue.deficit += QUANTUM;
                 self.ring.rotate_left(1);
@@ -270,10 +274,10 @@ impl State {
         }
     }
 
-    /// The first that waits of a volume begins: whom to wake, if it was polled yet.
+    /// Admits a volume's first queued operation. Returns its waker if it has been polled.
     fn begin_first(&mut self, number: u32) -> Option<Waker> {
         let queue = &mut self.queues[number as usize];
-        let ticket = queue.tickets.pop_front().expect("whoever is in the ring has a queue");
+        let ticket = queue.tickets.pop_front().expect("a volume in the ring has queued operations");
         let waiter = &mut self.waiters[ticket as usize];
         queue.deficit = queue.deficit.saturating_sub(waiter.cost);
         waiter.begins = true;
@@ -299,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_alone_is_not_held_up() {
+    fn a_single_volume_is_never_delayed() {
         let share = FairShare::new(2);
         let (alone, _idle) = (share.join(), share.join());
         let places: Vec<_> = (0..100).map(|_| alone.enter(4096, ms(1))).collect();
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_nothing_below_goes_first_and_the_others_are_bounded() {
+    fn an_idle_volume_goes_first_and_a_busy_one_is_bounded() {
         let share = FairShare::new(2);
         let (noisy, quiet) = (share.join(), share.join());
         let first: Vec<_> = (0..5).map(|_| noisy.enter(4096, ms(1))).collect();
@@ -316,28 +320,28 @@ mod tests {
         let more: Vec<_> = (0..5).map(|_| noisy.enter(4096, ms(3))).collect();
         assert!(more.iter().all(Place::waits));
         assert_eq!(share.waiting(), 5);
-        // Six are below: four have to end before the next begins.
+        // 6 are in flight: 4 must complete before the next is admitted.
         drop(one);
         drop(first);
         assert_eq!(share.waiting(), 3);
         let again = quiet.enter(4096, ms(4));
         assert!(!again.waits());
-        // Left alone for long enough, nothing is held up any more.
+        // Once the other volume has been idle long enough, nothing is delayed.
         drop(again);
         assert!(!noisy.enter(4096, ms(500)).waits());
         assert_eq!(share.waiting(), 0);
         drop(more);
-        assert_eq!(share.state.borrow().below, 0);
+        assert_eq!(share.state.borrow().in_flight, 0);
     }
 
-    /// Moves those of `waiting` whose turn has come to what is below.
-    fn go<'a>(below: &mut VecDeque<(char, Place<'a>)>, who: char, waiting: &mut VecDeque<Place<'a>>) {
+    /// Moves the admitted operations from `waiting` to the in-flight list.
+    fn go<'a>(in_flight: &mut VecDeque<(char, Place<'a>)>, who: char, waiting: &mut VecDeque<Place<'a>>) {
         let begins = |place: &mut Place<'_>| {
             let state = place.member.state.borrow();
             place.ticket.is_none_or(|ticket| state.waiters[ticket as usize].begins)
         };
         while let Some(place) = waiting.pop_front_if(begins) {
-            below.push_back((who, place));
+            in_flight.push_back((who, place));
         }
     }
 
@@ -348,47 +352,47 @@ mod tests {
         let first = small.enter(4096, ms(1));
         let mut large: VecDeque<_> = (0..128).map(|_| large.enter(64 << 10, ms(1))).collect();
         let mut small: VecDeque<_> = (0..1024).map(|_| small.enter(4096, ms(1))).collect();
-        let (mut below, mut order) = (VecDeque::from([('s', first)]), Vec::new());
+        let (mut in_flight, mut order) = (VecDeque::from([('s', first)]), Vec::new());
         while order.len() < 64 + 680 {
-            go(&mut below, 'L', &mut large);
-            go(&mut below, 's', &mut small);
-            // What began first ends first.
-            order.push(below.pop_front().expect("something is below").0);
+            go(&mut in_flight, 'L', &mut large);
+            go(&mut in_flight, 's', &mut small);
+            // Complete in FIFO order.
+            order.push(in_flight.pop_front().expect("an operation is in flight").0);
         }
-        // The first began before there was anything to wait for.
+        // Skip the operations admitted before there was contention.
         let larges = order[64..].iter().filter(|one| **one == 'L').count();
         assert!((36..=48).contains(&larges), "{larges}: {order:?}");
     }
 
-    /// Its operations on a disk that hangs are more than the bound.
+    /// The volume on the hung disk has more operations in flight than the bound.
     #[test]
     fn a_volume_that_hangs_stops_no_other() {
         let share = FairShare::new(2);
         let (hangs, other) = (share.join(), share.join());
         let _hung: Vec<_> = (0..5).map(|_| hangs.enter(4096, ms(1))).collect();
         let mut places: VecDeque<_> = (0..9).map(|_| other.enter(4096, ms(2))).collect();
-        let mut below = VecDeque::new();
+        let mut in_flight = VecDeque::new();
         for _ in 0..9 {
-            go(&mut below, 'o', &mut places);
-            assert_eq!(below.len(), 1, "one at a time");
-            below.clear();
+            go(&mut in_flight, 'o', &mut places);
+            assert_eq!(in_flight.len(), 1, "one at a time");
+            in_flight.clear();
         }
     }
 
     #[test]
-    fn the_largest_operation_is_not_counted_up_to() {
+    fn the_cost_of_a_huge_operation_is_capped() {
         let share = FairShare::new(2);
         let (large, other) = (share.join(), share.join());
         let _first = large.enter(4096, ms(1));
-        let below = other.enter(4096, ms(1));
+        let in_flight = other.enter(4096, ms(1));
         let largest = large.enter(u64::MAX, ms(1));
         assert!(largest.waits());
-        drop(below);
-        assert_eq!(share.waiting(), 0, "its turn comes in time");
+        drop(in_flight);
+        assert_eq!(share.waiting(), 0, "the huge operation is admitted");
     }
 
     #[test]
-    fn a_place_that_is_given_up_leaves_the_queue() {
+    fn a_dropped_permit_leaves_the_queue() {
         let share = FairShare::new(1);
         let (one, other) = (share.join(), share.join());
         let mut cx = Context::from_waker(Waker::noop());
@@ -400,7 +404,7 @@ mod tests {
         let mut waits = pin!(one.enter(0, ms(1)).turn());
         assert!(waits.as_mut().poll(&mut cx).is_pending());
         drop(second);
-        assert!(waits.as_mut().poll(&mut cx).is_pending(), "its own is below still");
+        assert!(waits.as_mut().poll(&mut cx).is_pending(), "the volume still has an operation in flight");
         drop(first);
         assert!(waits.as_mut().poll(&mut cx).is_ready());
         assert_eq!(share.waiting(), 0);

@@ -1,4 +1,4 @@
-//! A volume behind a throttle.
+//! A rate-limited volume.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -15,13 +15,14 @@ use crate::any::AnyVolume;
 use crate::persist::ReservationStore;
 use crate::remote::Carries;
 
-/// A volume as the hosts of this reactor reach it: what exceeds a limit waits here, and has not begun.
+/// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
+/// they start.
 ///
-/// An operation whose future is dropped while it waits never happens.
+/// An operation whose future is dropped while it waits is never executed.
 pub struct Limited<E, V> {
     volume: V,
     throttle: Throttle<E>,
-    /// Hosts do not have it any more by this handle, nor by those that were cloned from it.
+    /// Set when host access is revoked for this handle and its clones.
     withdrawn: Rc<Cell<bool>>,
 }
 
@@ -33,23 +34,23 @@ impl<E, V: Clone> Clone for Limited<E, V> {
 }
 
 impl<E, V> Limited<E, V> {
-    /// `volume` behind the reactor's throttle.
+    /// Wraps `volume` in the reactor's throttle.
     pub fn new(volume: V, throttle: Throttle<E>) -> Self {
         Self { volume, throttle, withdrawn: Rc::default() }
     }
 
-    /// The volume itself.
+    /// Returns the wrapped volume.
     pub fn volume(&self) -> &V {
         &self.volume
     }
 
-    /// Has what hosts do go to `volume` from now on: the same with another size, or as it is reached now.
+    /// Directs new operations to `volume`: the same volume after a resize, or with a new access path.
     pub fn replace(&mut self, volume: V) {
         self.volume = volume;
     }
 
-    /// Takes the volume from hosts: no change begins any more by handles that were cloned from this one, as when it has waited for a limit
-    /// or is part of a long command. This handle is as new.
+    /// Revokes host access. Existing clones of this handle start no more writes, including throttled ones and
+    /// later steps of a long command. This handle itself remains usable.
     pub fn withdraw(&mut self) {
         if Rc::strong_count(&self.withdrawn) > 1 {
             std::mem::take(&mut self.withdrawn).set(true);
@@ -115,7 +116,7 @@ enum Step<E: Env, V, F> {
     Withdrawn,
 }
 
-// Only what runs could be pinned, and it need not be.
+// Only the running future could need pinning, and it is `Unpin`.
 impl<E: Env, V, F: Unpin, B> Unpin for Throttled<E, V, F, B> {}
 
 impl<E, V, F, B> Future for Throttled<E, V, F, B>

@@ -1,4 +1,4 @@
-//! The limits of all volumes and hosts of the node, as all reactors share them.
+//! The rate limits of all volumes and hosts of the node, shared by all reactors.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,25 +11,25 @@ use ashlar_env::volume::{InitiatorKey, Operation};
 
 use super::bucket::{Booking, Bucket, Unit};
 
-/// What one scale allows.
+/// One rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scale {
-    /// A second; above 0.
+    /// Units per second; must be positive.
     pub rate: u64,
-    /// At once, after a pause.
+    /// Units available immediately after an idle period.
     pub burst: u64,
 }
 
-/// The limits of one volume or host; what is absent is unlimited.
+/// The limits of one volume or host. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
-    /// Operations.
+    /// The IOPS limit.
     pub ios: Option<Scale>,
-    /// Bytes.
+    /// The throughput limit, in bytes.
     pub bytes: Option<Scale>,
 }
 
-/// What waited for a limit.
+/// Counters of throttled operations.
 #[derive(Debug, Default)]
 pub struct Waits {
     operations: AtomicU64,
@@ -42,7 +42,7 @@ impl Waits {
         self.nanos.fetch_add(u64::try_from(waited.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// How many operations waited, and how long in all.
+    /// Returns the number of throttled operations and their total wait time.
     #[must_use]
     pub fn get(&self) -> (u64, Duration) {
         let nanos = self.nanos.load(Ordering::Relaxed);
@@ -50,18 +50,19 @@ impl Waits {
     }
 }
 
-/// A volume or a host that has limits.
+/// The token buckets of one volume or host.
 #[derive(Debug)]
 pub struct Account {
     rates: Rates,
     ios: Option<Bucket>,
     bytes: Option<Bucket>,
-    /// What waited for these limits, and for those that were here before.
+    /// Throttling counters, preserved when the limits change.
     pub waits: Arc<Waits>,
 }
 
 impl Account {
-    /// These limits from `now` on, in the place of `before`: that itself where nothing changed.
+    /// Returns the account that replaces `before` with `rates` at `now`; `before` itself if the rates are
+    /// equal.
     #[must_use]
     pub fn follow(rates: Rates, before: Option<&Arc<Self>>, now: Instant) -> Arc<Self> {
         if let Some(before) = before.filter(|before| before.rates == rates) {
@@ -100,7 +101,7 @@ impl Account {
     }
 }
 
-/// What was booked of an account.
+/// One operation's bookings in an account's buckets.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Booked {
     pub ready: Instant,
@@ -108,37 +109,39 @@ pub(super) struct Booked {
     bytes: Option<Booking>,
 }
 
-/// All limits there are.
+/// All rate limits of the node.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
-    /// Those of volumes.
+    /// Per-volume limits.
     pub volumes: BTreeMap<VolumeId, Arc<Account>>,
-    /// Those of hosts; a host with two names is here twice, with one account.
+    /// Per-host limits. A host with two names has two entries that share one account.
     pub hosts: BTreeMap<InitiatorKey, Arc<Account>>,
 }
 
 impl Limits {
-    /// Whether nothing is limited.
+    /// Returns true if no limit is set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.volumes.is_empty() && self.hosts.is_empty()
     }
 }
 
-/// What an operation takes of limits: itself, and its bytes.
+/// The cost of an operation: 1 I/O plus its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cost {
     pub bytes: u64,
 }
 
 impl Cost {
-    /// What `operation` takes. `None` where it never waits: flushes, reservations and questions.
+    /// Returns the cost of `operation`, or `None` if it is never throttled (flushes, reservations and
+    /// queries).
     pub(super) fn of(operation: &Operation, block: BlockSize) -> Option<Self> {
         data_bytes(operation, block).map(|bytes| Self { bytes })
     }
 }
 
-/// How many bytes `operation` reads, writes or compares; to free some takes none. `None` where it does none of these.
+/// Returns the bytes that `operation` reads, writes or compares: 0 for an unmap, `None` if it accesses no
+/// data.
 pub(crate) fn data_bytes(operation: &Operation, block: BlockSize) -> Option<u64> {
     let of = |range: &BlockRange| range.blocks().saturating_mul(u64::from(block.bytes()));
     match operation {
@@ -151,9 +154,10 @@ pub(crate) fn data_bytes(operation: &Operation, block: BlockSize) -> Option<u64>
         Operation::Copy { sources, .. } => {
             Some(sources.iter().fold(0, |sum: u64, range| sum.saturating_add(of(range))))
         }
-        // Where it cannot be had from the map alone, it is read and written instead, which is counted then.
+        // If a metadata-only copy is impossible, the fallback reads and writes are charged instead.
         Operation::Unmap { .. } | Operation::CopyFrom { .. } => Some(0),
-        // A part of a command that was counted. It takes no place among others, which may wait for the range that another part has.
+        // Part of a command that was already charged. It must not queue behind other operations, which may be
+        // waiting for a range that another part has locked.
         Operation::CompareAndWriteWith { .. }
         | Operation::Flush
         | Operation::Allocation { .. }

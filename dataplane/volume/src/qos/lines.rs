@@ -1,6 +1,5 @@
-//! What waits for limits on one reactor: a line for each pair of volume and host, first in first out. The head of
-//! each line has booked what it needs; so lines take turns in the order of their bookings, and no line's head can be
-//! overtaken for ever.
+//! The throttled operations of one reactor, in one FIFO queue per (volume, host) pair. The head of each queue
+//! has booked its tokens, so queues are served in booking order and none starves.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,10 +11,10 @@ use ashlar_env::volume::{InitiatorKey, Issuer, Unbegun};
 
 use super::limits::{Account, Booked, Cost, Limits};
 
-/// A place in the table of what waits.
+/// An index into the table of waiters.
 pub(super) type Ticket = u32;
 
-/// What became of an operation that had to wait.
+/// The state of a throttled operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Waits,
@@ -23,7 +22,7 @@ pub(super) enum Fate {
     GivenUp,
 }
 
-/// What an operation is to those that wait.
+/// An operation's volume and issuer, and whether it modifies data.
 #[derive(Clone, Copy)]
 pub(super) struct Who {
     pub volume: VolumeId,
@@ -43,7 +42,7 @@ struct Line {
     volume: VolumeId,
     initiator: InitiatorKey,
     accounts: [Option<Arc<Account>>; 2],
-    /// What the head has booked of them.
+    /// The head operation's bookings in `accounts`.
     booked: [Option<Booked>; 2],
     ready: Instant,
     queue: VecDeque<Ticket>,
@@ -66,8 +65,8 @@ impl Line {
         }
     }
 
-    /// The account whose limit keeps the head longest.
-    fn culprit(&self) -> Option<&Arc<Account>> {
+    /// Returns the account whose limit delays the head operation the longest.
+    fn limiting_account(&self) -> Option<&Arc<Account>> {
         let both = self.accounts.iter().zip(&self.booked);
         let ready = both.filter_map(|(account, booked)| Some((booked.as_ref()?.ready, account.as_ref()?)));
         ready.max_by_key(|(ready, _)| *ready).map(|(_, account)| account)
@@ -78,24 +77,24 @@ fn accounts(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Opti
     [limits.hosts.get(&initiator).cloned(), limits.volumes.get(&volume).cloned()]
 }
 
-/// See the module.
+/// The wait queues of one reactor; see the module documentation.
 #[derive(Default)]
 pub(super) struct Lines {
     limits: Arc<Limits>,
     lines: Vec<Line>,
     waiters: Vec<Option<Waiter>>,
     free: Vec<Ticket>,
-    /// Whose changes are held back, or end.
+    /// Issuers whose writes are paused or aborted.
     held: Vec<(Issuer, Unbegun)>,
 }
 
 impl Lines {
-    /// Whether there are limits, or somebody's changes are held back.
+    /// Returns true if any limit is set or any issuer's writes are paused or aborted.
     pub fn may_wait(&self) -> bool {
         !self.limits.is_empty() || !self.held.is_empty()
     }
 
-    /// Lets an operation begin, or gives it a place.
+    /// Returns `None` if the operation may start now, otherwise a ticket to wait on.
     pub fn enter(&mut self, who: Who, cost: Cost, now: Instant) -> Option<Ticket> {
         let line = self.line_of(who, cost, now);
         if line.is_none() && self.unbegun(who) == Unbegun::Begin {
@@ -114,7 +113,7 @@ impl Lines {
         Some(ticket)
     }
 
-    /// The line that an operation has to wait in, if it has to.
+    /// Returns the index of the queue in which the operation must wait, or `None` if it need not wait.
     fn line_of(&mut self, who: Who, cost: Cost, now: Instant) -> Option<usize> {
         let (volume, initiator) = (who.volume, who.issuer.initiator);
         let found = self.lines.iter().position(|line| line.volume == volume && line.initiator == initiator);
@@ -141,10 +140,10 @@ impl Lines {
     }
 
     fn waiter(&mut self, ticket: Ticket) -> &mut Waiter {
-        self.waiters[ticket as usize].as_mut().expect("a ticket is held by one who waits")
+        self.waiters[ticket as usize].as_mut().expect("a ticket has a waiter")
     }
 
-    /// What has become of the operation; where it waits, `waker` is told of a change.
+    /// Returns the operation's state. If it is still waiting, registers `waker`.
     pub fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Fate {
         let who = self.waiter(ticket).who;
         let unbegun = self.unbegun(who);
@@ -160,7 +159,7 @@ impl Lines {
         fate
     }
 
-    /// What becomes of the changes of this queue. Whom to wake.
+    /// Pauses, aborts or resumes the writes of the issuer's host queue. Returns the wakers to call.
     pub fn hold(&mut self, issuer: Issuer, fate: Unbegun) -> Vec<Waker> {
         self.held.retain(|(by, _)| (by.session, by.queue) != (issuer.session, issuer.queue));
         if fate != Unbegun::Begin {
@@ -173,21 +172,21 @@ impl Lines {
         concerned.filter_map(|waiter| waiter.waker.take()).collect()
     }
 
-    /// Whether nothing waits, and all that did has begun.
+    /// Returns true if no ticket is outstanding.
     pub fn is_empty(&self) -> bool {
         self.free.len() == self.waiters.len()
     }
 
-    /// The operation has begun, ended, or nobody wants it any more.
+    /// Releases the ticket of an operation that has started, was aborted or was dropped.
     pub fn leave(&mut self, ticket: Ticket, now: Instant) {
-        let waiter = self.waiters[ticket as usize].take().expect("a ticket is left once");
+        let waiter = self.waiters[ticket as usize].take().expect("a ticket is released once");
         self.free.push(ticket);
         if waiter.fate == Fate::Waits {
             self.unqueue(|of| of == ticket, now);
         }
     }
 
-    /// Takes places out of the lines; whose head goes gives back what it booked.
+    /// Removes the matching tickets from their queues. A removed head's tokens are refunded.
     fn unqueue(&mut self, goes: impl Fn(Ticket) -> bool, now: Instant) {
         for line in &mut self.lines {
             let Some(&head) = line.queue.front() else { continue };
@@ -195,7 +194,7 @@ impl Lines {
             if goes(head) {
                 line.give_back(now);
                 if let Some(&next) = line.queue.front() {
-                    let next = self.waiters[next as usize].as_ref().expect("who is in a line waits");
+                    let next = self.waiters[next as usize].as_ref().expect("a queued ticket has a waiter");
                     line.book(next.cost, now);
                 }
             }
@@ -203,7 +202,8 @@ impl Lines {
         self.lines.retain(|line| !line.queue.is_empty());
     }
 
-    /// Ends what came to this volume by this queue and has not begun, though its turn may have come. Whom to wake.
+    /// Aborts the operations from the issuer's host queue to `volume` that have not started, even if already
+    /// admitted. Returns the wakers to call.
     pub fn give_up(&mut self, volume: VolumeId, issuer: Issuer, now: Instant) -> Vec<Waker> {
         let goes = |waiter: &Waiter| waiter.who.volume == volume && issuer.gives_up(waiter.who.issuer);
         let waiters = (0..).zip(&self.waiters);
@@ -221,7 +221,7 @@ impl Lines {
         gone.iter().filter_map(end).collect()
     }
 
-    /// New limits, for what waits, too.
+    /// Applies new limits, also to queued operations.
     pub fn follow(&mut self, limits: Arc<Limits>, now: Instant) {
         for line in &mut self.lines {
             line.give_back(now);
@@ -229,28 +229,28 @@ impl Lines {
         self.limits = limits;
         for line in &mut self.lines {
             line.accounts = accounts(&self.limits, line.volume, line.initiator);
-            let head = *line.queue.front().expect("a line that is empty goes");
-            let head = self.waiters[head as usize].as_ref().expect("who is in a line waits");
+            let head = *line.queue.front().expect("empty queues are removed");
+            let head = self.waiters[head as usize].as_ref().expect("a queued ticket has a waiter");
             line.book(head.cost, now);
         }
     }
 
-    /// Lets begin what may by now, and collects whom to wake.
+    /// Admits all operations that are due at `now` and collects their wakers.
     pub fn advance(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
-        // The line whose head was ready first goes first, each time: bookings made here are ready later.
+        // Always serve the queue whose head was due first; bookings made in this loop are due later.
         while let Some(line) =
             self.lines.iter_mut().filter(|line| line.ready <= now).min_by_key(|line| line.ready)
         {
-            let ticket = line.queue.pop_front().expect("a line that is empty goes");
-            let waiter = self.waiters[ticket as usize].as_mut().expect("who is in a line waits");
+            let ticket = line.queue.pop_front().expect("empty queues are removed");
+            let waiter = self.waiters[ticket as usize].as_mut().expect("a queued ticket has a waiter");
             waiter.fate = Fate::Begins;
             wakers.extend(waiter.waker.take());
-            if let Some(account) = line.culprit() {
+            if let Some(account) = line.limiting_account() {
                 account.waits.note(now.since(waiter.since));
             }
             match line.queue.front() {
                 Some(&next) => {
-                    let next = self.waiters[next as usize].as_ref().expect("who is in a line waits");
+                    let next = self.waiters[next as usize].as_ref().expect("a queued ticket has a waiter");
                     line.book(next.cost, now);
                 }
                 None => self.lines.retain(|line| !line.queue.is_empty()),
@@ -258,12 +258,12 @@ impl Lines {
         }
     }
 
-    /// When the next may begin.
+    /// Returns the time at which the next operation is due.
     pub fn next(&self) -> Option<Instant> {
         self.lines.iter().map(|line| line.ready).min()
     }
 
-    /// How many wait.
+    /// Returns the number of queued operations.
     pub fn waiting(&self) -> usize {
         self.lines.iter().map(|line| line.queue.len()).sum()
     }

@@ -1,15 +1,16 @@
-//! Quality of service: limits of volumes and hosts, and fair shares of a reactor.
+//! Quality of service: rate limits for volumes and hosts, and fair-share scheduling within a reactor.
 //!
-//! * [`Bucket`] is a limit: so much a second, and a burst.
-//! * [`Limits`] are those of all volumes and hosts of the node. All reactors share the buckets, each of which is one
-//!   atomic number; so a limit holds for the sum of them, whichever reactors a host's connections are on.
-//! * [`Throttle`] makes what exceeds a limit wait, on the reactor that it came to: there it is taken out at once when
-//!   its connection ends. What waits is bounded by the depths of the hosts' queues.
-//! * [`Limited`] is a volume behind a throttle.
-//! * [`FairShare`] lets the volumes that live on a reactor take turns, so that the many commands of one do not make
-//!   the few of another wait behind all of them.
+//! * [`Bucket`] is a token bucket: a rate per second plus a burst.
+//! * [`Limits`] holds the buckets of all volumes and hosts. Each bucket is one atomic shared by all reactors,
+//!   so a limit applies to the total, whichever reactors serve a host's connections.
+//! * [`Throttle`] queues operations over a limit on the reactor that received them, where they can be removed
+//!   immediately when their connection closes. The hosts' queue depths bound the backlog.
+//! * [`Limited`] wraps a volume in a throttle.
+//! * [`FairShare`] schedules the volumes of a reactor round robin, so that a busy volume does not delay a
+//!   lightly loaded one.
 //!
-//! Time comes from the environment, nothing rounds twice, and nothing is allocated for a command that need not wait.
+//! Time comes from the environment, no value is rounded twice, and a command that need not wait allocates
+//! nothing.
 
 mod bucket;
 mod fair;

@@ -1,4 +1,4 @@
-//! What makes operations wait for limits, on one reactor.
+//! Enforces rate limits on one reactor by delaying operations.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -15,11 +15,11 @@ use ashlar_env::{Env, Instant};
 use super::limits::{Cost, Limits};
 use super::lines::{Fate, Lines, Ticket, Who};
 
-/// Timers are not set closer than this: what becomes ready meanwhile begins together, and none of the rate is lost by
-/// it where the burst is more than the rate in this time.
+/// The minimum timer interval. Operations that become due within it start together. No throughput is lost as
+/// long as the burst exceeds the tokens earned in this interval.
 const PAUSE: Duration = Duration::from_micros(50);
 
-/// The throttle of a reactor. Cloning gives the same one.
+/// The throttle of a reactor. Clones refer to the same throttle.
 pub struct Throttle<E> {
     inner: Rc<Inner<E>>,
 }
@@ -32,16 +32,16 @@ impl<E> Clone for Throttle<E> {
 
 struct Inner<E> {
     env: E,
-    /// Whether anything may have to wait: all that the fast path looks at.
+    /// True if any operation may have to wait. The fast path reads only this field.
     any: Cell<bool>,
     lines: RefCell<Lines>,
-    /// The task's, once there is one.
+    /// Wakes the timer task, once it has been spawned.
     waker: Cell<Option<Waker>>,
     spawned: Cell<bool>,
 }
 
 impl<E: Env> Throttle<E> {
-    /// A throttle without limits.
+    /// Creates a throttle without limits.
     #[must_use]
     pub fn new(env: E) -> Self {
         let inner = Inner {
@@ -54,29 +54,29 @@ impl<E: Env> Throttle<E> {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Follows new limits at once, with what waits already.
+    /// Applies new limits immediately, also to queued operations.
     pub fn set(&self, limits: Arc<Limits>) {
         self.inner.lines.borrow_mut().follow(limits, self.inner.env.now());
-        self.inner.look();
+        self.inner.refresh_enabled();
         self.inner.advance();
         self.inner.wake();
     }
 
-    /// How many operations wait here.
+    /// Returns the number of queued operations.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.inner.lines.borrow().waiting()
     }
 
-    /// Holds back what this queue of this session would change, of whatever volume, ends it, or lets it begin. Turns pass meanwhile, so that
-    /// nobody else waits for them.
+    /// Pauses, aborts or resumes the writes of the issuer's session and queue, on all volumes. Paused
+    /// operations still advance through the wait queues, so they do not block others.
     pub fn hold(&self, issuer: Issuer, fate: Unbegun) {
         let wakers = self.inner.lines.borrow_mut().hold(issuer, fate);
-        self.inner.look();
+        self.inner.refresh_enabled();
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Ends what waits for this volume by this queue of this session.
+    /// Aborts the operations from the issuer's session and queue that are waiting for `volume`.
     pub fn give_up(&self, volume: VolumeId, issuer: Issuer) {
         if self.inner.lines.borrow().is_empty() {
             return;
@@ -86,12 +86,12 @@ impl<E: Env> Throttle<E> {
         self.inner.wake();
     }
 
-    /// Whether anything may have to wait.
+    /// Returns true if any operation may have to wait.
     pub(super) fn is_on(&self) -> bool {
         self.inner.any.get()
     }
 
-    /// Lets the operation begin, or gives what to wait by.
+    /// Returns `None` if the operation may start now, otherwise a handle to wait on.
     pub(super) fn enter(
         &self,
         volume: VolumeId,
@@ -112,7 +112,7 @@ impl<E: Env> Throttle<E> {
 }
 
 impl<E: Env> Inner<E> {
-    fn look(&self) {
+    fn refresh_enabled(&self) {
         self.any.set(self.lines.borrow().may_wait());
     }
 
@@ -136,7 +136,7 @@ impl<E: Env> Inner<E> {
 
 type Timer = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Lets begin what may, and sleeps until the next; as long as there is a throttle.
+/// Admits due operations and sleeps until the next is due. Exits when the throttle is dropped.
 async fn run<E: Env>(inner: Weak<Inner<E>>) {
     let mut sleep: Option<(Instant, Timer)> = None;
     poll_fn(|cx| {
@@ -170,14 +170,14 @@ impl<E> Drop for Inner<E> {
     }
 }
 
-/// An operation's place in its line. Dropping it gives the place up.
+/// An operation's entry in its wait queue. Dropping it removes the entry.
 pub(super) struct Wait<E: Env> {
     inner: Rc<Inner<E>>,
     ticket: Ticket,
 }
 
 impl<E: Env> Wait<E> {
-    /// Whether the operation may begin; false where it was given up.
+    /// Resolves to true when the operation may start, or to false if it was aborted.
     pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<bool> {
         match self.inner.lines.borrow_mut().poll(self.ticket, cx.waker()) {
             Fate::Waits => Poll::Pending,

@@ -1,4 +1,4 @@
-//! The calls of a reactor that wait for an answer.
+//! A reactor's table of pending calls to other reactors.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,18 +14,18 @@ use ashlar_env::volume::{Outcome, VolumeInfo};
 type Answer = Result<Outcome, VolumeError>;
 type InfoCell = std::cell::Cell<VolumeInfo>;
 
-/// Which call of a reactor an answer belongs to. Not reused until 2^32 calls later.
+/// Matches a reply to its pending call. Not reused for at least 2^32 calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallId {
     at: u32,
     generation: u32,
 }
 
-/// The asking side of an exchange.
+/// The client side of an exchange.
 pub(super) struct Calls<X, M> {
     mesh: X,
     table: RefCell<Table>,
-    /// What remotes show of their volumes, as long as there are any.
+    /// The cached properties of each volume that has a remote handle on this reactor.
     infos: RefCell<BTreeMap<VolumeId, Weak<InfoCell>>>,
     message: PhantomData<fn() -> M>,
 }
@@ -34,7 +34,7 @@ struct Table {
     calls: Vec<Call>,
     free: Vec<u32>,
     calls_max: usize,
-    /// Those that wait for a call to be free.
+    /// Tasks waiting for a free slot.
     waiting: Vec<Waker>,
 }
 
@@ -48,7 +48,7 @@ enum State {
     /// Not sent, or not answered yet.
     Open(Option<Waker>),
     Answered(Answer),
-    /// Sent, and nobody waits for the answer any more.
+    /// Sent, but the caller has dropped its future.
     Abandoned,
 }
 
@@ -68,7 +68,7 @@ impl Table {
         Some(CallId { at, generation: call.generation })
     }
 
-    /// Frees the call. Those to wake, who may all try again.
+    /// Frees a slot. Returns the wakers of all tasks waiting for one.
     #[must_use]
     fn free(&mut self, at: u32) -> Vec<Waker> {
         let call = &mut self.calls[at as usize];
@@ -89,7 +89,8 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         &self.mesh
     }
 
-    /// The cell that shows what the volume is, shared by all its remotes here.
+    /// Stores `info` in the cell shared by all remote handles of the volume on this reactor, and returns the
+    /// cell.
     pub(super) fn show(&self, info: VolumeInfo) -> Rc<InfoCell> {
         let mut infos = self.infos.borrow_mut();
         infos.retain(|_, cell| cell.strong_count() > 0);
@@ -102,7 +103,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         cell
     }
 
-    /// Takes note of what a volume has become. Whether a remote here shows it.
+    /// Updates a volume's cached properties. Returns true if this reactor has a remote handle for it.
     pub(super) fn update(&self, info: VolumeInfo) -> bool {
         let cell = self.infos.borrow().get(&info.id).and_then(Weak::upgrade);
         if let Some(cell) = &cell {
@@ -111,7 +112,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         cell.is_some()
     }
 
-    /// Opens a call; waits while all are in use.
+    /// Allocates a call slot; waits while all are in use.
     pub(super) fn poll_open(&self, cx: &mut Context<'_>) -> Poll<CallId> {
         let mut table = self.table.borrow_mut();
         if let Some(id) = table.take() {
@@ -121,7 +122,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         Poll::Pending
     }
 
-    /// Sends what is in `unsent`; waits while the link is full.
+    /// Sends the message in `unsent`; waits while the link is full.
     pub(super) fn poll_send(&self, cx: &mut Context<'_>, to: ReactorId, unsent: &mut Option<M>) -> Poll<()> {
         while let Some(message) = unsent.take() {
             if let Err(back) = self.mesh.try_send(to, message) {
@@ -155,9 +156,9 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         }
     }
 
-    /// Gives a call up; where its request was sent, the answer still comes and is thrown away.
+    /// Abandons a call. If its request was sent, the reply still arrives and is discarded.
     pub(super) fn give_up(&self, id: CallId, sent: bool) {
-        // What was in the call and who waits for it may run code when dropped or woken: not under the borrow.
+        // Dropping the old state and waking tasks may run arbitrary code, so release the borrow first.
         let (_left, wakers) = {
             let mut table = self.table.borrow_mut();
             let state = &mut table.calls[id.at as usize].state;
@@ -168,7 +169,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Takes in the answer to a call.
+    /// Delivers the reply to a call.
     pub(super) fn answer(&self, id: CallId, answer: Answer) {
         let mut table = self.table.borrow_mut();
         let Some(call) = table.calls.get_mut(id.at as usize).filter(|call| call.generation == id.generation)
@@ -191,7 +192,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         }
     }
 
-    /// How many calls are open or abandoned. For tests.
+    /// Returns the number of pending and abandoned calls. For tests.
     pub(super) fn open_count(&self) -> usize {
         let table = self.table.borrow();
         table.calls.len() - table.free.len()

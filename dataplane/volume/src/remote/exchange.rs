@@ -1,4 +1,4 @@
-//! A reactor's side of the traffic between reactors for volumes.
+//! A reactor's endpoint for cross-reactor volume requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -15,15 +15,15 @@ use ashlar_env::{Volume, VolumeError};
 use super::calls::{CallId, Calls};
 use super::{Carries, Remote, VolumeMessage};
 
-/// How many messages are taken in before other tasks have a turn.
+/// Messages received per time slice, before yielding to other tasks.
 const TURN_MESSAGES_MAX: usize = 128;
 
 /// The bounds of a reactor's exchange.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// How many operations of this reactor may be under way on others; more wait.
+    /// Maximum number of this reactor's operations in flight on other reactors. Further ones wait.
     pub calls_max: usize,
-    /// How many operations of others are executed here at once; more wait in line.
+    /// Maximum number of other reactors' operations executing here. Further ones are queued.
     pub serving_max: usize,
 }
 
@@ -33,16 +33,17 @@ impl Default for Limits {
     }
 }
 
-/// What the exchange's task has for the rest of the node.
+/// An event that the exchange's task passes to the rest of the node.
 #[derive(Debug)]
 pub enum Event<M> {
-    /// A message that is not about volumes, and who sent it.
+    /// A message that is not about volumes, with its sender.
     Other(ReactorId, M),
-    /// A volume of which this reactor has a remote has changed (its size, say): hosts are to be told.
+    /// A volume with a remote handle on this reactor has changed, for example in size. Hosts must be
+    /// notified.
     Changed(VolumeInfo),
 }
 
-/// A reactor's exchange. Cloning gives the same one.
+/// A reactor's endpoint for cross-reactor volume requests. Clones refer to the same exchange.
 pub struct Exchange<X, M, V> {
     shared: Rc<Shared<X, M, V>>,
 }
@@ -56,9 +57,9 @@ impl<X, M, V> Clone for Exchange<X, M, V> {
 struct Shared<X, M, V> {
     calls: Rc<Calls<X, M>>,
     volumes: RefCell<BTreeMap<VolumeId, V>>,
-    /// What did not fit a link yet, by receiver.
+    /// Messages waiting for space in a link, indexed by receiver.
     unsent: RefCell<Vec<VecDeque<M>>>,
-    /// The task's.
+    /// Wakes the exchange's task.
     waker: Cell<Option<Waker>>,
     limits: Limits,
 }
@@ -72,7 +73,7 @@ struct Request {
 }
 
 impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
-    /// The exchange of the reactor whose end of the mesh this is.
+    /// Creates the exchange for the reactor that owns this end of the mesh.
     #[must_use]
     pub fn new(mesh: X, limits: Limits) -> Self {
         let unsent = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
@@ -92,40 +93,40 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
         self.shared.volumes.borrow_mut().insert(id, volume);
     }
 
-    /// Serves the volume no longer: what comes for it is answered by [`VolumeError::NotHere`]. What is under
-    /// way ends as it would have. Gives the volume back, if it was served.
+    /// Stops serving the volume. New requests fail with [`VolumeError::NotHere`]; requests in flight complete
+    /// normally. Returns the volume if it was published.
     #[must_use]
     pub fn withdraw(&self, volume: VolumeId) -> Option<V> {
         self.shared.volumes.borrow_mut().remove(&volume)
     }
 
-    /// A volume that is published on `home`.
+    /// Returns a handle to a volume published on reactor `home`.
     #[must_use]
     pub fn remote(&self, home: ReactorId, info: VolumeInfo) -> Remote<X, M> {
         let calls = Rc::clone(&self.shared.calls);
         Remote { home, info: calls.show(info), calls }
     }
 
-    /// Tells the other reactors what a volume of this one has become.
+    /// Sends a local volume's new properties to all other reactors.
     pub fn announce(&self, info: VolumeInfo) {
         let mesh = self.shared.calls.mesh();
         for to in (0..mesh.reactors()).map(ReactorId).filter(|&to| to != mesh.here()) {
             self.send(to, VolumeMessage::Info(info));
         }
-        // Should a link be full, the task has to wait for its room.
+        // If a link is full, the task must register to wait for space.
         if let Some(waker) = self.shared.waker.take() {
             waker.wake();
         }
     }
 
-    /// How many operations of this reactor are under way on others. For metrics and tests.
+    /// Returns the number of this reactor's operations in flight on other reactors. For metrics and tests.
     #[must_use]
     pub fn calls_open(&self) -> usize {
         self.shared.calls.open_count()
     }
 
-    /// Receives for this reactor, for ever: executes requests, takes in answers, and hands the rest to
-    /// `events`. To be run once, as a task.
+    /// Runs the reactor's receive loop forever: executes requests, delivers replies and passes other messages
+    /// to `events`. Spawn it once, as a task.
     pub async fn run(self, mut events: impl FnMut(Event<M>)) {
         let mut serving = Slots::new(self.shared.limits.serving_max);
         let mut line = VecDeque::new();
@@ -143,7 +144,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
         poll_fn(|cx| self.turn(cx, &mut serving, &mut line, &mut start, &mut events)).await
     }
 
-    /// Everything that can be done now. Never ready.
+    /// Does all work that is currently possible. Always returns `Pending`.
     fn turn<F>(
         &self,
         cx: &mut Context<'_>,
@@ -158,11 +159,11 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
         self.shared.waker.set(Some(cx.waker().clone()));
         let mut received = 0;
         while let Poll::Ready((from, message)) = self.shared.calls.mesh().poll_recv(cx) {
-            self.take_in(from, message, line, events);
+            self.receive(from, message, line, events);
             while !serving.is_full()
                 && let Some(request) = line.pop_front()
             {
-                let id = serving.insert(start(request)).unwrap_or_else(|_| unreachable!("there is room"));
+                let id = serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot is free"));
                 if let Poll::Ready(done) = serving.poll_one(id, cx) {
                     self.reply(done);
                 }
@@ -177,14 +178,14 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
             self.reply(done);
             if let Some(request) = line.pop_front() {
                 // The next poll starts it.
-                serving.insert(start(request)).unwrap_or_else(|_| unreachable!("one has just ended"));
+                serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot was just freed"));
             }
         }
         self.send_rest(cx);
         Poll::Pending
     }
 
-    fn take_in(
+    fn receive(
         &self,
         from: ReactorId,
         message: M,
@@ -209,7 +210,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
         self.send(to, VolumeMessage::Reply { call, result });
     }
 
-    /// Sends, or keeps what does not fit for [`Self::send_rest`]; in order either way.
+    /// Sends a message, or queues it for [`Self::send_rest`] if the link is full. Order is preserved.
     fn send(&self, to: ReactorId, message: VolumeMessage) {
         let unsent = &mut self.shared.unsent.borrow_mut()[usize::from(to.0)];
         if !unsent.is_empty() {

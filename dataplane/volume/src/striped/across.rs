@@ -1,4 +1,4 @@
-//! Operations that several parts of a volume have a share in.
+//! Operations that span several parts of a striped volume.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -21,16 +21,17 @@ use crate::check::check;
 use crate::persist::ReservationStore;
 use crate::remote::Carries;
 
-/// How much is read and written at once where a copy goes from one part to another, in bytes.
+/// Bytes read and written per step of a copy between parts.
 const COPY_STEP_BYTES: u64 = 256 << 10;
 
-/// How many stripes are looked through for one answer about space.
-const STRIPES_TOLD: usize = 16 << 10;
+/// Maximum number of stripes examined for one allocation query.
+const ALLOCATION_STRIPES_MAX: usize = 16 << 10;
 
-/// The part that changes reservations.
+/// The part that executes reservation actions.
 const FIRST: usize = 0;
 
-/// A piece of a range: which part has it, where there, and how many of the range's blocks lie before it.
+/// The piece of a range within one stripe: its part, its range in that part, and its offset in blocks within
+/// the whole range.
 struct Piece {
     part: usize,
     range: BlockRange,
@@ -45,7 +46,7 @@ where
     M: Carries,
     S: ReservationStore,
 {
-    /// One operation that is not one part's alone.
+    /// Executes an operation that cannot be routed to a single part.
     pub(super) async fn run(
         self: Rc<Self>,
         issuer: Issuer,
@@ -57,14 +58,16 @@ where
             O::Read { range } => return self.read(issuer, range).await,
             O::Write { range, data, durability } => {
                 let write = |piece: &Piece| {
-                    let (range, data) = (piece.range, self.cut(&data, piece));
+                    let (range, data) = (piece.range, self.piece_data(&data, piece));
                     O::Write { range, data, durability }
                 };
                 self.each_piece(issuer, range, write).await?;
             }
             O::Compare { range, expected } => {
-                let compare =
-                    |piece: &Piece| O::Compare { range: piece.range, expected: self.cut(&expected, piece) };
+                let compare = |piece: &Piece| O::Compare {
+                    range: piece.range,
+                    expected: self.piece_data(&expected, piece),
+                };
                 self.each_piece(issuer, range, compare).await?;
             }
             O::CompareAndWrite { range, expected, data, durability } => {
@@ -108,14 +111,14 @@ where
         })
     }
 
-    /// What of an operation's data is a piece's.
-    fn cut(&self, data: &Buf, piece: &Piece) -> Buf {
+    /// Returns the slice of an operation's data that belongs to `piece`.
+    fn piece_data(&self, data: &Buf, piece: &Piece) -> Buf {
         let shift = self.of.info.block_size.shift();
         data.slice((piece.before << shift) as usize, (piece.range.blocks() << shift) as usize)
     }
 
-    /// Does several things at once. The first failure of an earlier one, where a place that the data differ at is told as
-    /// one of the whole.
+    /// Runs the operations concurrently and returns the first error in list order. A miscompare offset is
+    /// converted to an offset within the whole range.
     async fn all(&self, issuer: Issuer, operations: Vec<(usize, u64, Operation)>) -> Result<(), VolumeError> {
         let before: Vec<_> =
             operations.iter().map(|(_, first, _)| first << self.of.info.block_size.shift()).collect();
@@ -123,7 +126,7 @@ where
             |(part, _, operation): (usize, u64, Operation)| self.of.parts[part].start(issuer, operation);
         let ended = join(operations.into_iter().map(begin)).await.into_iter().enumerate();
         let failures = ended.filter_map(|(at, ended)| ended.err().map(|error| (at, error)));
-        // Whoever gave up because of another is not the reason.
+        // An abort caused by another part's failure is not the root cause.
         let rank = |(at, error): &(usize, VolumeError)| (*error == VolumeError::Aborted, *at);
         match failures.min_by_key(rank) {
             Some((at, VolumeError::Miscompare { at_bytes })) => {
@@ -162,12 +165,13 @@ where
         self.each_part(issuer, |part| self.of.stripes.share(part, range).map(&operation)).await
     }
 
-    /// Reads one piece after the other: who waits for a buffer of a reactor holds none of another.
+    /// Reads the pieces sequentially, so that it never holds one reactor's buffer while waiting for
+    /// another's.
     async fn read(&self, issuer: Issuer, range: BlockRange) -> Result<Outcome, VolumeError> {
         let shift = self.of.info.block_size.shift();
         let len = (range.blocks() << shift) as usize;
-        // What was read stays until its host has taken it, and others do not wait for that.
-        let own = || joints().try_alloc(len).expect("a pool that nobody has used");
+        // The buffer is held until the host has received the data. Other reads must not wait for that.
+        let own = || joints().try_alloc(len).expect("a new pool has a free buffer");
         let mut whole = self.of.joints.try_alloc(len).unwrap_or_else(own);
         for piece in self.pieces(range) {
             let read = Operation::Read { range: piece.range };
@@ -180,7 +184,7 @@ where
         Ok(Outcome::Data(whole.freeze()))
     }
 
-    /// Compares and writes pieces of several parts as one.
+    /// Executes a compare-and-write atomically across several parts.
     async fn swap(
         &self,
         issuer: Issuer,
@@ -189,20 +193,21 @@ where
         data: &Buf,
         durability: Durability,
     ) -> Result<(), VolumeError> {
-        // Each part has its range while it waits for the others. Two of these could wait for each other, and through copies
-        // within parts even those that have nothing in common; nothing else has ranges of several parts.
+        // Each part holds its range lock while it waits for the other parts. Two such commands could
+        // deadlock, even on disjoint ranges through copies within a part. No other operation locks ranges in
+        // several parts.
         let _turn = self.of.turns.take().await;
         let pieces: Vec<_> = self.pieces(range).collect();
         let parties = Accord::among(pieces.len());
         let swap = |(piece, others): (Piece, Accord)| {
-            let (expected, data) = (self.cut(expected, &piece), self.cut(data, &piece));
+            let (expected, data) = (self.piece_data(expected, &piece), self.piece_data(data, &piece));
             let Piece { part, range, before } = piece;
             (part, before, Operation::CompareAndWriteWith { range, expected, data, durability, others })
         };
         self.all(issuer, pieces.into_iter().zip(parties).map(swap).collect()).await
     }
 
-    /// Copies within the volume: where both ends are one part's by that, else by reading and writing.
+    /// Copies within the volume: inside a part if it has both source and target, otherwise by read and write.
     async fn copy(
         &self,
         issuer: Issuer,
@@ -212,13 +217,14 @@ where
     ) -> Result<(), VolumeError> {
         let stripes = self.of.stripes;
         let step = COPY_STEP_BYTES.min(MAX_BYTES as u64) >> self.of.info.block_size.shift();
-        let room = |at: u64| stripes.length() - at % stripes.length();
+        let left_in_stripe = |at: u64| stripes.length() - at % stripes.length();
         let mut target = to.0;
         for source in sources {
             let mut from = source.first().0;
             while from < source.end().0 {
                 let ((part, first), (other, there)) = (stripes.find(from), stripes.find(target));
-                let mut blocks = (source.end().0 - from).min(room(from)).min(room(target));
+                let mut blocks =
+                    (source.end().0 - from).min(left_in_stripe(from)).min(left_in_stripe(target));
                 if part != other {
                     blocks = blocks.min(step.max(1));
                 }
@@ -242,7 +248,7 @@ where
         Ok(())
     }
 
-    /// Copies from a volume that is dealt out in the same way, where every stripe stays with its part.
+    /// Reflinks from a volume with the same striping, provided that each stripe maps to the same part.
     async fn copy_from(
         &self,
         issuer: Issuer,
@@ -273,11 +279,11 @@ where
         Ok(Outcome::Usage { allocated_blocks: total.min(self.of.info.blocks) })
     }
 
-    /// What parts tell of their shares, put together as far as all is known.
+    /// Merges the parts' allocation reports, up to the first block that is not covered.
     async fn allocation(&self, issuer: Issuer, range: BlockRange) -> Result<Outcome, VolumeError> {
-        let mut told = Vec::with_capacity(self.of.parts.len());
+        let mut reports = Vec::with_capacity(self.of.parts.len());
         for (number, part) in self.of.parts.iter().enumerate() {
-            told.push(match self.of.stripes.share(number, range) {
+            reports.push(match self.of.stripes.share(number, range) {
                 None => VecDeque::new(),
                 Some(range) => match part.start(issuer, Operation::Allocation { range }).await? {
                     Outcome::Extents(extents) => extents.into_vec().into(),
@@ -286,14 +292,14 @@ where
             });
         }
         let mut extents: Vec<Extent> = Vec::new();
-        'pieces: for piece in self.pieces(range).take(STRIPES_TOLD) {
-            let told = &mut told[piece.part];
+        'pieces: for piece in self.pieces(range).take(ALLOCATION_STRIPES_MAX) {
+            let reports = &mut reports[piece.part];
             let mut at = piece.range.first().0;
             while at < piece.range.end().0 {
-                while told.front().is_some_and(|extent| extent.range.end().0 <= at) {
-                    told.pop_front();
+                while reports.front().is_some_and(|extent| extent.range.end().0 <= at) {
+                    reports.pop_front();
                 }
-                let Some(extent) = told.front() else { break 'pieces };
+                let Some(extent) = reports.front() else { break 'pieces };
                 let blocks = extent.range.end().0.min(piece.range.end().0) - at;
                 let first = range.first().0 + piece.before + (at - piece.range.first().0);
                 if !add(&mut extents, first, blocks, extent.allocated) {
@@ -305,7 +311,8 @@ where
         Ok(Outcome::Extents(extents.into()))
     }
 
-    /// Changes or reports reservations. Who takes over from others and has their commands ended waits for them everywhere.
+    /// Changes or reports reservations. Preempt and abort also waits for commands in flight on all other
+    /// parts.
     async fn reserve(&self, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
         let ends = matches!(operation, Operation::Reserve(ReservationAction::Preempt { abort: true, .. }));
         let outcome = self.of.parts[FIRST].start(issuer, operation).await?;
@@ -316,7 +323,7 @@ where
     }
 }
 
-/// Adds what comes next. Whether there was room.
+/// Appends an extent, merging it with the previous one if possible. Returns false if the list is full.
 fn add(extents: &mut Vec<Extent>, first: u64, blocks: u64, allocated: bool) -> bool {
     if let Some(last) = extents.last_mut().filter(|last| last.allocated == allocated) {
         let blocks = last.range.blocks() + blocks;

@@ -1,11 +1,13 @@
-//! A volume whose stripes lie on several reactors, each reactor's share being a volume of its own.
+//! A volume striped across several reactors. Each reactor's part is a volume of its own.
 //!
-//! Most operations lie in one stripe and go straight to the part that has it, on this reactor or another, so that all reactors
-//! work for one volume and nothing is shared between them. What crosses from one stripe into the next is done by its parts
-//! (`across`): each block is a register as ever, but a write that crosses is not all or nothing when the power fails
-//! ([`VolumeInfo::atomic_boundary_blocks`]). A compare-and-write that crosses is one step to every other command.
+//! Most operations fall within one stripe and go directly to the part that owns it, local or remote, so all
+//! reactors serve one volume without shared state. Operations that cross a stripe boundary are split among
+//! the parts (`across`). Each block is still updated atomically, but such a write may be torn by a power
+//! failure ([`VolumeInfo::atomic_boundary_blocks`]). A compare-and-write that crosses a boundary is atomic
+//! with respect to all other commands.
 //!
-//! Reservations are changed by the first part and in force for all at once ([`Ledger`](crate::Ledger)).
+//! The first part executes reservation actions, which take effect on all parts at once
+//! ([`Ledger`](crate::Ledger)).
 
 mod across;
 mod turns;
@@ -30,14 +32,14 @@ use crate::remote::{Carries, Remote};
 
 pub use turns::Turns;
 
-/// A pool for what reads that cross stripes are put together in, for all volumes of one reactor.
+/// Creates the pool in which cross-stripe reads are assembled. One pool serves all volumes of a reactor.
 #[must_use]
 pub fn joints() -> BufPool {
     BufPool::on_heap(PoolPlan { limits: [8, 8, 8, 8, 4] })
 }
 
-/// What a volume with these parts is, as hosts see it; one in one piece is its only part. `stripe_blocks`: how many blocks a
-/// stripe has.
+/// Returns the host-visible properties of a volume made of `parts`, with stripes of `stripe_blocks` blocks.
+/// An unstriped volume has one part.
 ///
 /// # Panics
 /// If there are no parts.
@@ -46,34 +48,34 @@ pub fn info_of(id: VolumeId, stripe_blocks: u64, parts: &[VolumeInfo]) -> Volume
     let blocks = parts.iter().map(|part| part.blocks).sum();
     let atomic_boundary_blocks = match parts {
         [alone] => alone.atomic_boundary_blocks,
-        _ => u32::try_from(stripe_blocks).expect("a stripe is short"),
+        _ => u32::try_from(stripe_blocks).expect("the stripe length fits in 32 bits"),
     };
     VolumeInfo { id, blocks, atomic_boundary_blocks, ..parts[0] }
 }
 
-/// A part of a striped volume, as a reactor reaches it.
+/// A reactor's handle to one part of a striped volume.
 pub enum Part<E, D, X, M, S = NoStore> {
-    /// It lives here.
+    /// A part on this reactor.
     Here(PassThrough<E, D, S>),
-    /// It lives on another reactor.
+    /// A part on another reactor.
     There(Remote<X, M>),
 }
 
-/// What a striped volume is put together from.
+/// The components of a striped volume.
 pub struct Pieces<E, D, X, M, S = NoStore> {
     /// The volume as hosts see it: see [`info_of`].
     pub info: VolumeInfo,
-    /// How it is dealt out, in its blocks.
+    /// The stripe layout, in volume blocks.
     pub stripes: Stripes,
     /// The parts, in their order.
     pub parts: Vec<Part<E, D, X, M, S>>,
-    /// The same for all volumes of the node.
+    /// Serializes cross-stripe compare-and-writes. Shared by all volumes of the node.
     pub turns: Turns,
     /// See [`joints`].
     pub joints: BufPool,
 }
 
-/// A striped volume. Cloning gives the same volume.
+/// A striped volume. Clones refer to the same volume.
 pub struct Striped<E, D, X, M, S = NoStore> {
     inner: Rc<Inner<E, D, X, M, S>>,
 }
@@ -90,7 +92,7 @@ impl<E, D, X, M, S> Clone for Striped<E, D, X, M, S> {
     }
 }
 
-/// The future of whichever of two it is.
+/// One of two future types.
 enum Either<A, B> {
     One(A),
     Other(B),
@@ -135,19 +137,19 @@ where
     M: Carries,
     S: ReservationStore,
 {
-    /// The volume of these pieces.
+    /// Creates a striped volume from its components.
     ///
     /// # Panics
-    /// If there are not as many parts as the stripes are dealt out to.
+    /// If the number of parts does not match the stripe layout.
     #[must_use]
     pub fn new(env: E, of: Pieces<E, D, X, M, S>) -> Self {
-        assert_eq!(of.parts.len(), of.stripes.parts(), "each part has its stripes");
+        assert_eq!(of.parts.len(), of.stripes.parts(), "the parts match the stripe layout");
         Self { inner: Rc::new(Inner { env, of, carrier: Carrier::default() }) }
     }
 
-    /// [`Volume::execute`], of a type that does not name the borrow.
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
-        match self.inner.place(operation) {
+        match self.inner.route(operation) {
             Ok((part, operation)) => Either::One(self.inner.of.parts[part].start(issuer, operation)),
             Err(operation) => {
                 let goes_on = !matches!(operation, Operation::Read { .. });
@@ -159,14 +161,15 @@ where
 }
 
 impl<E, D, X, M, S> Inner<E, D, X, M, S> {
-    /// The part that does all of `operation`, and the operation as that one knows it; else the operation.
-    fn place(&self, mut operation: Operation) -> Result<(usize, Operation), Operation> {
+    /// Routes `operation` to a single part and translates its range. Returns it unchanged in `Err` if no
+    /// single part can execute it.
+    fn route(&self, mut operation: Operation) -> Result<(usize, Operation), Operation> {
         let range = match &mut operation {
             Operation::Read { range }
             | Operation::Write { range, .. }
             | Operation::Compare { range, .. }
             | Operation::CompareAndWrite { range, .. } => range,
-            // All parts know the same of reservations.
+            // All parts share the reservation state.
             Operation::Permit(_) => return Ok((0, operation)),
             _ => return Err(operation),
         };

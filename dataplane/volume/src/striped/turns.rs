@@ -1,22 +1,22 @@
-//! One at a time, on whatever reactor, first come first served.
+//! An asynchronous FIFO mutex that works across reactors.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 
-/// A line of those who want to be alone. Cloning gives the same.
+/// An asynchronous FIFO mutex. Clones refer to the same mutex.
 #[derive(Clone, Debug, Default)]
 pub struct Turns(Arc<Mutex<Line>>);
 
 #[derive(Debug, Default)]
 struct Line {
     next: u64,
-    /// Those who have not left, in the order in which they came: the first has the turn.
+    /// The owner and the waiters, in arrival order. The first entry owns the lock.
     here: BTreeMap<u64, Option<Waker>>,
 }
 
-/// A place in the line; the turn is over when it is dropped.
+/// A queue entry or lock guard. Dropping it releases the lock.
 pub(super) struct Turn {
     turns: Turns,
     number: u64,
@@ -27,7 +27,7 @@ impl Turns {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a turn.
+    /// Waits for the lock.
     pub(super) async fn take(&self) -> Turn {
         let number = {
             let mut line = self.line();
@@ -71,18 +71,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn turns_come_in_order_and_may_be_given_up() {
+    fn the_lock_is_fifo_and_waiters_can_cancel() {
         let turns = Turns::default();
         let mut cx = Context::from_waker(Waker::noop());
         let mut all: Vec<_> = (0..4).map(|_| Box::pin(turns.take())).collect();
-        let Poll::Ready(first) = all[0].as_mut().poll(&mut cx) else { panic!("nobody else is here") };
+        let Poll::Ready(first) = all[0].as_mut().poll(&mut cx) else { panic!("the lock is free") };
         assert!(all[1..].iter_mut().all(|turn| turn.as_mut().poll(&mut cx).is_pending()));
         drop(all.remove(1));
         assert!(all[1].as_mut().poll(&mut cx).is_pending());
         drop(first);
         assert!(all[2].as_mut().poll(&mut cx).is_pending());
         assert!(all[1].as_mut().poll(&mut cx).is_ready());
-        assert!(all[2].as_mut().poll(&mut cx).is_ready(), "the turn before was dropped at once");
+        assert!(all[2].as_mut().poll(&mut cx).is_ready(), "the previous guard was dropped immediately");
         assert!(turns.line().here.is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! A read and a write allocate nothing once the depth has been seen: on the null volume, on a pass-through
-//! volume whose disk answers at once or later, and on a volume of another reactor.
+//! Reads and writes allocate nothing after warm-up: on the null volume, on a pass-through volume with a
+//! synchronous or asynchronous disk, and on a remote volume.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -30,7 +30,8 @@ fn pass_through(env: &TestEnv, late: bool) -> PassThrough<TestEnv, StillDisk> {
     PassThrough::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
 }
 
-/// Reads, writes and flushes at full depth; overlapping ones among them. `background` is what else has to run.
+/// Runs reads, writes and flushes at full queue depth, some of them overlapping. `background` polls other
+/// tasks.
 fn rounds<F: Future>(
     env: &TestEnv,
     slots: &mut Slots<F>,
@@ -63,16 +64,16 @@ fn rounds<F: Future>(
                 check(output);
             }
             turns += 1;
-            assert!(turns < 10_000, "it does not end");
+            assert!(turns < 10_000, "the operations do not complete");
         }
     }
 }
 
-fn ended_well(result: Result<Outcome, ashlar_env::VolumeError>) {
+fn assert_ok(result: Result<Outcome, ashlar_env::VolumeError>) {
     assert!(matches!(result, Ok(Outcome::Done | Outcome::Data(_))));
 }
 
-/// How often the second of two equal loads allocates.
+/// Runs `load` twice and returns the number of allocations in the second run.
 fn allocations(mut load: impl FnMut()) -> u64 {
     load();
     allocation_counter::measure(load).count_total
@@ -88,7 +89,7 @@ fn on_the_null_volume() {
     let (env, volume) = (env(), Null::new(volume_id(1), BlockSize::B4096, 1000).unwrap());
     let mut slots = Slots::new(DEPTH as usize);
     let start = |operation| volume.execute(issuer(1), operation);
-    assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, ended_well)), 0);
+    assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, assert_ok)), 0);
 }
 
 #[test]
@@ -98,11 +99,11 @@ fn on_memory_that_answers_at_once_and_later() {
         let volume = pass_through(&env, late);
         let mut slots = Slots::new(DEPTH as usize);
         let start = |operation| volume.execute(issuer(1), operation);
-        assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, ended_well)), 0, "late: {late}");
+        assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, assert_ok)), 0, "late: {late}");
     }
 }
 
-/// A node that talks about nothing but volumes.
+/// A node message type that carries only volume messages.
 struct Message(VolumeMessage);
 
 impl From<VolumeMessage> for Message {
@@ -148,5 +149,5 @@ fn on_a_volume_of_another_reactor() {
         }
     };
     let start = |operation| remote.execute(issuer(1), operation);
-    assert_eq!(allocations(|| rounds(&env, &mut slots, start, &mut turn, ended_well)), 0);
+    assert_eq!(allocations(|| rounds(&env, &mut slots, start, &mut turn, assert_ok)), 0);
 }

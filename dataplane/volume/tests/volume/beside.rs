@@ -1,4 +1,4 @@
-//! Copies from one volume to another whose disks share their data.
+//! Reflink copies between volumes whose disks share storage.
 
 use std::cell::RefCell;
 use std::future::{Future, ready};
@@ -14,7 +14,7 @@ use ashlar_volume::{Neighbours, NoStore, PassThrough, Reservations, Settings, sc
 
 const BYTES: usize = 4 << 20;
 
-/// A disk in memory, which copies from others of its family alone.
+/// A RAM disk that can reflink only from disks of the same family.
 #[derive(Clone)]
 struct Page {
     family: u8,
@@ -93,7 +93,7 @@ impl Disk for Page {
     }
 }
 
-type Beside = PassThrough<SimEnv, Page>;
+type TestVolume = PassThrough<SimEnv, Page>;
 
 fn id(n: u128) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(n))
@@ -105,7 +105,7 @@ fn serve(
     disk: &Page,
     size: BlockSize,
     others: &Neighbours<SimEnv, Page, NoStore>,
-) -> Beside {
+) -> TestVolume {
     let settings = Settings {
         id: id(n),
         block_size: size,
@@ -122,7 +122,7 @@ fn host(n: u8) -> Issuer {
     Issuer::new(HostId([n; 16]), u64::from(n))
 }
 
-async fn copy(to: &Beside, from: u128, first: u64, blocks: u64, at: u64) -> Result<(), VolumeError> {
+async fn copy(to: &TestVolume, from: u128, first: u64, blocks: u64, at: u64) -> Result<(), VolumeError> {
     let source = BlockRange::new(Lba(first), blocks).unwrap();
     to.execute(host(1), Operation::CopyFrom { volume: id(from), source, to: Lba(at) }).await.map(drop)
 }
@@ -154,7 +154,7 @@ fn volumes_copy_from_each_other_where_their_disks_can() {
         assert_eq!(copy(&two, 0, blocks - 1, 2, 0).await, Err(VolumeError::OutOfRange));
         assert_eq!(copy(&two, 0, 0, 2, blocks - 1).await, Err(VolumeError::OutOfRange));
         assert_eq!(copy(&two, 0, 0, 2, u64::MAX).await, Err(VolumeError::OutOfRange));
-        // What others have reserved is neither read nor written.
+        // Another host's reservation protects both the source and the target.
         let acquire = ReservationAction::Acquire { key: 7, kind: ReservationType::ExclusiveAccess };
         let register = ReservationAction::Register { key: 7, persist: None };
         for action in [register, acquire] {
@@ -169,7 +169,7 @@ fn volumes_copy_from_each_other_where_their_disks_can() {
 }
 
 #[test]
-fn copies_both_ways_never_wait_for_each_other() {
+fn copies_in_both_directions_do_not_deadlock() {
     in_simulation(|env| async move {
         let others = Neighbours::default();
         let disks = [Page::new(1, 0xA1), Page::new(1, 0xB2)];

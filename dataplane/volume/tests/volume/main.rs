@@ -1,4 +1,4 @@
-//! Volumes: what they do alone, over several reactors, and under faults.
+//! Volume tests: on one reactor, across reactors, and under faults.
 
 mod allocations;
 mod beside;

@@ -1,4 +1,4 @@
-//! A pass-through volume against an array of bytes, one operation after the other.
+//! Compares a pass-through volume with a byte array, one operation at a time.
 
 use crate::common::{MemoryDisk, TestEnv, disk_info, filled, issuer, range, serve, settings};
 use ashlar_env::buf::{Buf, MAX_BYTES};
@@ -23,7 +23,7 @@ fn read(env: &TestEnv, volume: &Served, first: u64, blocks: u64) -> Vec<u8> {
     }
 }
 
-/// What a test does: which operation, where, how long, and with which byte.
+/// A test step: operation, first block, length and fill byte.
 type Step = (u8, u64, u64, u8);
 
 struct Model {
@@ -99,7 +99,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn operations_do_to_the_disk_what_they_do_to_an_array(
+    fn operations_match_a_byte_array_model(
         seed in any::<u64>(),
         small_blocks in any::<bool>(),
         disk_block in prop_oneof![Just(512_u32), Just(4096)],
@@ -180,7 +180,7 @@ fn unmap_discards_whole_granules_only_where_that_gives_zeros() {
 }
 
 #[test]
-fn errors_of_the_disk_have_their_meaning() {
+fn disk_errors_map_to_volume_errors() {
     let env = TestEnv::new(4);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
     let write = |blocks: u64| Operation::Write {
@@ -245,7 +245,7 @@ fn geometry_comes_from_the_disk() {
 }
 
 #[test]
-fn a_volume_grows_and_shrinks_only_when_meant() {
+fn shrinking_must_be_requested() {
     let env = TestEnv::new(8);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     assert_eq!(env.run(volume.resize(128 << 10, false)).unwrap().blocks, 32);
@@ -265,7 +265,7 @@ fn a_volume_grows_and_shrinks_only_when_meant() {
 }
 
 #[test]
-fn persistence_is_refused_where_nothing_keeps_it() {
+fn persistence_is_refused_without_a_store() {
     let env = TestEnv::new(9);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let register = |persist| Operation::Reserve(ReservationAction::Register { key: 1, persist });

@@ -23,7 +23,7 @@ const BLOCK: u64 = 4096;
 type Any = AnyVolume<SimEnv, Paced, SimMesh<Message>, Message>;
 type Served = Limited<SimEnv, Any>;
 
-/// A disk that works on so many commands at once, each for as long, first come first served.
+/// A disk that serves a fixed number of commands in parallel, FIFO, with a constant service time.
 #[derive(Clone)]
 struct Paced {
     env: SimEnv,
@@ -134,7 +134,7 @@ fn read_at(block: u64) -> Operation {
     Operation::Read { range: BlockRange::new(Lba(block), 1).unwrap() }
 }
 
-/// What a host saw: how long each command took.
+/// The latency of each command of a host.
 type Times = Rc<RefCell<Vec<Duration>>>;
 
 /// A host that keeps `depth` reads in flight until `end`.
@@ -235,14 +235,15 @@ fn a_host_has_one_limit_over_all_volumes_and_bytes_count() {
         assert!((500..=601).contains(&second), "both limits apply: {second}");
         assert!(
             p99(&other) < Duration::from_micros(400),
-            "who has no limit waits for none: {:?}",
+            "a host without a limit is not throttled: {:?}",
             p99(&other)
         );
     });
 }
 
-/// p99 of a volume with one command at a time, while another has `depth`, and by itself.
-fn beside(depth: u64, channels: usize, shared: Option<u32>) -> (Duration, usize) {
+/// Returns the p99 latency of a volume at queue depth 1 while another runs at `depth`, and the number of
+/// commands that the other completed.
+fn noisy_neighbour(depth: u64, channels: usize, shared: Option<u32>) -> (Duration, usize) {
     let seen = Rc::new(Cell::new((Duration::ZERO, 0)));
     let out = Rc::clone(&seen);
     in_simulation(move |env| async move {
@@ -264,21 +265,19 @@ fn beside(depth: u64, channels: usize, shared: Option<u32>) -> (Duration, usize)
 #[test]
 fn a_noisy_neighbour_no_more_than_doubles_the_latency() {
     for channels in [1, 8, 32] {
-        let (alone, _) = beside(0, channels, Some(channels as u32));
-        let (beside_noise, flooded) = beside(128, channels, Some(channels as u32));
-        println!(
-            "{channels} at once: p99 {alone:?} alone, {beside_noise:?} beside depth 128 ({flooded} done)"
-        );
-        assert!(beside_noise <= 2 * alone, "{channels}: {beside_noise:?} against {alone:?}");
-        // The disk is not left idle for it, but for what the simulator's scheduling takes.
+        let (alone, _) = noisy_neighbour(0, channels, Some(channels as u32));
+        let (contended, flooded) = noisy_neighbour(128, channels, Some(channels as u32));
+        println!("{channels} at once: p99 {alone:?} alone, {contended:?} next to depth 128 ({flooded} done)");
+        assert!(contended <= 2 * alone, "{channels}: {contended:?} against {alone:?}");
+        // Fair sharing does not leave the disk idle, apart from the simulator's scheduling delays.
         assert!(flooded >= channels * 5000 / 4, "{channels}: {flooded}");
-        // What it is for.
-        let (unshared, _) = beside(128, channels, None);
+        // Control: without fair sharing, latency is much worse.
+        let (unshared, _) = noisy_neighbour(128, channels, None);
         assert!(unshared * 2 >= alone * 5, "{channels}: {unshared:?} against {alone:?}");
     }
 }
 
-/// How it ended, if it has.
+/// Polls `future` once and returns its output if it is ready.
 async fn now<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
     poll_fn(|cx| match pin!(&mut *future).poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
@@ -288,7 +287,7 @@ async fn now<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 }
 
 #[test]
-fn what_waits_is_taken_out_at_once() {
+fn throttled_operations_are_aborted_immediately() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
         let volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
@@ -301,7 +300,7 @@ fn what_waits_is_taken_out_at_once() {
             assert!(now(waits).await.is_none());
         }
         assert_eq!(throttle.waiting(), 4);
-        // Flushes never wait, and a host that does not care any more leaves no trace.
+        // Flushes never wait, and a dropped operation leaves the queue.
         volume.execute(host("a", 1), Operation::Flush).await.unwrap();
         drop(two);
         assert_eq!(throttle.waiting(), 3);
@@ -309,7 +308,7 @@ fn what_waits_is_taken_out_at_once() {
         assert!(matches!(now(&mut one).await, Some(Err(VolumeError::Aborted))));
         assert!(matches!(now(&mut three).await, Some(Err(VolumeError::Aborted))));
         assert_eq!(throttle.waiting(), 1);
-        // What was booked for those that are gone is not lost to the one that stays: it was fourth in line.
+        // The aborted operations' tokens are refunded to the remaining one, which was fourth in the queue.
         let began = env.now();
         other.await.unwrap();
         assert!(env.now().since(began) <= Duration::from_millis(1001));
@@ -318,7 +317,7 @@ fn what_waits_is_taken_out_at_once() {
 }
 
 #[test]
-fn changes_that_are_held_back_do_not_begin_when_their_turn_comes() {
+fn paused_writes_do_not_start_when_admitted() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
         let volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
@@ -340,14 +339,14 @@ fn changes_that_are_held_back_do_not_begin_when_their_turn_comes() {
         }
         assert!(now(&mut read).await.is_none());
         volume.hold(host("a", 1), Unbegun::Wait);
-        // Nobody waits for it: neither what else the queue has, nor other queues.
+        // The paused write blocks neither reads on its queue nor other queues.
         (&mut read).await.unwrap();
         (&mut other).await.unwrap();
         env.sleep_until(env.now().plus(seconds(10))).await;
         assert!(now(&mut held).await.is_none());
         volume.hold(host("a", 1), Unbegun::Begin);
         (&mut held).await.unwrap();
-        // One whose turn has come is given up like all others.
+        // An admitted but paused write can be aborted too.
         zero(1).await.unwrap();
         let mut late = zero(1);
         assert!(now(&mut late).await.is_none());
@@ -355,13 +354,13 @@ fn changes_that_are_held_back_do_not_begin_when_their_turn_comes() {
         env.sleep_until(env.now().plus(seconds(10))).await;
         volume.give_up(host("a", 1));
         assert!(matches!(now(&mut late).await, Some(Err(VolumeError::Aborted))));
-        // So is what need not wait for a limit, as the next part of a long command.
+        // Pausing also applies without a rate limit, as for the next step of a long command.
         throttle.set(Arc::default());
         let mut next = zero(1);
         assert!(now(&mut next).await.is_none());
         volume.hold(host("a", 1), Unbegun::Begin);
         next.await.unwrap();
-        // A host that is gone for good leaves nothing, whatever volumes it has still.
+        // Once the host is gone, its paused writes are aborted on all volumes.
         volume.hold(host("a", 1), Unbegun::Wait);
         let mut last = zero(1);
         assert!(now(&mut last).await.is_none());
@@ -371,7 +370,7 @@ fn changes_that_are_held_back_do_not_begin_when_their_turn_comes() {
 }
 
 #[test]
-fn what_waits_for_a_volume_that_is_taken_away_does_not_change_it() {
+fn throttled_writes_do_not_modify_a_withdrawn_volume() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
         let mut volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
@@ -387,17 +386,17 @@ fn what_waits_for_a_volume_that_is_taken_away_does_not_change_it() {
         assert!(now(&mut waits).await.is_none());
         volume.withdraw();
         assert!(matches!(waits.await, Err(VolumeError::Aborted)));
-        // Nor does the next part of a long command; what a session leaves behind is tidied up all the same.
+        // The next step of a long command is aborted too, but a session can still clean up.
         throttle.set(Arc::default());
         assert!(matches!(hosts.execute(host("a", 1), zero()).await, Err(VolumeError::Aborted)));
         hosts.execute(host("a", 1), Operation::Flush).await.unwrap();
-        // Whoever gets it next has it whole.
+        // A new handle has full access.
         volume.clone().execute(host("b", 1), zero()).await.unwrap();
     });
 }
 
 #[test]
-fn new_limits_hold_for_what_waits() {
+fn new_limits_apply_to_queued_operations() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
         let volume = serve(&env, 1, Paced::new(&env, 64, Duration::from_micros(10)), &throttle, None);

@@ -44,7 +44,7 @@ type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<NodeMessage>, NodeMessage>;
 type Node = Exchange<TestMesh<NodeMessage>, NodeMessage, Any>;
 type Heard = Rc<RefCell<Vec<String>>>;
 
-/// Reactors with their exchanges running, and what each heard besides.
+/// Creates reactors with running exchanges, and a log of the events that they receive.
 fn reactors(
     env: &TestEnv,
     n: u16,
@@ -68,7 +68,7 @@ fn reactors(
 }
 
 #[test]
-fn many_operations_from_all_reactors_reach_the_home_through_short_links() {
+fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
     for seed in 0..30 {
         let env = TestEnv::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [400, 0, 0, 0, 0] }));
         let limits = Limits { calls_max: 5, serving_max: 3 };
@@ -108,7 +108,7 @@ fn many_operations_from_all_reactors_reach_the_home_through_short_links() {
 }
 
 #[test]
-fn a_dropped_call_goes_on_and_its_place_comes_back() {
+fn a_dropped_call_completes_and_frees_its_slot() {
     let env = TestEnv::new(1);
     let (nodes, ..) = reactors(&env, 2, 4, Limits { calls_max: 1, serving_max: 1 });
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
@@ -121,14 +121,14 @@ fn a_dropped_call_goes_on_and_its_place_comes_back() {
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     }
     assert_eq!(nodes[1].calls_open(), 1);
-    // The only call is in use until the answer to the abandoned one is there.
+    // The only call slot stays in use until the abandoned call's reply arrives.
     env.run(remote.execute(issuer(1), Operation::Flush)).unwrap();
     assert_eq!(disk.bytes()[8192], 7);
     assert_eq!(nodes[1].calls_open(), 0);
 }
 
 #[test]
-fn errors_cross_and_a_volume_that_is_not_there_says_so() {
+fn errors_are_forwarded_and_a_missing_volume_is_reported() {
     let env = TestEnv::new(2);
     let (nodes, ..) = reactors(&env, 2, 4, Limits::default());
     let null = Null::new(volume_id(9), BlockSize::B512, 100).unwrap();
@@ -144,7 +144,7 @@ fn errors_cross_and_a_volume_that_is_not_there_says_so() {
 }
 
 #[test]
-fn a_resize_is_told_to_the_reactors_that_show_the_volume() {
+fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
     let env = TestEnv::new(3);
     let (nodes, ends, heard) = reactors(&env, 3, 1, Limits::default());
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);

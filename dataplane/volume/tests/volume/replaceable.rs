@@ -1,4 +1,4 @@
-//! A disk that is taken out while it is used, and put in again.
+//! Hot-removal and reinsertion of a disk that is in use.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -32,7 +32,7 @@ fn read(env: &TestEnv, disk: &Replaceable<MemoryDisk>) -> Result<Vec<u8>, DiskEr
 }
 
 #[test]
-fn one_that_lost_nothing_goes_on_where_it_was() {
+fn a_flushed_disk_resumes_after_reinsertion() {
     let env = TestEnv::new(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     write(&env, &disk, Durability::Cached).unwrap();
@@ -57,9 +57,9 @@ fn a_disk_without_a_cache_loses_nothing() {
     assert_eq!(disk.take_out(), None);
 }
 
-/// A flush covers what had ended when it began, and no more.
+/// A flush covers only the writes that had completed when it started.
 #[test]
-fn a_write_beside_a_flush_may_be_lost() {
+fn a_write_concurrent_with_a_flush_may_be_lost() {
     let env = TestEnv::new(1);
     let (disk, _) = replaceable(&env, disk_info(64 << 10, 4096));
     let mut flush = pin!(disk.flush());
@@ -71,21 +71,21 @@ fn a_write_beside_a_flush_may_be_lost() {
 }
 
 #[test]
-fn one_that_failed_is_not_taken_for_gone() {
+fn a_failed_disk_is_not_reported_as_merely_missing() {
     let env = TestEnv::new(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     there.fail_next(DiskError::Medium("it burns".into()));
     assert!(env.run(disk.flush()).is_err());
     assert_eq!(disk.take_out().as_deref(), Some("it burns"));
     assert_eq!(env.run(disk.flush()), Err(DiskError::Latched("it burns".into())));
-    // What is no failure of the medium says nothing against the disk.
+    // An error other than a medium error does not mark the disk as failed.
     disk.put_in(there.clone()).unwrap();
     there.fail_next(DiskError::NoSpace);
     assert_eq!(write(&env, &disk, Durability::Fua), Err(DiskError::NoSpace));
     assert_eq!(disk.take_out(), None);
 }
 
-/// Time that stands still until somebody lets it go on.
+/// A clock that stands still until the test releases it.
 struct Stopped(Rc<Cell<bool>>);
 
 impl Clock for Stopped {
@@ -103,9 +103,9 @@ impl Clock for Stopped {
     }
 }
 
-/// The kernel fails what is under way before it forgets a disk.
+/// The kernel fails I/O in flight before it reports the removal.
 #[test]
-fn what_fails_while_the_disk_goes_is_to_be_done_again() {
+fn a_failure_during_removal_is_retryable() {
     let env = TestEnv::new(1);
     let (there, goes_on) = (env.disk(disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
     let disk = Replaceable::new(Stopped(Rc::clone(&goes_on)), there.clone());
@@ -131,7 +131,7 @@ fn what_fails_while_the_disk_goes_is_to_be_done_again() {
 }
 
 #[test]
-fn another_disk_is_not_put_in() {
+fn a_different_disk_is_rejected() {
     let env = TestEnv::new(1);
     let before = disk_info(64 << 10, 4096);
     let (disk, there) = replaceable(&env, before);
@@ -143,9 +143,9 @@ fn another_disk_is_not_put_in() {
     disk.put_in(there).unwrap();
 }
 
-/// What was under way when the disk went does not count for the disk that is there now.
+/// A write in flight at the removal does not count for the reinserted disk.
 #[test]
-fn what_ends_late_is_to_be_done_again() {
+fn a_completion_after_removal_is_retryable() {
     let env = TestEnv::new(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     let mut late = pin!(disk.write(0, Buf::zeroes(4096), Durability::Cached));
@@ -179,27 +179,27 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No flush ends well after a disk went with changes that none had covered.
+    /// No flush succeeds after a disk was removed with unflushed writes.
     #[test]
-    fn no_flush_speaks_for_what_is_lost(steps in steps()) {
+    fn no_flush_succeeds_after_writes_were_lost(steps in steps()) {
         let env = TestEnv::new(7);
         let (disk, _) = replaceable(&env, disk_info(64 << 10, 4096));
-        let mut rests = false;
+        let mut is_dirty = false;
         for step in steps {
             let (done, after) = match step {
-                Step::Write(how) => (write(&env, &disk, how), rests || how == Durability::Cached),
+                Step::Write(how) => (write(&env, &disk, how), is_dirty || how == Durability::Cached),
                 Step::Zero(how) => {
-                    (env.run(disk.write_zeroes(RANGE, false, how)), rests || how == Durability::Cached)
+                    (env.run(disk.write_zeroes(RANGE, false, how)), is_dirty || how == Durability::Cached)
                 }
                 Step::Discard => (env.run(disk.discard(RANGE)), true),
                 Step::Flush => (env.run(disk.flush()), false),
             };
             done.unwrap();
-            rests = after;
+            is_dirty = after;
         }
-        prop_assert_eq!(disk.take_out().is_some(), rests);
-        let is_told = matches!(env.run(disk.flush()), Err(DiskError::Latched(_)));
-        prop_assert_eq!(is_told, rests);
-        prop_assert_eq!(matches!(read(&env, &disk), Err(DiskError::Latched(_))), rests);
+        prop_assert_eq!(disk.take_out().is_some(), is_dirty);
+        let is_reported = matches!(env.run(disk.flush()), Err(DiskError::Latched(_)));
+        prop_assert_eq!(is_reported, is_dirty);
+        prop_assert_eq!(matches!(read(&env, &disk), Err(DiskError::Latched(_))), is_dirty);
     }
 }

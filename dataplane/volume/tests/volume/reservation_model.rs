@@ -1,4 +1,4 @@
-//! The reservation state machine against a second one, written as a list of what is true of each host.
+//! Compares the reservation state machine with an independent model that tracks per-host facts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ struct Model {
     holds: BTreeMap<HostId, bool>,
     generation: u32,
     persist: bool,
-    /// Who has the unit as a whole, and by which session.
+    /// The host and session that hold the SPC-2 reservation.
     unit: Option<(HostId, u64)>,
 }
 
@@ -29,7 +29,7 @@ fn is_all(kind: Type) -> bool {
     kind as u8 >= 5
 }
 
-type Told = Vec<(HostId, NoticeKind)>;
+type Notices = Vec<(HostId, NoticeKind)>;
 
 impl Model {
     fn holder(&self, who: HostId) -> bool {
@@ -41,7 +41,7 @@ impl Model {
         self.holds = self.keys.keys().map(|&host| (host, is_all(kind) || host == to)).collect();
     }
 
-    /// Drops what the departed held, and a reservation nobody holds.
+    /// Removes unregistered hosts as holders, and ends a reservation that has no holder.
     fn settle(&mut self) {
         self.holds.retain(|host, _| self.keys.contains_key(host));
         if self.kind.is_some_and(is_all) {
@@ -55,11 +55,11 @@ impl Model {
         }
     }
 
-    fn tell(&self, but: HostId, what: NoticeKind) -> Told {
+    fn notify(&self, but: HostId, what: NoticeKind) -> Notices {
         self.keys.keys().filter(|&&host| host != but).map(|&host| (host, what)).collect()
     }
 
-    fn apply(&mut self, who: HostId, action: Action) -> Result<Told, VolumeError> {
+    fn apply(&mut self, who: HostId, action: Action) -> Result<Notices, VolumeError> {
         let own = self.keys.get(&who).copied();
         let conflict = Err(VolumeError::ReservationConflict);
         if self.unit.is_some() && !matches!(action, Action::SetPersist(_) | Action::Report) {
@@ -92,7 +92,7 @@ impl Model {
                 self.generation += 1;
                 self.persist = persist.unwrap_or(self.persist);
                 let released = before.is_some_and(|kind| kind as u8 > 2) && self.kind.is_none();
-                Ok(if released { self.tell(who, NoticeKind::ReservationReleased) } else { Vec::new() })
+                Ok(if released { self.notify(who, NoticeKind::ReservationReleased) } else { Vec::new() })
             }
             Action::Register { .. } | Action::Replace { .. } | Action::Unregister { .. } => conflict,
             Action::Acquire { kind, .. } => match self.kind {
@@ -108,16 +108,16 @@ impl Model {
                 Some(_) if self.holder(who) => {
                     self.kind = None;
                     self.holds.clear();
-                    let told = kind as u8 > 2;
-                    Ok(if told { self.tell(who, NoticeKind::ReservationReleased) } else { Vec::new() })
+                    let notified = kind as u8 > 2;
+                    Ok(if notified { self.notify(who, NoticeKind::ReservationReleased) } else { Vec::new() })
                 }
                 _ => Ok(Vec::new()),
             },
             Action::Clear { .. } => {
-                let told = self.tell(who, NoticeKind::ReservationPreempted);
+                let notified = self.notify(who, NoticeKind::ReservationPreempted);
                 let kept = (self.generation + 1, self.persist);
                 *self = Self { generation: kept.0, persist: kept.1, ..Self::default() };
-                Ok(told)
+                Ok(notified)
             }
             Action::Preempt { victim, kind, .. } => self.preempt(who, victim, kind),
             Action::SetPersist(persist) => {
@@ -128,8 +128,8 @@ impl Model {
         }
     }
 
-    /// SCSI's own actions, as tables of who is what.
-    fn apply_nexus(&mut self, issuer: Issuer, action: &NexusAction) -> Result<Told, VolumeError> {
+    /// Applies a SCSI-only action.
+    fn apply_nexus(&mut self, issuer: Issuer, action: &NexusAction) -> Result<Notices, VolumeError> {
         let who = issuer.host;
         let own = self.keys.get(&who).copied();
         let conflict = Err(VolumeError::ReservationConflict);
@@ -187,7 +187,7 @@ impl Model {
         }
     }
 
-    fn enrol(&mut self, who: HostId, key: u64, persist: Option<bool>) -> Told {
+    fn enrol(&mut self, who: HostId, key: u64, persist: Option<bool>) -> Notices {
         self.keys.insert(who, key);
         self.settle();
         self.generation += 1;
@@ -195,7 +195,7 @@ impl Model {
         Vec::new()
     }
 
-    fn preempt(&mut self, who: HostId, victim: u64, kind: Type) -> Result<Told, VolumeError> {
+    fn preempt(&mut self, who: HostId, victim: u64, kind: Type) -> Result<Notices, VolumeError> {
         let all = self.kind.is_some_and(is_all);
         let holder_key = self.keys.iter().find(|(host, _)| !all && self.holder(**host)).map(|(_, key)| *key);
         let takes = if victim == 0 { all } else { holder_key == Some(victim) };
@@ -212,22 +212,22 @@ impl Model {
             return Err(VolumeError::ReservationConflict);
         }
         self.keys.retain(|host, _| !gone.contains(host));
-        let mut told: Told = Vec::new();
+        let mut notified: Notices = Vec::new();
         if takes {
             if self.kind != Some(kind) {
-                told = self.tell(who, NoticeKind::ReservationReleased);
+                notified = self.notify(who, NoticeKind::ReservationReleased);
             }
             self.grant(who, kind);
         }
         self.settle();
         self.generation += 1;
-        told.extend(
+        notified.extend(
             gone.into_iter()
                 .filter(|&host| host != who)
                 .map(|host| (host, NoticeKind::RegistrationPreempted)),
         );
-        told.sort_by_key(|&(host, _)| host);
-        Ok(told)
+        notified.sort_by_key(|&(host, _)| host);
+        Ok(notified)
     }
 
     fn allows(&self, who: HostId, access: Access) -> bool {
@@ -269,7 +269,7 @@ fn nexus(n: u8) -> Arc<Nexus> {
     Arc::new(Nexus::new(&format!("iqn.2026-01.test:{n}"), [n; 6], 1).unwrap())
 }
 
-/// Hosts 1 to 3 come by NVMe, 4 to 6 by SCSI.
+/// Hosts 1 to 3 use NVMe, 4 to 6 SCSI.
 fn who(n: u8) -> HostId {
     if n < 4 { host(n) } else { nexus(n).host() }
 }
@@ -307,7 +307,7 @@ fn steps() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What must hold of both after every step.
+/// Checks that the state and the model agree. Called after every step.
 fn compare(state: &Reservations, model: &Model) -> Result<(), TestCaseError> {
     let report = state.report();
     prop_assert_eq!(
@@ -330,7 +330,7 @@ fn compare(state: &Reservations, model: &Model) -> Result<(), TestCaseError> {
     let text = serde_json::to_string(state).unwrap();
     let mut read_back = serde_json::from_str::<Reservations>(&text).unwrap();
     if let Some((host, session)) = model.unit {
-        // That one is not kept.
+        // The SPC-2 reservation is not persisted.
         prop_assert!(read_back.report().unit.is_none());
         read_back.apply_nexus(Issuer::new(host, session), &NexusAction::ReserveUnit).unwrap();
     }

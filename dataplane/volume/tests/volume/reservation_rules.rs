@@ -56,7 +56,7 @@ fn hosts(state: &Reservations) -> Vec<HostId> {
     state.report().registrants.into_iter().map(|r| r.host).collect()
 }
 
-/// Applies what must fail, and sees that the state stays.
+/// Applies an action that must fail, and checks that the state is unchanged.
 fn refuse(state: &mut Reservations, by: u8, action: Action, error: ashlar_env::VolumeError) {
     let before = state.clone();
     assert_eq!(state.apply(host(by), action), Err(error), "{action:?}");
@@ -64,7 +64,7 @@ fn refuse(state: &mut Reservations, by: u8, action: Action, error: ashlar_env::V
 }
 
 #[test]
-fn who_may_do_what() {
+fn access_rules_per_reservation_type() {
     // Per type: may the holder, another registrant, a stranger read and write?
     let table = [
         (Type::WriteExclusive, [(true, true), (true, false), (true, false)]),
@@ -159,10 +159,10 @@ fn releasing() {
             let effect = state.apply(host(2), Action::Release { key: 12, kind }).unwrap();
             assert_eq!(effect, Effect::default(), "a registrant that does not hold");
         }
-        let told = if matches!(kind, Type::WriteExclusive | Type::ExclusiveAccess) { 0 } else { 2 };
+        let notified = if matches!(kind, Type::WriteExclusive | Type::ExclusiveAccess) { 0 } else { 2 };
         let effect = state.apply(host(1), Action::Release { key: 11, kind }).unwrap();
         assert!(effect.notices.iter().all(|n| n.1 == NoticeKind::ReservationReleased));
-        assert_eq!(effect.notices.len(), told);
+        assert_eq!(effect.notices.len(), notified);
         assert!(holders(&state).is_empty() && state.report().kind.is_none());
         assert_eq!(state.report().generation, 3, "releasing does not count");
         assert_eq!(state.apply(host(1), Action::Release { key: 11, kind }).unwrap(), Effect::default());
@@ -170,7 +170,7 @@ fn releasing() {
 }
 
 #[test]
-fn unregistering_gives_the_reservation_up() {
+fn unregistering_releases_the_reservation() {
     for kind in TYPES {
         let mut state = three(Some(kind));
         let effect = state.apply(host(1), unregister(11)).unwrap();
@@ -188,7 +188,7 @@ fn unregistering_gives_the_reservation_up() {
 }
 
 #[test]
-fn one_who_registers_later_holds_where_all_do() {
+fn a_later_registrant_holds_an_all_registrants_reservation() {
     let mut state = three(Some(Type::ExclusiveAccessAllRegistrants));
     assert!(!state.allows(host(4), Access::Read));
     state.apply(host(4), register(14)).unwrap();
@@ -209,11 +209,11 @@ fn preempting_the_holder() {
             assert_eq!(hosts(&state), [host(2), host(3)]);
             assert!(holders(&state).contains(&host(2)));
             assert_eq!(state.report().kind, Some(to));
-            let mut told = vec![(host(1), NoticeKind::RegistrationPreempted)];
+            let mut notified = vec![(host(1), NoticeKind::RegistrationPreempted)];
             if to != *kind {
-                told.push((host(3), NoticeKind::ReservationReleased));
+                notified.push((host(3), NoticeKind::ReservationReleased));
             }
-            assert_eq!(effect.notices, told);
+            assert_eq!(effect.notices, notified);
             assert_eq!(state.report().generation, 4);
         }
     }
@@ -226,7 +226,7 @@ fn preempting_registrants_leaves_the_reservation() {
     assert_eq!(effect.notices, [(host(3), NoticeKind::RegistrationPreempted)]);
     assert_eq!(hosts(&state), [host(1), host(2)]);
     assert_eq!((holders(&state), state.report().kind), (vec![host(1)], Some(Type::WriteExclusive)));
-    // Oneself, too, and also without a reservation.
+    // A host can also preempt itself, even without a reservation.
     let mut state = three(None);
     let effect = state.apply(host(2), preempt(12, 12, Type::WriteExclusive)).unwrap();
     assert!(effect.notices.is_empty());
@@ -241,12 +241,12 @@ fn a_holder_that_preempts_itself_changes_the_type() {
     let effect = state.apply(host(1), preempt(11, 11, Type::ExclusiveAccess)).unwrap();
     assert_eq!(hosts(&state), [host(1), host(2)], "the other one under the key is removed");
     assert_eq!(holders(&state), [host(1)]);
-    let told = [(host(2), NoticeKind::ReservationReleased), (host(3), NoticeKind::RegistrationPreempted)];
-    assert_eq!(effect.notices, told);
+    let notified = [(host(2), NoticeKind::ReservationReleased), (host(3), NoticeKind::RegistrationPreempted)];
+    assert_eq!(effect.notices, notified);
 }
 
 #[test]
-fn preempting_where_all_hold() {
+fn preempting_an_all_registrants_reservation() {
     for kind in &TYPES[4..] {
         let mut state = three(Some(*kind));
         let action = Action::Preempt { key: 12, victim: 0, kind: Type::WriteExclusive, abort: true };
@@ -256,7 +256,7 @@ fn preempting_where_all_hold() {
         let mut state = three(Some(*kind));
         state.apply(host(2), preempt(12, 13, Type::WriteExclusive)).unwrap();
         assert_eq!((hosts(&state).len(), state.report().kind), (2, Some(*kind)));
-        // Whoever removes everyone, itself included, ends the reservation.
+        // Removing all registrants, including the issuer, ends the reservation.
         state.apply(host(1), replace(11, 12, false)).unwrap();
         state.apply(host(1), preempt(12, 12, Type::WriteExclusive)).unwrap();
         assert_eq!((hosts(&state).len(), state.report().kind), (0, None));
@@ -268,14 +268,14 @@ fn clearing() {
     let mut state = three(Some(Type::WriteExclusive));
     refuse(&mut state, 2, Action::Clear { key: 11 }, ReservationConflict);
     let effect = state.apply(host(2), Action::Clear { key: 12 }).unwrap();
-    let told = [(host(1), NoticeKind::ReservationPreempted), (host(3), NoticeKind::ReservationPreempted)];
-    assert_eq!(effect.notices, told);
+    let notified = [(host(1), NoticeKind::ReservationPreempted), (host(3), NoticeKind::ReservationPreempted)];
+    assert_eq!(effect.notices, notified);
     assert!(hosts(&state).is_empty() && state.report().kind.is_none());
     assert_eq!(state.report().generation, 4);
 }
 
 #[test]
-fn as_many_as_fit_and_no_more() {
+fn the_number_of_registrants_is_limited() {
     let mut state = Reservations::default();
     let id = |n: usize| HostId((n as u128 + 1).to_be_bytes());
     for n in 0..REGISTRANTS_MAX {
@@ -291,7 +291,7 @@ fn as_many_as_fit_and_no_more() {
         assert_eq!(state.apply(id(n), replace(0, 5, true)), Err(TooManyRegistrants));
         assert_eq!(state, before);
     }
-    // One who is in may go on, and the stored form holds them all.
+    // A registered host can register again, and the stored form holds all registrants.
     state.apply(id(3), register(5)).unwrap();
     let text = serde_json::to_vec(&state).unwrap();
     assert_eq!(serde_json::from_slice::<Reservations>(&text).unwrap(), state);
@@ -317,7 +317,8 @@ fn scsi_ignore(n: u8, new_key: u64) -> NexusAction {
 
 #[test]
 fn a_scsi_register_follows_its_table() {
-    // Registered under which key, the action, the generations it counts, registered afterwards; or a conflict.
+    // Columns: the key before, the action, and either (generation increment, key after) or `None` for a
+    // conflict.
     let table = [
         (0, scsi_register(1, 0, 0), Some((0, 0))),
         (0, scsi_register(1, 0, 5), Some((1, 5))),
@@ -355,7 +356,7 @@ fn a_scsi_register_follows_its_table() {
 }
 
 #[test]
-fn nobody_registers_for_another() {
+fn a_nexus_cannot_register_another() {
     let mut state = Reservations::default();
     assert_eq!(state.apply_nexus(issuer(1), &scsi_register(2, 0, 5)), Err(Invalid));
     assert_eq!(state, Reservations::default());
@@ -409,10 +410,10 @@ fn the_unit_is_reserved_by_one_session_of_one_host() {
             assert!(state.allows(issuer(1).host, access));
         }
     }
-    // Nobody registers meanwhile, not even the holder, by either protocol.
+    // No host can register meanwhile, not even the holder, through either protocol.
     assert_eq!(state.apply_nexus(issuer(1), &scsi_register(1, 0, 5)), Err(ReservationConflict));
     refuse(&mut state, 3, register(5), ReservationConflict);
-    // Another session of the same host comes, reserves, and only its end counts.
+    // A newer session of the same host takes over the reservation, and only it can release it.
     let newer = Issuer { session: 77, ..issuer(1) };
     state.apply_nexus(newer, &reserve).unwrap();
     assert!(!state.apply_nexus(issuer(1), &release).unwrap().changed);
@@ -424,7 +425,7 @@ fn the_unit_is_reserved_by_one_session_of_one_host() {
 }
 
 #[test]
-fn beside_registrants_a_reserve_is_tolerated_or_a_conflict() {
+fn with_registrants_a_reserve_is_tolerated_or_a_conflict() {
     for (kind, holder, registrant) in [
         (None, false, false),
         (Some(Type::WriteExclusive), true, false),

@@ -1,5 +1,6 @@
-//! A pass-through volume on the simulator's disk, or one that is striped over as many disks as reactors, used from three
-//! reactors, through a power failure: each block is a linearizable register, and what was durable is there afterwards.
+//! Runs a pass-through volume on a simulated disk, or a volume striped over one disk per reactor, from 3
+//! reactors through a power failure. Each block must be a linearizable register, and durable data must
+//! survive.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -39,22 +40,22 @@ const STRIPE_SHIFT: u32 = 2;
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 
-/// What is known of the blocks, and the order of events.
-struct Books {
+/// The expected state of the blocks, and a logical clock.
+struct Model {
     checker: Checker,
     oracle: Oracle,
     time: u64,
     sequence: u64,
 }
 
-impl Books {
+impl Model {
     fn tick(&mut self) -> u64 {
         self.time += 1;
         self.time
     }
 }
 
-/// One run: the volume's shape and the books.
+/// One run: the volume's layout and the model.
 #[derive(Clone)]
 struct Run {
     control: Control,
@@ -62,10 +63,10 @@ struct Run {
     /// One, or one for each reactor.
     disks: Vec<DiskId>,
     block: BlockSize,
-    books: Rc<RefCell<Books>>,
+    model: Rc<RefCell<Model>>,
 }
 
-/// A host's way to the volume.
+/// A host's handle to the volume.
 #[derive(Clone)]
 struct Host {
     run: Run,
@@ -75,7 +76,7 @@ struct Host {
 }
 
 impl Run {
-    /// Serves the disks, the first one on the first reactor; gives the volume as each reactor reaches it.
+    /// Serves each disk on the reactor with the same index. Returns each reactor's handle to the volume.
     fn serve(&self) -> Vec<Any> {
         let ends = self.control.mesh::<Message>(self.node);
         let nodes: Vec<Node> =
@@ -162,26 +163,26 @@ impl Host {
 
     async fn read_data(&self, range: BlockRange) -> Option<Buf> {
         let begun: Vec<_> = {
-            let mut books = self.run.books.borrow_mut();
-            let at = books.tick();
-            (range.first().0..range.end().0).map(|unit| books.checker.begin_read(unit, at)).collect()
+            let mut model = self.run.model.borrow_mut();
+            let at = model.tick();
+            (range.first().0..range.end().0).map(|unit| model.checker.begin_read(unit, at)).collect()
         };
         let outcome = self.execute(Operation::Read { range }).await;
         let Ok(Outcome::Data(data)) = outcome else {
             self.run.fail(format!("read: {outcome:?}"));
             return None;
         };
-        let mut books = self.run.books.borrow_mut();
-        let at = books.tick();
+        let mut model = self.run.model.borrow_mut();
+        let at = model.tick();
         let block = self.run.block.bytes() as usize;
         for ((unit, bytes), id) in (range.first().0..).zip(data.chunks(block)).zip(begun) {
             match value_of(1, unit * block as u64 / 512, bytes) {
                 Ok(value) => {
-                    if let Err(violation) = books.checker.end_read(id, value, at) {
+                    if let Err(violation) = model.checker.end_read(id, value, at) {
                         self.run.fail(format!("block {unit}: {violation}"));
                     }
                 }
-                Err(damage) => self.run.fail(damage),
+                Err(corruption) => self.run.fail(corruption),
             }
         }
         Some(data)
@@ -191,9 +192,9 @@ impl Host {
     async fn stamped(&self, range: BlockRange) -> (Buf, Value) {
         let shift = self.run.block.shift();
         let mut data = self.pool().alloc((range.blocks() << shift) as usize).await;
-        let mut books = self.run.books.borrow_mut();
-        books.sequence += 1;
-        let stamp = Stamp { volume: 1, writer: self.writer, sequence: books.sequence, attempt: 0, epoch: 0 };
+        let mut model = self.run.model.borrow_mut();
+        model.sequence += 1;
+        let stamp = Stamp { volume: 1, writer: self.writer, sequence: model.sequence, attempt: 0, epoch: 0 };
         stamp.fill((range.first().0 << shift) / 512, &mut data);
         (data.freeze(), stamp.value())
     }
@@ -217,7 +218,7 @@ impl Host {
     }
 
     async fn swap(&self, range: BlockRange) {
-        // The pool may be tiny: what is expected is copied, so that no two buffers are held while waiting.
+        // The pool may be tiny: copy the expected data, so that no buffer is held while waiting for another.
         let Some(seen) = self.read_data(range).await.map(|data| data.to_vec()) else { return };
         let Some(mut expected) = self.pool().try_alloc(seen.len()) else { return };
         expected.copy_from_slice(&seen);
@@ -234,30 +235,30 @@ impl Host {
         if self.env.random_below(3) == 0 { Durability::Fua } else { Durability::Cached }
     }
 
-    /// Executes what writes `value` to the range; now and then gives up in the middle.
+    /// Executes an operation that writes `value` to the range, and sometimes drops its future midway.
     async fn change(&self, range: BlockRange, value: Value, durability: Durability, operation: Operation) {
         let units = || range.first().0..range.end().0;
         let begun: Vec<_> = {
-            let mut books = self.run.books.borrow_mut();
-            let at = books.tick();
+            let mut model = self.run.model.borrow_mut();
+            let at = model.tick();
             units()
                 .map(|unit| {
-                    (books.checker.begin_write(unit, value, at), books.oracle.begin_write(unit, value, at))
+                    (model.checker.begin_write(unit, value, at), model.oracle.begin_write(unit, value, at))
                 })
                 .collect()
         };
         let Some(outcome) = self.perhaps(self.execute(operation)).await else { return };
-        let mut books = self.run.books.borrow_mut();
-        let at = books.tick();
+        let mut model = self.run.model.borrow_mut();
+        let at = model.tick();
         for (write, durable) in begun {
             match &outcome {
                 Ok(_) => {
-                    books.checker.end_write(write, at);
-                    books.oracle.end_write(durable, durability == Durability::Fua, at);
+                    model.checker.end_write(write, at);
+                    model.oracle.end_write(durable, durability == Durability::Fua, at);
                 }
                 Err(VolumeError::Miscompare { .. }) => {
-                    books.oracle.fence_write(durable, at);
-                    if let Err(violation) = books.checker.refuse_write(write, at) {
+                    model.oracle.fence_write(durable, at);
+                    if let Err(violation) = model.checker.refuse_write(write, at) {
                         self.run.fail(format!("a refused write was seen: {violation}"));
                     }
                 }
@@ -268,12 +269,12 @@ impl Host {
 
     /// The outcome, or `None` where the future was dropped after some time.
     async fn perhaps<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
-        let patience = if self.env.random_below(6) == 0 {
+        let timeout = if self.env.random_below(6) == 0 {
             Duration::from_micros(self.env.random_below(300))
         } else {
             Duration::from_secs(3600)
         };
-        let mut over = pin!(self.env.sleep_until(self.env.now().plus(patience)));
+        let mut over = pin!(self.env.sleep_until(self.env.now().plus(timeout)));
         let mut operation = pin!(operation);
         poll_fn(|cx| match operation.as_mut().poll(cx) {
             Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
@@ -283,21 +284,21 @@ impl Host {
     }
 
     async fn flush(&self) {
-        let flush = self.run.books.borrow().oracle.begin_flush();
+        let flush = self.run.model.borrow().oracle.begin_flush();
         match self.execute(Operation::Flush).await {
-            Ok(_) => self.run.books.borrow_mut().oracle.end_flush(flush),
+            Ok(_) => self.run.model.borrow_mut().oracle.end_flush(flush),
             Err(error) => self.run.fail(format!("flush: {error}")),
         }
     }
 
-    /// Reads every block once and holds it against what the crash may have left.
+    /// Reads every block once and checks it against the values allowed after the crash.
     async fn settle(&self) {
         for unit in 0..BLOCKS {
             let Some(data) = self.read_data(BlockRange::new(Lba(unit), 1).unwrap()).await else { return };
-            let mut books = self.run.books.borrow_mut();
+            let mut model = self.run.model.borrow_mut();
             let value = value_of(1, unit * u64::from(self.run.block.bytes()) / 512, &data);
             if let Ok(value) = value
-                && let Err(violation) = books.oracle.observe(unit, value)
+                && let Err(violation) = model.oracle.observe(unit, value)
             {
                 self.run.fail(format!("block {unit} after the power failure: {violation}"));
             }
@@ -305,7 +306,7 @@ impl Host {
     }
 }
 
-/// Hosts on all reactors until they have done their steps; the returned counter says how many have.
+/// Starts hosts on all reactors. The returned counter is the number that have finished.
 fn work(run: &Run, volumes: &[Any], generation: u32) -> Rc<RefCell<u32>> {
     let ended = Rc::new(RefCell::new(0));
     for n in 0..6 {
@@ -328,10 +329,10 @@ async fn through_a_power_failure(run: Run, env: SimEnv) {
     env.sleep_until(env.now().plus(time)).await;
     run.control.crash(run.node, Crash::Power);
     {
-        let mut books = run.books.borrow_mut();
-        let at = books.tick();
-        for (unit, allowed) in books.oracle.power_failed(at) {
-            books.checker.restart(unit, &allowed, at);
+        let mut model = run.model.borrow_mut();
+        let at = model.tick();
+        for (unit, allowed) in model.oracle.power_failed(at) {
+            model.checker.restart(unit, &allowed, at);
         }
     }
     run.control.restart(run.node);
@@ -359,16 +360,16 @@ fn run(seed: u64, disks: usize) -> u64 {
         discard_zeroes: seed.is_multiple_of(2),
         ..DiskGeometry::of_bytes(BLOCKS * 4096)
     };
-    let books =
-        Books { checker: Checker::new(), oracle: Oracle::new(geometry.volatile_cache), time: 0, sequence: 0 };
-    let books = Rc::new(RefCell::new(books));
+    let model =
+        Model { checker: Checker::new(), oracle: Oracle::new(geometry.volatile_cache), time: 0, sequence: 0 };
+    let model = Rc::new(RefCell::new(model));
     let control = sim.control();
     let (node, chaos) = (control.node("node", REACTORS), control.node("chaos", 1));
     let disks = (0..disks).map(|at| control.disk(&format!("disk {at}"), geometry)).collect();
-    let run = Run { control: control.clone(), node, disks, block, books: Rc::clone(&books) };
+    let run = Run { control: control.clone(), node, disks, block, model: Rc::clone(&model) };
     control.goal_on(chaos, 0, |env| through_a_power_failure(run, env));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-    books.borrow().checker.checked()
+    model.borrow().checker.checked()
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! A volume whose stripes lie on three reactors, against plain memory, and what several of its parts do as one.
+//! Compares a volume striped over 3 reactors with a byte array, and tests operations that span several parts.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -21,13 +21,13 @@ use ashlar_volume::{
 
 const PARTS: usize = 3;
 const SHIFT: u32 = 2;
-/// The last stripe ends early.
+/// The last stripe is partial.
 const BLOCKS: u64 = 50;
 const BLOCK: usize = 512;
 
 type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<Message>, Message>;
 
-/// The volume as each reactor reaches it.
+/// Returns each reactor's handle to the volume.
 fn volumes(env: &TestEnv) -> Vec<Any> {
     let ends = mesh(PARTS as u16, 2);
     let nodes: Vec<Exchange<_, _, Any>> =
@@ -69,7 +69,7 @@ fn some_range(dice: &Dice) -> BlockRange {
     range(first, 1 + dice.below((BLOCKS - first).min(20)))
 }
 
-/// Runs everything until `is_over`, or until it never will be.
+/// Runs all tasks until `is_over` returns true. Panics on a deadlock.
 fn until(env: &TestEnv, is_over: impl Fn() -> bool) {
     env.run(async {
         for _ in 0..1_000_000 {
@@ -78,11 +78,11 @@ fn until(env: &TestEnv, is_over: impl Fn() -> bool) {
             }
             ashlar_env::spawn::yield_now().await;
         }
-        panic!("they wait for each other");
+        panic!("deadlock");
     });
 }
 
-/// One operation on the volume and on `bytes`, and what it should lead to.
+/// Applies one random operation to both the volume and `bytes`, and checks the result.
 fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
     let dice = env.dice();
     let durability = Durability::Cached;
@@ -144,14 +144,14 @@ fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
         }
         _ => {
             ask(Operation::Verify { range: some }).unwrap();
-            let Ok(Outcome::Extents(told)) = ask(Operation::Allocation { range: some }) else { panic!() };
-            assert_eq!(*told, [Extent { range: some, allocated: true }]);
+            let Ok(Outcome::Extents(reported)) = ask(Operation::Allocation { range: some }) else { panic!() };
+            assert_eq!(*reported, [Extent { range: some, allocated: true }]);
         }
     }
 }
 
 #[test]
-fn a_striped_volume_is_what_one_in_one_piece_is() {
+fn a_striped_volume_matches_a_byte_array_model() {
     for seed in 0..12 {
         let env = TestEnv::new(seed);
         let volumes = volumes(&env);
@@ -168,9 +168,9 @@ fn a_striped_volume_is_what_one_in_one_piece_is() {
     }
 }
 
-/// Two blocks of two parts count the swaps that succeeded, whoever makes them.
+/// Two blocks in different parts count the successful compare-and-writes of all hosts.
 #[test]
-fn a_swap_across_parts_is_one_step() {
+fn compare_and_write_across_parts_is_atomic() {
     for seed in 0..30 {
         let env = TestEnv::with_pool(seed, BufPool::on_heap(PoolPlan { limits: [200, 0, 0, 0, 0] }));
         let volumes = volumes(&env);
@@ -179,7 +179,7 @@ fn a_swap_across_parts_is_one_step() {
             let (env, volume) = (env.clone(), volumes[usize::from(host) % PARTS].clone());
             let (swaps, running) = (Rc::clone(&swaps), Rc::clone(&running));
             running.set(running.get() + 1);
-            // The last block of one stripe and the first of the next; those of half the hosts are others.
+            // The last block of one stripe and the first of the next. Half of the hosts use another pair.
             let pair = range(if host % 2 == 0 { 3 } else { 7 }, 2);
             env.clone().spawn(async move {
                 for _ in 0..8 {
@@ -207,7 +207,7 @@ fn a_swap_across_parts_is_one_step() {
         let sum = [3, 7].map(|first| {
             let read = volumes[0].execute(issuer(1), Operation::Read { range: range(first, 2) });
             let Ok(Outcome::Data(data)) = env.run(read) else { panic!("a read failed") };
-            assert!(data.iter().all(|byte| *byte == data[0]), "one of two was written");
+            assert!(data.iter().all(|byte| *byte == data[0]), "only one of the two blocks was written");
             data[0]
         });
         assert_eq!(sum[0] + sum[1], swaps.get());
@@ -234,7 +234,7 @@ fn reservations_hold_in_every_part_at_once() {
             assert!(ask(1, reactor, write(block)).is_ok());
         }
     }
-    // A preemption that aborts ends after what the victim has under way in any part.
+    // Preempt and abort waits for the preempted host's commands in all parts.
     ask(2, 0, Operation::Reserve(Action::Register { key: 2, persist: None })).unwrap();
     let ended = Rc::new(RefCell::new(0));
     for block in [0, 5, 9] {

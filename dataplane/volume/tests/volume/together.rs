@@ -1,5 +1,5 @@
-//! Commands on one pass-through volume at the same time: nothing torn, nothing lost, nothing left behind. The
-//! disk moves one block at a time in random order, so what is not kept apart shows.
+//! Concurrent commands on one pass-through volume: no torn writes, lost updates or leaked locks. The disk
+//! transfers one block at a time in random order, which exposes any missing lock.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -33,7 +33,7 @@ fn write(env: &TestEnv, first: u64, bytes: &[u8], block: usize) -> Operation {
     Operation::Write { range, data: filled(env, bytes), durability: Durability::Cached }
 }
 
-/// Runs `tasks` side by side to their ends.
+/// Runs `count` tasks concurrently to completion.
 fn all(env: &TestEnv, count: usize, mut task: impl FnMut(usize, Rc<Cell<usize>>)) {
     let done = Rc::new(Cell::new(0));
     (0..count).for_each(|n| task(n, Rc::clone(&done)));
@@ -120,17 +120,17 @@ fn compare_and_write_counts_right() {
             });
         });
         assert_eq!(env.run(read(&volume, 3, 2)), [20; 1024]);
-        assert!(misses.get() > 0, "they have met");
+        assert!(misses.get() > 0, "the hosts never contended");
     }
 }
 
 #[test]
-fn what_is_written_after_a_deallocate_has_begun_stays() {
+fn a_write_issued_after_an_unmap_survives() {
     for seed in 0..40 {
         let env = TestEnv::new(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
         let ranges = Box::new([range(0, 20), range(40, 8), range(44, 10)]);
-        // Its host gives it up at once: it goes on by itself.
+        // The host aborts it immediately; it continues in the background.
         let mut unmap = Box::pin(volume.execute(issuer(1), Operation::Unmap { ranges }));
         assert!(unmap.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         drop(unmap);
@@ -145,7 +145,7 @@ fn what_is_written_after_a_deallocate_has_begun_stays() {
 }
 
 #[test]
-fn copies_that_cross_each_other_end() {
+fn crossing_copies_do_not_deadlock() {
     for (seed, disk_block) in (0..40).map(|seed| (seed, if seed % 2 == 0 { 512 } else { 4096 })) {
         let env = TestEnv::new(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, disk_block), BlockSize::B512);
@@ -166,7 +166,7 @@ fn copies_that_cross_each_other_end() {
 }
 
 #[test]
-fn what_is_dropped_goes_on_and_leaves_nothing_behind() {
+fn dropped_operations_complete_and_release_their_locks() {
     for seed in 0..60 {
         let env = TestEnv::new(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
@@ -204,10 +204,10 @@ fn an_operation_that_was_never_polled_never_happens() {
     assert_eq!(volume.in_flight(), 0);
 }
 
-/// Keeps states, slowly, or refuses to.
+/// A store that saves asynchronously, or fails on demand.
 #[derive(Clone, Default)]
 struct Store {
-    kept: Rc<RefCell<Vec<Reservations>>>,
+    saved: Rc<RefCell<Vec<Reservations>>>,
     fail: Rc<Cell<bool>>,
 }
 
@@ -224,14 +224,14 @@ impl ReservationStore for Store {
             if this.fail.get() {
                 return Err(StoreError::NoSpace);
             }
-            this.kept.borrow_mut().push(state);
+            this.saved.borrow_mut().push(state);
             Ok(())
         }
     }
 }
 
 #[test]
-fn a_reservation_is_acknowledged_once_it_is_kept_and_comes_back() {
+fn a_reservation_is_acknowledged_once_stored_and_survives_a_restart() {
     let env = TestEnv::new(2);
     let store = Store::default();
     let fresh = Reservations::default();
@@ -239,24 +239,24 @@ fn a_reservation_is_acknowledged_once_it_is_kept_and_comes_back() {
     let (volume, _) = serve_with(&env, info, BlockSize::B512, fresh, store.clone());
     let act = |by, action| env.run(volume.execute(issuer(by), Operation::Reserve(action)));
     act(1, Action::Register { key: 1, persist: None }).unwrap();
-    assert!(store.kept.borrow().is_empty(), "nothing asks for persistence yet");
+    assert!(store.saved.borrow().is_empty(), "nothing asks for persistence yet");
     act(1, Action::SetPersist(true)).unwrap();
     act(1, Action::Acquire { key: 1, kind: Type::WriteExclusive }).unwrap();
     act(1, Action::Acquire { key: 1, kind: Type::WriteExclusive }).unwrap();
-    assert_eq!(store.kept.borrow().len(), 2, "what changes nothing is not stored");
+    assert_eq!(store.saved.borrow().len(), 2, "an unchanged state is not stored");
     store.fail.set(true);
     let failed = act(1, Action::Release { key: 1, kind: Type::WriteExclusive });
     assert_eq!(failed.unwrap_err(), VolumeError::NoSpace);
-    assert_eq!(volume.reservations().report().kind, Some(Type::WriteExclusive), "as it was");
+    assert_eq!(volume.reservations().report().kind, Some(Type::WriteExclusive), "the state is unchanged");
     // After a restart.
-    let kept = store.kept.borrow().last().unwrap().clone().after_power_loss();
-    let (volume, _) = serve_with(&env, info, BlockSize::B512, kept, store.clone());
+    let saved = store.saved.borrow().last().unwrap().clone().after_power_loss();
+    let (volume, _) = serve_with(&env, info, BlockSize::B512, saved, store.clone());
     let intruder = env.run(volume.execute(issuer(2), write(&env, 0, &[1; 512], 512)));
     assert_eq!(intruder.unwrap_err(), VolumeError::ReservationConflict);
-    // Giving persistence up is stored as well.
+    // Turning persistence off is stored too.
     store.fail.set(false);
     env.run(volume.execute(issuer(1), Operation::Reserve(Action::SetPersist(false)))).unwrap();
-    assert!(!store.kept.borrow().last().unwrap().persists());
+    assert!(!store.saved.borrow().last().unwrap().persists());
 }
 
 #[test]
@@ -277,8 +277,8 @@ fn a_nexus_that_asks_for_persistence_is_known_after_a_restart() {
     let kind = Type::WriteExclusiveRegistrantsOnly;
     env.run(volume.execute(me, Operation::Reserve(Action::Acquire { key: 9, kind }))).unwrap();
     let before = volume.reservations().report();
-    let kept = store.kept.borrow().last().unwrap().clone().after_power_loss();
-    let text = serde_json::to_string(&kept).unwrap();
+    let saved = store.saved.borrow().last().unwrap().clone().after_power_loss();
+    let text = serde_json::to_string(&saved).unwrap();
     let (volume, _) = serve_with(&env, info, BlockSize::B512, serde_json::from_str(&text).unwrap(), store);
     let after = volume.reservations().report();
     assert_eq!(after, before);
@@ -298,7 +298,7 @@ fn a_reserved_unit_excludes_everyone_else_and_is_never_stored() {
     let run = |by, operation| env.run(volume.execute(issuer(by), operation)).map(drop);
     let unit = |action| Operation::ReserveNexus(Box::new(action));
     run(1, Operation::Reserve(Action::SetPersist(true))).unwrap();
-    let stored = store.kept.borrow().len();
+    let stored = store.saved.borrow().len();
     run(1, unit(NexusAction::ReserveUnit)).unwrap();
     for (by, expected) in [(1, Ok(())), (2, Err(VolumeError::ReservationConflict))] {
         assert_eq!(run(by, write(&env, 0, &[1; 512], 512)), expected);
@@ -309,7 +309,7 @@ fn a_reserved_unit_excludes_everyone_else_and_is_never_stored() {
     }
     run(2, unit(NexusAction::ResetUnit)).unwrap();
     run(2, Operation::Permit(Access::Write)).unwrap();
-    assert_eq!(store.kept.borrow().len(), stored);
+    assert_eq!(store.saved.borrow().len(), stored);
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn preempt_and_abort_outlasts_the_victim_s_writes() {
         for _ in 0..50 {
             env.run(yield_now());
         }
-        assert_eq!(disk.bytes(), bytes, "seed {seed}: a ghost has written");
+        assert_eq!(disk.bytes(), bytes, "seed {seed}: a preempted host wrote after the abort");
         for result in &*ended.borrow() {
             assert!(matches!(result, Ok(()) | Err(VolumeError::ReservationConflict)));
         }
@@ -389,7 +389,7 @@ fn a_preempted_host_stops_in_the_middle_of_a_long_operation() {
 }
 
 #[test]
-fn shrinking_waits_for_what_is_beyond_the_new_end() {
+fn shrinking_waits_for_commands_beyond_the_new_end() {
     for seed in 0..20 {
         let env = TestEnv::new(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
@@ -406,7 +406,7 @@ fn shrinking_waits_for_what_is_beyond_the_new_end() {
             resized.await.unwrap();
             flag.set(true);
         });
-        assert!(matches!(env.run(beyond), Ok(Outcome::Done)), "it was in before");
+        assert!(matches!(env.run(beyond), Ok(Outcome::Done)), "the write started before the resize");
         env.run(async {
             while !ended.get() {
                 yield_now().await;
@@ -445,7 +445,7 @@ fn reads_wait_for_buffers_without_a_deadlock() {
 }
 
 #[test]
-fn memory_is_read_at_once_unless_somebody_changes_it_or_has_it_reserved() {
+fn memory_reads_are_synchronous_unless_locked_or_reserved() {
     let env = TestEnv::new(3);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let read_at_once = |first, host| {

@@ -1,4 +1,4 @@
-//! Links between reactors that share one thread: queues so short that room is often wanted.
+//! Links between reactors that share one thread. The queues are short, so they are often full.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_volume::VolumeMessage;
 
-/// A node's message where volumes are all there is.
+/// A node message type that carries only volume messages.
 pub struct Message(VolumeMessage);
 
 impl From<VolumeMessage> for Message {
@@ -45,7 +45,7 @@ impl<M> Clone for TestMesh<M> {
     }
 }
 
-/// The ends of `reactors` reactors, with room for `room` messages in each link.
+/// Creates the mesh ends of `reactors` reactors, with links that hold `room` messages each.
 pub fn mesh<M>(reactors: u16, room: usize) -> Vec<TestMesh<M>> {
     let n = usize::from(reactors);
     let queues = (0..n).map(|_| (0..n).map(|_| VecDeque::with_capacity(room)).collect()).collect();

@@ -1,5 +1,5 @@
-//! A small world for the tests of volumes: an executor that picks the next task at random, and a disk that
-//! moves one block at a time, in random order, so that whatever is not kept apart gets torn.
+//! A test environment for volumes: an executor that picks the next task at random, and a disk that transfers
+//! one block at a time in random order, so that any missing lock causes a torn write.
 #![allow(dead_code, reason = "each test uses a part")]
 
 use std::cell::{Cell, RefCell};
@@ -34,7 +34,7 @@ pub fn serve(
     serve_with(env, info, block_size, Reservations::default(), NoStore)
 }
 
-/// The same, with reservations.
+/// Creates a pass-through volume on a fresh disk, with the given reservations and store.
 pub fn serve_with<S: ReservationStore>(
     env: &TestEnv,
     info: DiskInfo,
@@ -143,7 +143,7 @@ impl TestEnv {
         &self.0.dice
     }
 
-    /// Runs everything, by turns at random, until `main` ends.
+    /// Runs all tasks and disks in random order until `main` completes.
     pub fn run<T>(&self, main: impl Future<Output = T>) -> T {
         let mut main = pin!(main);
         let main_woken = Arc::new(Flag(AtomicBool::new(true)));
@@ -174,7 +174,7 @@ impl TestEnv {
                 }
             }
             idle = if progress { 0 } else { idle + 1 };
-            assert!(idle < 100_000, "deadlock: nothing has been able to go on for long");
+            assert!(idle < 100_000, "deadlock: no task or disk has made progress");
         }
     }
 }
@@ -230,7 +230,7 @@ impl Env for TestEnv {
     }
 }
 
-/// Properties of a disk of 64 KiB blocks times `blocks`.
+/// Returns the properties of a test disk with a volatile cache and a discard that zeroes.
 pub fn disk_info(size_bytes: u64, block_bytes: u32) -> DiskInfo {
     DiskInfo {
         size_bytes,
@@ -275,7 +275,7 @@ struct State {
     log: Vec<&'static str>,
 }
 
-/// Memory as a disk. An operation goes on without its future.
+/// A RAM disk. Operations continue if their future is dropped.
 #[derive(Clone)]
 pub struct MemoryDisk {
     info: Rc<Cell<DiskInfo>>,
@@ -310,7 +310,7 @@ impl MemoryDisk {
         self.state.borrow_mut().fail_next = Some(error);
     }
 
-    /// What was asked of the disk since the last call, reads left out.
+    /// Returns the operations issued since the last call, except reads.
     pub fn take_log(&self) -> Vec<&'static str> {
         std::mem::take(&mut self.state.borrow_mut().log)
     }
@@ -400,7 +400,7 @@ impl Disk for MemoryDisk {
         true
     }
 
-    /// As it is at the moment, whatever is half done.
+    /// Returns the current bytes, even in the middle of a write.
     fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
         let state = self.state.borrow();
         let found = state.bytes.get(start as usize..start as usize + out.len());

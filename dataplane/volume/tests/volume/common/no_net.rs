@@ -1,4 +1,4 @@
-//! Streams of an environment without a network: never made.
+//! Uninhabited stream types for an environment without a network.
 
 use std::future::{Future, pending};
 use std::io::{IoSlice, IoSliceMut};
