@@ -1,46 +1,47 @@
-//! Operations in several places that take effect together, or none of them.
+//! A commit vote among operations that must all take effect, or none.
 //!
-//! Each looks first whether it can, says so, and learns whether all can. One that ends without a word could not.
+//! Each participant checks its precondition, votes, and learns whether all voted yes. A participant that is
+//! dropped without voting counts as a no.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 
-/// The part of one operation in an accord. Cloning gives the same part.
+/// One participant's handle in a commit vote. Clones refer to the same participant.
 #[derive(Clone, Debug)]
 pub struct Accord(Arc<Party>);
 
 #[derive(Debug)]
 struct Party {
     table: Arc<Mutex<Table>>,
-    has_spoken: AtomicBool,
+    has_voted: AtomicBool,
 }
 
 #[derive(Debug)]
 struct Table {
-    silent: usize,
-    all_can: bool,
+    outstanding: usize,
+    all_yes: bool,
     waiting: Vec<Waker>,
 }
 
 impl Accord {
-    /// An accord of so many operations: the part of each.
+    /// Creates a vote and returns one handle for each of its `parties` participants.
     #[must_use]
     pub fn among(parties: usize) -> Vec<Self> {
-        let table = Table { silent: parties, all_can: true, waiting: Vec::new() };
+        let table = Table { outstanding: parties, all_yes: true, waiting: Vec::new() };
         let table = Arc::new(Mutex::new(table));
-        let party = |_| Party { table: Arc::clone(&table), has_spoken: AtomicBool::new(false) };
+        let party = |_| Party { table: Arc::clone(&table), has_voted: AtomicBool::new(false) };
         (0..parties).map(party).map(Arc::new).map(Self).collect()
     }
 
-    /// Says whether this operation can take effect. Whether all can, once all have said.
+    /// Casts this participant's vote and waits for all others. Returns true if all voted yes.
     pub async fn agree(&self, can: bool) -> bool {
-        self.0.speak(can);
+        self.0.vote(can);
         poll_fn(|cx| {
             let mut table = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
-            if table.silent == 0 {
-                return Poll::Ready(table.all_can);
+            if table.outstanding == 0 {
+                return Poll::Ready(table.all_yes);
             }
             table.waiting.push(cx.waker().clone());
             Poll::Pending
@@ -50,16 +51,16 @@ impl Accord {
 }
 
 impl Party {
-    /// Only the first word counts.
-    fn speak(&self, can: bool) {
-        if self.has_spoken.swap(true, Ordering::Relaxed) {
+    /// Records a vote. Only a participant's first vote counts.
+    fn vote(&self, can: bool) {
+        if self.has_voted.swap(true, Ordering::Relaxed) {
             return;
         }
         let waiting = {
             let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-            table.silent -= 1;
-            table.all_can &= can;
-            if table.silent == 0 { std::mem::take(&mut table.waiting) } else { Vec::new() }
+            table.outstanding -= 1;
+            table.all_yes &= can;
+            if table.outstanding == 0 { std::mem::take(&mut table.waiting) } else { Vec::new() }
         };
         waiting.into_iter().for_each(Waker::wake);
     }
@@ -67,7 +68,7 @@ impl Party {
 
 impl Drop for Party {
     fn drop(&mut self) {
-        self.speak(false);
+        self.vote(false);
     }
 }
 
@@ -89,12 +90,12 @@ mod tests {
             let parties = Accord::among(2);
             assert!(poll(parties[0].agree(one)).is_pending());
             assert_eq!(poll(parties[1].agree(other)), Poll::Ready(one && other));
-            assert_eq!(poll(parties[0].agree(true)), Poll::Ready(one && other), "the first word counts");
+            assert_eq!(poll(parties[0].agree(true)), Poll::Ready(one && other), "the first vote counts");
         }
     }
 
     #[test]
-    fn one_that_ends_without_a_word_could_not() {
+    fn a_dropped_participant_votes_no() {
         let mut parties = Accord::among(2);
         let gone = parties.pop().unwrap();
         let again = gone.clone();

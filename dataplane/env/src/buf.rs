@@ -4,15 +4,15 @@
 //! and may be narrowed to a window. Both may cross to another reactor; the memory returns to the pool it came
 //! from when the last reference is dropped, wherever that happens, without a lock.
 //!
-//! Memory comes in size classes, each with a limit, so that a pool is bounded and does not fragment. It is
-//! carved from one slab that the runtime maps (from hugepages where the host has them) and registers with
-//! io_uring, or from the heap for tests and simulation. A used buffer keeps its old bytes: whoever hands one
-//! out to a peer fills it whole ([`Disk::read`](crate::Disk::read) does) or asks for zeros.
+//! Each size class has a limit, so a pool is bounded and does not fragment. Memory comes from one slab that
+//! the runtime maps (from hugepages if available) and registers with io_uring, or from the heap in tests and
+//! simulation. A recycled buffer keeps its old contents: code that sends one to a peer must overwrite it
+//! completely, as [`Disk::read`](crate::Disk::read) does, or request a zeroed buffer.
 //!
-//! What the node itself needs on the way to its disks comes from other pools ([`Env::pool`](crate::Env::pool)), as many as it takes
-//! that nobody waits for ever. They share the memory of one more slab: a pool has some of it for as long as a buffer is in use.
+//! The node's internal I/O uses separate pools ([`Env::pool`](crate::Env::pool)), as many as are needed to
+//! avoid deadlock. They share a second slab, from which a pool borrows memory while a buffer is in use.
 //!
-//! Buffers that are taken for a host are counted until their memory is back: see [`Holder`].
+//! Buffers allocated for a host count against its quota until they are freed; see [`Holder`].
 
 mod holders;
 
@@ -62,8 +62,8 @@ pub struct PoolPlan {
 }
 
 impl PoolPlan {
-    /// Divides `bytes` over the classes: an eighth each to the two small ones, a quarter each to the rest, and
-    /// at least two of the largest and 16 of the others.
+    /// Divides `bytes` among the classes: 1/8 each to the two smallest and 1/4 each to the rest, with at
+    /// least 2 buffers of the largest class and 16 of every other.
     #[must_use]
     pub fn for_bytes(bytes: usize) -> Self {
         let share = [8, 8, 4, 4, 4];
@@ -75,7 +75,7 @@ impl PoolPlan {
         Self { limits }
     }
 
-    /// The memory the plan takes, in bytes.
+    /// Returns the plan's total memory in bytes.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.limits.iter().zip(CLASS_BYTES).map(|(n, bytes)| n * bytes).sum()
@@ -91,13 +91,13 @@ pub struct BufPool {
 
 struct Pool {
     classes: [Class; CLASS_BYTES.len()],
-    /// Whose memory it uses, while that has any.
+    /// The pool whose memory this one borrows, while any is available.
     lender: Option<Arc<Pool>>,
-    /// Made when a host takes its first.
+    /// Per-host accounting, created on the first allocation for a host.
     accounts: OnceLock<Accounts>,
-    /// Those who wait for any buffer.
+    /// Tasks waiting for any buffer to be freed.
     waiting: Waiting,
-    /// Those who wait for what their own host has.
+    /// Tasks whose host is at its quota, waiting for one of that host's buffers to be freed.
     waiting_for_own: Waiting,
 }
 
@@ -125,13 +125,14 @@ impl Waiting {
 
 /// The free chunks of one size.
 struct Class {
-    /// The one given back last is taken first: it is still in the processor's cache. Nobody ever waits for this
-    /// lock: whoever finds it taken goes to `returned`.
+    /// LIFO, because the most recently freed chunk is still in the CPU cache. No thread blocks on this lock:
+    /// on contention it uses `returned`.
     free: Mutex<Vec<Arc<Chunk>>>,
-    /// Given back while another thread held the lock.
+    /// Chunks freed while another thread held the lock.
     returned: ArrayQueue<Arc<Chunk>>,
-    /// Chunks that may still be borrowed or made on the heap. 0 for a pool over a slab, unless some of it was written off.
-    unmade: AtomicUsize,
+    /// Chunks that may still be borrowed or allocated on the heap. 0 for a slab pool, unless chunks were
+    /// written off.
+    unallocated: AtomicUsize,
 }
 
 /// The memory of one buffer.
@@ -140,7 +141,7 @@ struct Chunk {
     class: u8,
     slab: Option<u16>,
     mark: Mark,
-    /// Its memory is never used again.
+    /// Set if the memory must never be reused.
     is_lost: AtomicBool,
 }
 
@@ -177,13 +178,13 @@ impl Chunk {
 }
 
 impl Class {
-    /// One of those that are free, if more than `left` are free or not made yet.
+    /// Takes a free chunk, if more than `left` are free or not yet allocated.
     fn pop(&self, left: usize) -> Option<Arc<Chunk>> {
         let mut free = self.free.try_lock().ok();
         let count = free.as_ref().map_or(0, |free| free.len());
         if count <= left
             && left > 0
-            && count + self.returned.len() + self.unmade.load(Ordering::SeqCst) <= left
+            && count + self.returned.len() + self.unallocated.load(Ordering::SeqCst) <= left
         {
             return None;
         }
@@ -191,15 +192,15 @@ impl Class {
         hot.or_else(|| self.returned.pop())
     }
 
-    /// One that `from` has, if more than `left` may still come from elsewhere.
+    /// Obtains a chunk through `from`, if the class may still add more than `left`.
     fn add(&self, left: usize, from: impl FnOnce() -> Option<Arc<Chunk>>) -> Option<Arc<Chunk>> {
-        if self.unmade.load(Ordering::SeqCst) <= left {
+        if self.unallocated.load(Ordering::SeqCst) <= left {
             return None;
         }
-        self.unmade.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).ok()?;
+        self.unallocated.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).ok()?;
         let chunk = from();
         if chunk.is_none() {
-            self.unmade.fetch_add(1, Ordering::SeqCst);
+            self.unallocated.fetch_add(1, Ordering::SeqCst);
         }
         chunk
     }
@@ -217,14 +218,14 @@ impl Class {
         self.free.lock().map_or(0, |free| free.len()) + self.returned.len()
     }
 
-    /// How many there may be, at least 1.
+    /// Returns the class's chunk limit, at least 1.
     fn limit(&self) -> usize {
         self.returned.capacity()
     }
 }
 
 impl Pool {
-    /// The account of a host; none for the node itself.
+    /// Returns a host's account, or `None` for the node itself.
     fn account(&self, holder: Holder) -> Option<(&Accounts, usize)> {
         (holder != Holder::NODE).then(|| {
             let accounts = self.accounts.get_or_init(Accounts::new);
@@ -255,14 +256,14 @@ impl Pool {
         match &self.lender {
             _ if chunk.is_lost.load(Ordering::Relaxed) => {
                 std::mem::forget(chunk);
-                self.classes[class].unmade.fetch_add(1, Ordering::SeqCst);
+                self.classes[class].unallocated.fetch_add(1, Ordering::SeqCst);
             }
-            // Memory of the heap is kept only while there is no other.
+            // Keep a heap chunk only while the lender has no free chunk.
             Some(lender) if chunk.slab.is_some() || lender.classes[class].len() > 0 => {
                 if chunk.slab.is_some() {
                     lender.classes[class].push(chunk);
                 }
-                self.classes[class].unmade.fetch_add(1, Ordering::SeqCst);
+                self.classes[class].unallocated.fetch_add(1, Ordering::SeqCst);
             }
             _ => self.classes[class].push(chunk),
         }
@@ -272,7 +273,7 @@ impl Pool {
         }
     }
 
-    /// Wakes a task when there may be a buffer of this class, or a larger one, for `holder`.
+    /// Registers `waker` to be woken when a buffer of this class or larger may be available for `holder`.
     fn listen(&self, holder: Holder, class: usize, waker: &Waker) {
         let limit = self.classes[class].limit();
         match self.account(holder).filter(|(all, account)| all.has_its_share(*account, class, limit)) {
@@ -285,7 +286,7 @@ impl Pool {
     }
 }
 
-/// Gives up a reference, and the memory with it if it was the last.
+/// Drops a reference, and returns the chunk to the pool if it was the last.
 fn release(pool: &Pool, mut chunk: Arc<Chunk>) {
     if Arc::get_mut(&mut chunk).is_some() {
         pool.put(chunk);
@@ -306,21 +307,21 @@ fn class_for(len: usize) -> Option<usize> {
 }
 
 impl BufPool {
-    /// A pool whose memory comes from the heap, on demand, up to `plan`.
+    /// Creates a pool that allocates from the heap on demand, up to `plan`.
     #[must_use]
     pub fn on_heap(plan: PoolPlan) -> Self {
         Self::build(plan, true, None)
     }
 
-    /// A pool of its own, up to `plan`, that borrows the memory of `lender` for as long as a buffer is in use. Where that has none left
-    /// it comes from the heap: nobody waits for another pool.
+    /// Creates a pool, limited by `plan`, that borrows memory from `lender` while a buffer is in use. If the
+    /// lender is exhausted it falls back to the heap, so it never waits for another pool.
     #[must_use]
     pub fn borrowing(plan: PoolPlan, lender: &Self) -> Self {
         Self::build(plan, true, Some(Arc::clone(&lender.inner)))
     }
 
-    /// A pool over `slab`, which must hold [`PoolPlan::total_bytes`]. `number` is the slab's number in the
-    /// node: the index under which reactors register it.
+    /// Creates a pool over `slab`, which must hold [`PoolPlan::total_bytes`]. `number` is the node-wide index
+    /// under which reactors register the slab.
     ///
     /// # Panics
     /// If the slab is too small.
@@ -348,40 +349,40 @@ impl BufPool {
         let classes = plan.limits.map(|limit| Class {
             free: Mutex::new(Vec::with_capacity(if on_demand { 0 } else { limit })),
             returned: ArrayQueue::new(limit.max(1)),
-            unmade: AtomicUsize::new(if on_demand { limit } else { 0 }),
+            unallocated: AtomicUsize::new(if on_demand { limit } else { 0 }),
         });
         let (waiting, waiting_for_own) = Default::default();
         let inner = Pool { classes, lender, accounts: OnceLock::new(), waiting, waiting_for_own };
         Self { inner: Arc::new(inner), holder: Holder::NODE }
     }
 
-    /// The same pool, for what is taken for a host.
+    /// Returns a handle to this pool that charges allocations to `holder`.
     #[must_use]
     pub fn for_holder(&self, holder: Holder) -> Self {
         Self { inner: Arc::clone(&self.inner), holder }
     }
 
-    /// Whom buffers are taken for.
+    /// Returns the holder to which allocations are charged.
     #[must_use]
     pub fn holder(&self) -> Holder {
         self.holder
     }
 
-    /// A buffer of `len` bytes with unspecified contents, or `None` where `len` is above [`MAX_BYTES`] or the
-    /// pool is exhausted, or the host has its share.
+    /// Allocates `len` bytes with unspecified contents. Returns `None` if `len` exceeds [`MAX_BYTES`], the
+    /// pool is exhausted or the host is at its quota.
     #[must_use]
     pub fn try_alloc(&self, len: usize) -> Option<BufMut> {
         self.try_alloc_for(self.holder, len)
     }
 
-    /// The same for this host.
+    /// Allocates like [`Self::try_alloc`], but charges the buffer to `holder`.
     #[must_use]
     pub fn try_alloc_for(&self, holder: Holder, len: usize) -> Option<BufMut> {
         let chunk = self.inner.take_for(holder, class_for(len)?)?;
         Some(BufMut { chunk: Some(chunk), pool: Arc::clone(&self.inner), len })
     }
 
-    /// A buffer of `len` bytes of zeros; `None` as for [`Self::try_alloc`].
+    /// Allocates `len` zeroed bytes. Returns `None` in the same cases as [`Self::try_alloc`].
     #[must_use]
     pub fn try_zeroed(&self, len: usize) -> Option<BufMut> {
         let mut buf = self.try_alloc(len)?;
@@ -389,20 +390,21 @@ impl BufPool {
         Some(buf)
     }
 
-    /// A buffer of `len` bytes with unspecified contents; waits while the pool is exhausted. Whoever waits here
-    /// must not hold another buffer, or all of them might wait for ever.
+    /// Allocates `len` bytes with unspecified contents, waiting while the pool is exhausted. The caller must
+    /// not hold another buffer, or the pool's users may deadlock.
     ///
     /// # Panics
     /// If `len` is above [`MAX_BYTES`].
     pub fn alloc(&self, len: usize) -> impl Future<Output = BufMut> + use<> {
-        assert!(len <= MAX_BYTES, "no buffer is that large");
+        assert!(len <= MAX_BYTES, "the length exceeds MAX_BYTES");
         Alloc { pool: self.clone(), len }
     }
 
-    /// How many buffers are free or not made yet, over all classes. For tests and metrics.
+    /// Returns the number of buffers that are free or not yet allocated, over all classes. For tests and
+    /// metrics.
     #[must_use]
     pub fn free_count(&self) -> usize {
-        self.inner.classes.iter().map(|c| c.len() + c.unmade.load(Ordering::SeqCst)).sum()
+        self.inner.classes.iter().map(|c| c.len() + c.unallocated.load(Ordering::SeqCst)).sum()
     }
 }
 
@@ -418,9 +420,9 @@ impl Future for Alloc {
         if let Some(buf) = self.pool.try_alloc(self.len) {
             return Poll::Ready(buf);
         }
-        let class = class_for(self.len).expect("seen when this was made");
+        let class = class_for(self.len).expect("the length was checked in alloc");
         self.pool.inner.listen(self.pool.holder, class, cx.waker());
-        // A buffer that came back since the first look has woken nobody.
+        // Retry: a buffer freed before the waker was registered caused no wakeup.
         self.pool.try_alloc(self.len).map_or(Poll::Pending, Poll::Ready)
     }
 }
@@ -447,14 +449,14 @@ impl BufMut {
         self.len = self.len.min(len);
     }
 
-    /// The number of the slab the memory lies in, if it lies in one.
+    /// Returns the index of the slab that contains the buffer, if any.
     #[must_use]
     pub fn slab(&self) -> Option<u16> {
         self.chunk.as_ref().and_then(|chunk| chunk.slab)
     }
 
-    /// A device may still write to it, for good: nobody gets its memory after this one. The pool has other memory in its place, from the
-    /// heap.
+    /// Leaks the buffer's memory because a device may still write to it at any time. The pool replaces it
+    /// with heap memory.
     pub fn write_off(&self) {
         write_off(self.chunk.as_ref());
     }
@@ -490,7 +492,7 @@ impl fmt::Debug for BufMut {
     }
 }
 
-/// A shared, read-only window of a buffer, or of memory that lives for ever.
+/// A shared, read-only slice of a pooled buffer, of heap memory or of static memory.
 pub struct Buf {
     inner: Inner,
     start: usize,
@@ -508,33 +510,33 @@ enum Inner {
 }
 
 impl Buf {
-    /// `len` zeros, which take no memory of a pool.
+    /// Returns `len` zero bytes without allocating from a pool.
     ///
     /// # Panics
     /// If `len` is above [`MAX_BYTES`].
     #[must_use]
     pub fn zeroes(len: usize) -> Self {
-        assert!(len <= MAX_BYTES, "no buffer is that large");
+        assert!(len <= MAX_BYTES, "the length exceeds MAX_BYTES");
         Self { inner: Inner::Static(ZEROES.as_bytes()), start: 0, len }
     }
 
-    /// Bytes that live for ever.
+    /// Wraps static bytes.
     #[must_use]
     pub fn from_static(bytes: &'static [u8]) -> Self {
         Self { inner: Inner::Static(bytes), start: 0, len: bytes.len() }
     }
 
-    /// Bytes of the heap: for what is not I/O, as the answers to admin commands.
+    /// Wraps heap bytes. For use outside the I/O path, such as responses to admin commands.
     #[must_use]
     pub fn from_heap(bytes: Arc<[u8]>) -> Self {
         let len = bytes.len();
         Self { inner: Inner::Heap(bytes), start: 0, len }
     }
 
-    /// The window of `len` bytes from `start` of this one.
+    /// Returns the `len` bytes at offset `start`, without copying.
     ///
     /// # Panics
-    /// If it reaches beyond this one.
+    /// If the range extends beyond this buffer.
     #[must_use]
     pub fn slice(&self, start: usize, len: usize) -> Self {
         assert!(start <= self.len && len <= self.len - start, "a window lies within its buffer");
@@ -544,7 +546,7 @@ impl Buf {
         window
     }
 
-    /// The number of the slab the memory lies in, if it lies in one.
+    /// Returns the index of the slab that contains the buffer, if any.
     #[must_use]
     pub fn slab(&self) -> Option<u16> {
         match &self.inner {
@@ -553,7 +555,8 @@ impl Buf {
         }
     }
 
-    /// As [`BufMut::write_off`], for a device that may still read it. Memory that is of no pool has to outlive that by itself.
+    /// Leaks the buffer's memory because a device may still read it; see [`BufMut::write_off`]. Heap memory
+    /// outside any pool is leaked too.
     pub fn write_off(&self) {
         match &self.inner {
             Inner::Pooled { chunk, .. } => write_off(chunk.as_ref()),
@@ -673,7 +676,11 @@ mod tests {
         for _ in 0..2 {
             let held: Vec<_> = std::iter::from_fn(|| pools[0].try_alloc(4096)).collect();
             let slabs: Vec<_> = held.iter().map(BufMut::slab).collect();
-            assert_eq!(slabs, [Some(3), Some(3), None], "the heap has what is not left to borrow");
+            assert_eq!(
+                slabs,
+                [Some(3), Some(3), None],
+                "falls back to the heap when the lender is exhausted"
+            );
             let other = pools[1].try_alloc(1).unwrap();
             assert!(other.slab().is_none() && pools[1].try_alloc(1).is_none());
             drop(held);
@@ -683,7 +690,7 @@ mod tests {
             assert_eq!(
                 (other.slab(), lender.free_count()),
                 (Some(3), 1),
-                "it is borrowed again once it can be"
+                "borrows again once the lender has memory"
             );
         }
         drop(pools);
@@ -706,7 +713,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_written_off_is_replaced_and_its_host_owes_nothing() {
+    fn written_off_memory_is_replaced_and_not_charged_to_its_host() {
         let slab = |pages| Box::leak(vec![Page::ZERO; pages].into_boxed_slice());
         let plan = |limit| PoolPlan { limits: [limit, 0, 0, 0, 0] };
         let lender = BufPool::on_slab(plan(1), slab(1), 3);
@@ -724,7 +731,9 @@ mod tests {
             window.write_off();
             drop((held, window));
             assert_eq!(pool.free_count(), 2);
-            let Poll::Ready(first) = waiting.as_mut().poll(&mut cx) else { panic!("the host owes one") };
+            let Poll::Ready(first) = waiting.as_mut().poll(&mut cx) else {
+                panic!("the written-off buffer still counts against the host")
+            };
             let all = [first, pool.try_alloc_for(Holder::NODE, 1).unwrap()];
             assert!(all.iter().all(|buf| buf.as_ptr().addr() != address));
             assert!(pool.try_alloc_for(Holder::NODE, 1).is_none());

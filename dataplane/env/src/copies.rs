@@ -1,10 +1,10 @@
-//! Payload that this process copies, counted.
+//! Accounting of payload memcpy.
 //!
-//! What hosts write, and what they read, lies in one buffer from the socket to the device and back. Where that cannot be,
-//! it is copied by [`copy`] and nothing else, so that `/metrics` tells how much that is, and tests can say that it is
-//! nothing. (The law of the repository looks for other copies in the files that payload goes through.)
+//! Host data normally stays in one buffer between socket and device. Where a copy is unavoidable it must go
+//! through [`copy`], so that `/metrics` reports the volume and tests can assert zero-copy. An architecture
+//! test searches the data path for other copies.
 //!
-//! Each thread counts for itself, by an addition to memory that no other thread writes to.
+//! Counters are per thread, so counting never writes to memory that another thread writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,24 +12,25 @@ use std::sync::{Arc, Mutex};
 /// Where payload is copied, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPath {
-    /// It came from an NVMe/TCP host by one system call with what is before it.
+    /// Received from an NVMe/TCP host in the same system call as the preceding bytes.
     NvmeReceive,
-    /// It came from an iSCSI initiator by one system call with what is before it, or in pieces that are needed as one.
+    /// Received from an iSCSI initiator in the same system call as the preceding bytes, or in fragments that
+    /// must be contiguous.
     IscsiReceive,
-    /// It begins or ends within a block of the disk below.
+    /// Starts or ends within a block of the underlying disk.
     PartialBlock,
-    /// It is read from two parts of a volume.
+    /// Assembled from several parts of a striped volume.
     Stripes,
-    /// The device does not reach it where it lies.
+    /// Staged in a bounce buffer because the device cannot access the original memory.
     Bounce,
-    /// It is written to a log in one piece with what else is written at the time.
+    /// Coalesced with concurrent writes into one log write.
     LogWrite,
-    /// It lies in a log in pieces, or in one with other things.
+    /// Fragmented in the log, or stored there together with other data.
     LogRead,
 }
 
 impl CopyPath {
-    /// All there are, in the order of their numbers.
+    /// All variants, in discriminant order.
     pub const ALL: [Self; 7] = [
         Self::NvmeReceive,
         Self::IscsiReceive,
@@ -40,7 +41,7 @@ impl CopyPath {
         Self::LogRead,
     ];
 
-    /// Its name in metrics.
+    /// Returns the name used in metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -55,10 +56,10 @@ impl CopyPath {
     }
 }
 
-/// Bytes by path, of one thread.
+/// One thread's copied bytes, by path.
 type Counts = [AtomicU64; CopyPath::ALL.len()];
 
-/// Those of all threads that ever copied something.
+/// The counters of every thread that has copied payload.
 static THREADS: Mutex<Vec<Arc<Counts>>> = Mutex::new(Vec::new());
 
 // law: allows thread_local, because nothing is decided by what was counted
@@ -70,7 +71,7 @@ thread_local! {
     };
 }
 
-/// Copies payload. Both are of one length.
+/// Copies payload and counts it. Both slices must have the same length.
 pub fn copy(path: CopyPath, to: &mut [u8], from: &[u8]) {
     // law: allows copy_from_slice, because it is counted here
     to.copy_from_slice(from);
@@ -90,16 +91,16 @@ fn sum<'a>(counts: impl Iterator<Item = &'a Arc<Counts>>, path: CopyPath) -> u64
     counts.map(|counts| counts[path as usize].load(Ordering::Relaxed)).sum()
 }
 
-/// Bytes that this process has copied there.
+/// Returns the bytes that this process has copied on `path`.
 ///
 /// # Panics
-/// Never, as nothing panics while the list of threads is held.
+/// Never: no code panics while holding the lock on the thread list.
 #[must_use]
 pub fn copied(path: CopyPath) -> u64 {
     sum(THREADS.lock().expect("no panic while held").iter(), path)
 }
 
-/// Bytes that this thread has copied there: for tests, which run beside others.
+/// Returns the bytes that this thread has copied on `path`. For tests, which run concurrently.
 #[must_use]
 pub fn copied_here(path: CopyPath) -> u64 {
     OWN.with(|counts| sum(std::iter::once(counts), path))

@@ -1,11 +1,11 @@
-//! What hosts did to a volume through one reactor, and how long it took.
+//! Per-reactor I/O counters and latency histograms of a volume.
 
 use std::cell::RefCell;
 use std::time::Duration;
 
 use crate::volume::Operation;
 
-/// What hosts did to a volume since the start.
+/// A volume's host I/O counters since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VolumeCounts {
     /// Commands that read.
@@ -22,14 +22,14 @@ pub struct VolumeCounts {
     pub deallocates: u64,
     /// Commands that failed.
     pub errors: u64,
-    /// Reads that brought data, by how long they took.
+    /// Latency histogram of reads that returned data.
     pub read_latencies: Latencies,
-    /// Writes that succeeded, by how long they took.
+    /// Latency histogram of successful writes.
     pub write_latencies: Latencies,
 }
 
 impl VolumeCounts {
-    /// Adds what was done through another reactor, or by another protocol.
+    /// Adds the counts of another reactor or protocol.
     pub fn add(&mut self, other: &Self) {
         self.reads += other.reads;
         self.writes += other.writes;
@@ -43,13 +43,13 @@ impl VolumeCounts {
     }
 }
 
-/// The counts of a volume while hosts use it. An operation takes from the moment its data are here until its answer can be
-/// sent: limits are in it, the network is not. Times are those of a reactor's turns.
+/// The live counters of a volume. Latency runs from the arrival of an operation's data until its response is
+/// ready: it includes throttling and excludes the network. Its resolution is one reactor loop iteration.
 #[derive(Debug, Default)]
 pub struct VolumeCounter(RefCell<VolumeCounts>);
 
 impl VolumeCounter {
-    /// An operation begins.
+    /// Counts the start of an operation.
     pub fn begun(&self, operation: &Operation) {
         let counts = &mut *self.0.borrow_mut();
         match operation {
@@ -74,35 +74,34 @@ impl VolumeCounter {
         }
     }
 
-    /// A read brought so many bytes.
+    /// Records a completed read of `bytes` bytes and its latency.
     pub fn read(&self, bytes: u64, took: Duration) {
         let counts = &mut *self.0.borrow_mut();
         counts.read_bytes += bytes;
         counts.read_latencies.note(took);
     }
 
-    /// A write succeeded.
+    /// Records the latency of a successful write.
     pub fn wrote(&self, took: Duration) {
         self.0.borrow_mut().write_latencies.note(took);
     }
 
-    /// A command failed.
+    /// Counts a failed command.
     pub fn failed(&self) {
         self.0.borrow_mut().errors += 1;
     }
 
-    /// The counts now.
+    /// Returns the current counts.
     #[must_use]
     pub fn get(&self) -> VolumeCounts {
         self.0.borrow().clone()
     }
 }
 
-/// Two for each doubling, up to 50 s.
+/// The number of histogram buckets: 2 per power of two, up to 50 s.
 const BOUNDS: usize = 52;
 
-/// Operations by how long they took: how many took less than 2, 3, 4, 6, 8, 12 us and so on, and not less than the bound
-/// before.
+/// A latency histogram with exclusive upper bucket bounds of 2, 3, 4, 6, 8, 12 us and so on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Latencies {
     counts: [u64; BOUNDS],
@@ -116,30 +115,30 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Counts one.
+    /// Records one sample.
     pub fn note(&mut self, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
         self.total_us = self.total_us.saturating_add(us);
         let doublings = us.ilog2() as usize;
-        // Which half of it.
+        // Lower or upper half of this power of two.
         let half = if doublings == 0 { 1 } else { (us >> (doublings - 1)) & 1 };
         self.counts[(2 * doublings + half as usize - 1).min(BOUNDS - 1)] += 1;
     }
 
-    /// Adds others.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Self) {
         self.counts.iter_mut().zip(other.counts).for_each(|(sum, count)| *sum += count);
         self.total_us = self.total_us.saturating_add(other.total_us);
     }
 
-    /// What they took together, in microseconds; each counts for one at least.
+    /// Returns the sum of all samples in microseconds. Each sample counts as at least 1 us.
     #[must_use]
     pub const fn total_us(&self) -> u64 {
         self.total_us
     }
 
-    /// The bounds, in microseconds, below which there are any, and how many; ascending. The last one's bound is none: it has
-    /// all that took longer.
+    /// Returns the upper bound in microseconds and the count of each non-empty bucket, ascending. The last
+    /// bucket also counts all samples above its bound.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
         let bound = |at: usize| (2 + at as u64 % 2) << (at / 2);
         let some = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
@@ -152,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_took_less_than_a_bound_is_counted_there() {
+    fn samples_land_in_the_right_bucket() {
         for (us, bound) in
             [(0, 2), (1, 2), (2, 3), (3, 4), (4, 6), (5, 6), (6, 8), (7, 8), (8, 12), (1000, 1024)]
         {

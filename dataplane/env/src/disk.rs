@@ -5,7 +5,7 @@ use std::future::{Future, ready};
 use crate::buf::{Buf, BufMut};
 use crate::units::ByteRange;
 
-/// Whether a write may rest in the device's volatile cache.
+/// Whether a write may complete from the device's volatile cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Durability {
     /// Durable by the next flush that follows.
@@ -14,14 +14,14 @@ pub enum Durability {
     Fua,
 }
 
-/// What a device is.
+/// The properties of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskInfo {
     /// Size in bytes.
     pub size_bytes: u64,
     /// Alignment and granule of every transfer, in bytes: a power of two, at most 4096.
     pub block_bytes: u32,
-    /// What the device writes without reading first, in bytes (physical block).
+    /// The physical block size in bytes: the smallest write that needs no read-modify-write in the device.
     pub physical_block_bytes: u32,
     /// Whether completed writes may be lost on power failure until a flush. True where it cannot be known.
     pub volatile_cache: bool,
@@ -31,43 +31,42 @@ pub struct DiskInfo {
     pub discard_granularity_bytes: u32,
     /// Whether a discarded range is certain to read as zeros.
     pub discard_zeroes: bool,
-    /// The largest write, wherever it begins, that is there whole or not at all after a power failure, in bytes; 0 where
-    /// no more than a block is.
+    /// The largest write that is power-fail atomic at any offset, in bytes; 0 if only single blocks are.
     pub atomic_write_bytes: u32,
 }
 
-/// Why a disk operation failed. Nothing is retried below this line.
+/// Why a disk operation failed. Implementations of [`Disk`] do not retry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
     /// the range is not aligned to the device's block, or lies beyond its end
     #[error("the device does not have this range")]
     OutOfRange,
-    /// the file system or thin pool below is full
+    /// the underlying file system or thin pool is full
     #[error("no space left below the device")]
     NoSpace,
     /// the device cannot be written
     #[error("the device is read-only")]
     ReadOnly,
-    /// the medium failed to give or take the data
+    /// the medium failed to read or write the data
     #[error("medium error: {0}")]
     Medium(String),
-    /// an earlier write or flush failed: the device is latched as failed, because what it holds is unknown
+    /// an earlier write or flush failed: the device is latched as failed, because its contents are unknown
     #[error("latched after an earlier failure: {0}")]
     Latched(String),
     /// the device is gone, or was closed
     #[error("the device is gone")]
     Gone,
-    /// the device does not know the operation
+    /// the device does not support the operation
     #[error("not supported by the device")]
     Unsupported,
 }
 
-/// A run of bytes that have space below, or have none.
+/// A byte range that is either allocated or a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskExtent {
-    /// Which bytes; never empty.
+    /// The range; never empty.
     pub range: ByteRange,
-    /// Whether space is taken for them. True where it cannot be known; where it is false they read as zeros.
+    /// True if the range is allocated or its status is unknown. Unallocated ranges read as zeros.
     pub allocated: bool,
 }
 
@@ -102,20 +101,21 @@ pub trait Disk: 'static {
     /// Fills `buf` (its whole length) from `start`.
     fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static;
 
-    /// The `len` bytes from `start` as they are now, where the disk has them in one piece of memory: they stay so whatever
-    /// is written later. `None` where they must be read, and where the range is not one of the disk's.
+    /// Returns an immutable view of `len` bytes at `start` without copying, if the disk holds them in
+    /// contiguous memory. Later writes do not affect the view. Returns `None` if the data must be read or the
+    /// range is invalid.
     fn peek(&self, start: u64, len: usize) -> Option<Buf> {
         let _ = (start, len);
         None
     }
 
-    /// Whether the disk is memory, so that [`Self::read_now`] is worth a try.
+    /// Returns true if the disk is memory-backed, so that [`Self::read_now`] may succeed.
     fn is_memory(&self) -> bool {
         false
     }
 
-    /// Fills `out` from `start` by this call, where the disk has the bytes in memory. Where it says no, `out` may hold
-    /// anything, and the range is to be read by [`Self::read`], which also tells what is wrong with it, if anything is.
+    /// Fills `out` from `start` synchronously, if the disk has the data in memory. On false, the contents of
+    /// `out` are unspecified and the caller must use [`Self::read`], which also reports any error.
     fn read_now(&self, start: u64, out: &mut [u8]) -> bool {
         let _ = (start, out);
         false
@@ -135,8 +135,8 @@ pub trait Disk: 'static {
     /// A failure is final: the device latches, and this and all later writes and flushes fail.
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static;
 
-    /// Frees the range where the device can. It then reads as zeros where
-    /// [`DiskInfo::discard_zeroes`] holds, else as anything.
+    /// Deallocates the range if the device supports it. The range then reads as zeros if
+    /// [`DiskInfo::discard_zeroes`] is set; otherwise its contents are unspecified.
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static;
 
     /// Makes the range read as zeros, freeing it where `free` is set and the device can.
@@ -166,9 +166,9 @@ pub trait Disk: 'static {
         ready(Ok(DiskProbe { size_bytes: self.info().size_bytes, file: None }))
     }
 
-    /// What of `range` has space below: extents one after the other from its start, at least one, at most
-    /// [`crate::volume::EXTENTS_MAX`]. They may end before the range does, where more would take too long. A device
-    /// that cannot know says that all of it has.
+    /// Returns the allocation status of `range` as consecutive extents from its start: at least 1, at most
+    /// [`crate::volume::EXTENTS_MAX`]. They may end early if a full scan would take too long. A device that
+    /// cannot tell reports the whole range as allocated.
     fn allocation(
         &self,
         range: ByteRange,
@@ -182,20 +182,20 @@ pub trait Disk: 'static {
         None
     }
 
-    /// Copies the range to `to` without moving its data, where the device can; durable when it completes. The two do not
-    /// overlap, and nobody writes either meanwhile.
+    /// Copies the range to offset `to` without moving data (reflink). The copy is durable on completion. The
+    /// ranges must not overlap or be written concurrently.
     ///
     /// # Errors
-    /// [`DiskError::Unsupported`] where it cannot: the data are to be read and written then.
+    /// [`DiskError::Unsupported`] if the device cannot reflink. The caller must then read and write the data.
     fn copy(&self, from: ByteRange, to: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let _ = (from, to);
         async { Err(DiskError::Unsupported) }
     }
 
-    /// The same from another device of this kind to this one, where they have their space in common.
+    /// Reflinks range `from` of `other` to offset `to` of this device; see [`Self::copy`].
     ///
     /// # Errors
-    /// [`DiskError::Unsupported`] where they have not.
+    /// [`DiskError::Unsupported`] if the two devices do not share their storage.
     fn copy_from(
         &self,
         other: &Self,
@@ -209,7 +209,6 @@ pub trait Disk: 'static {
         async { Err(DiskError::Unsupported) }
     }
 
-    /// Changes the size where the device can (files and memory; for a block device: takes note of its new
-    /// size).
+    /// Resizes a file or memory disk. For a block device, only reads its current size.
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static;
 }

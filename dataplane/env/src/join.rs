@@ -6,14 +6,14 @@ use std::task::Poll;
 
 use crate::slots::Slots;
 
-/// Runs a few futures together; their outputs in their order.
+/// Runs a few futures concurrently and returns their outputs in input order.
 pub async fn join<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let all = join_until(std::future::pending(), futures).await;
-    all.into_iter().map(|output| output.expect("they are waited for")).collect()
+    all.into_iter().map(|output| output.expect("all futures have completed")).collect()
 }
 
-/// Runs a few futures together until `over` ends, and further until one of them has; their outputs in their order, `None`
-/// for those that have not ended.
+/// Runs a few futures concurrently until all complete, or until `over` and at least one of them have
+/// completed. Returns their outputs in input order, with `None` for unfinished futures.
 pub async fn join_until<F: Future>(
     over: impl Future<Output = ()>,
     futures: impl IntoIterator<Item = F>,
@@ -31,7 +31,7 @@ pub async fn join_until<F: Future>(
         loop {
             match slots.poll_next(cx) {
                 Poll::Ready(Some((id, output))) => {
-                    let at = ids.iter().position(|&other| other == id).expect("it was put in");
+                    let at = ids.iter().position(|&other| other == id).expect("the id was inserted above");
                     outputs[at] = Some(output);
                 }
                 Poll::Ready(None) => return Poll::Ready(()),

@@ -1,4 +1,5 @@
-//! The environment: all that the storage engine, the targets and the cluster may know of the world.
+//! The environment: the only interface through which the engine, the targets and the cluster reach the
+//! outside.
 //!
 //! Code above this crate reaches a disk, a socket, the time, randomness, another task or another reactor
 //! only through the traits here. `ashlar-runtime` implements them on Linux, `ashlar-sim` as a deterministic
@@ -40,15 +41,16 @@ pub use spawn::Spawn;
 pub use stripes::Stripes;
 pub use volume::{Volume, VolumeError};
 
-/// Everything a task on a reactor is handed: the traits of this crate in one name.
+/// The environment handed to a reactor's tasks. Combines the traits of this crate.
 ///
 /// Cloning is cheap (a reference count); each reactor has its own.
 pub trait Env: Clock + Rng + Spawn + Net + Clone + 'static {
-    /// The I/O buffers of this reactor, for what hosts send and are sent.
+    /// Returns this reactor's buffer pool for host data.
     fn buffers(&self) -> &BufPool;
 
-    /// A pool for the node's own use, apart from all others: who holds a buffer of another one may wait for one of these. Devices
-    /// reach its memory as they do that of [`Self::buffers`], as long as there is enough.
+    /// Creates an independent pool for the node's internal use. A task may wait on it while holding a buffer
+    /// from another pool. As long as slab memory lasts, devices access it as directly as that of
+    /// [`Self::buffers`].
     fn pool(&self, plan: buf::PoolPlan) -> BufPool {
         BufPool::on_heap(plan)
     }

@@ -16,16 +16,15 @@ pub trait Mesh<M: Send + 'static>: Clone + 'static {
     /// How many reactors the node has.
     fn reactors(&self) -> u16;
 
-    /// Sends `message` to `to`, and sees to it that `to` wakes. Gives it back where the link is full; ask
-    /// again after [`Self::poll_room`].
+    /// Sends `message` to reactor `to` and wakes it. If the link is full, retry after [`Self::poll_room`].
     ///
     /// # Errors
-    /// The message itself, when there is no room.
+    /// Returns the message if the link is full.
     fn try_send(&self, to: ReactorId, message: M) -> Result<(), M>;
 
-    /// Ready when the link to `to` has room. Any number of tasks may wait.
+    /// Resolves when the link to `to` has space. Any number of tasks may wait.
     fn poll_room(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()>;
 
-    /// The next message, from whichever reactor. One task receives.
+    /// Polls for the next message from any reactor. Only one task may receive.
     fn poll_recv(&self, cx: &mut Context<'_>) -> Poll<(ReactorId, M)>;
 }

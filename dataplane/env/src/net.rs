@@ -1,4 +1,4 @@
-//! Byte streams: TCP in production, a faulty model of it in the simulator.
+//! Byte streams: TCP in production, a model with fault injection in the simulator.
 
 use core::net::SocketAddr;
 use std::future::Future;
@@ -20,7 +20,7 @@ pub enum NetError {
     /// the process or the machine has no descriptor or memory for one more connection
     #[error("out of resources: {0}")]
     Exhausted(String),
-    /// anything else
+    /// any other failure
     #[error("{0}")]
     Other(String),
 }
@@ -40,7 +40,7 @@ pub trait Net {
     /// [`NetError::CannotListen`].
     fn listen(&self, address: SocketAddr) -> Result<Self::Listener, NetError>;
 
-    /// Makes an accepted connection this reactor's own.
+    /// Attaches an accepted connection to this reactor.
     ///
     /// # Errors
     /// [`NetError::Exhausted`], [`NetError::Reset`].
@@ -58,12 +58,12 @@ pub trait Listener: 'static {
     /// The address bound.
     fn local_addr(&self) -> SocketAddr;
 
-    /// The next connection and the peer's address. After [`NetError::Exhausted`] the caller waits a little
-    /// before it asks again.
+    /// Accepts the next connection and returns it with the peer's address. After [`NetError::Exhausted`], the
+    /// caller should back off before retrying.
     fn accept(&self) -> impl Future<Output = Result<(Self::Accepted, SocketAddr), NetError>>;
 }
 
-/// A connected stream, driven by readiness: the caller owns its buffers and asks again when woken.
+/// A connected, readiness-driven stream: the caller owns the buffers and polls again when woken.
 ///
 /// At most one task polls a stream. Both polls remember the waker of their last call.
 pub trait Stream: 'static {
@@ -73,12 +73,13 @@ pub trait Stream: 'static {
     /// The address the peer connected to.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Receives into `bufs`, in order, as much as is there. `Ready(Ok(0))` means the peer has finished
-    /// sending (or `bufs` are all empty). On `Pending` the task is woken when there may be more.
+    /// Receives the available bytes into `bufs`, in order. `Ready(Ok(0))` means that the peer has finished
+    /// sending, or that all `bufs` are empty. On `Pending`, the task is woken when more data may be
+    /// available.
     fn poll_recv(&self, cx: &mut Context<'_>, bufs: &mut [IoSliceMut<'_>]) -> Poll<Result<usize, NetError>>;
 
-    /// Sends the front of `bufs`, in order; returns how many bytes were taken, at least 1 unless all are
-    /// empty. On `Pending` the task is woken when there may be room.
+    /// Sends a prefix of `bufs` and returns its length in bytes, at least 1 unless all `bufs` are empty. On
+    /// `Pending`, the task is woken when the send buffer may have space.
     fn poll_send(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<Result<usize, NetError>>;
 
     /// Ends the connection both ways: sends what the kernel holds, then FIN. Later polls give an error or 0.

@@ -1,4 +1,4 @@
-//! Disks that keep to themselves what is written to them.
+//! Copy-on-write overlays that keep a disk's writes in memory.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -6,14 +6,15 @@ use std::collections::BTreeMap;
 use crate::disk::{Disk, DiskError, DiskInfo};
 use crate::units::ByteRange;
 
-/// A disk that can be given to code that writes, and stays as it is.
+/// A disk that can be wrapped in a copy-on-write overlay, so that writing code leaves it unmodified.
 pub trait Overlaid: Disk {
-    /// A disk that reads as this one. What is written to it is kept in memory, for as long as it lives, and never gets to this one.
+    /// Returns a disk with the same contents. Writes to it stay in memory until it is dropped and never reach
+    /// `self`.
     #[must_use]
     fn overlaid(&self) -> Self;
 }
 
-/// What was written over a disk, in memory.
+/// The in-memory blocks written over a disk.
 pub struct Overlay {
     below: DiskInfo,
     /// Written blocks, by their number; each of the disk's block size.
@@ -21,16 +22,16 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// An overlay over a disk that is `below`, with nothing written.
+    /// Creates an empty overlay for a disk with the properties `below`.
     #[must_use]
     pub fn new(below: DiskInfo) -> Self {
         Self { below, written: RefCell::default() }
     }
 
-    /// What the disk is with this over it.
+    /// Returns the properties of the disk as seen through the overlay.
     #[must_use]
     pub fn info(&self) -> DiskInfo {
-        // What is in memory needs no flush; and there is nothing to discard.
+        // Memory needs no flush and has nothing to discard.
         DiskInfo {
             volatile_cache: false,
             read_only: false,
@@ -44,7 +45,7 @@ impl Overlay {
         self.below.block_bytes as usize
     }
 
-    /// Puts over `buf`, which was read below from `start`, what was written there.
+    /// Applies the overlay's blocks to `buf`, which was read from the underlying disk at `start`.
     pub fn cover(&self, start: u64, buf: &mut [u8]) {
         let block = self.block();
         let first = start / block as u64;
@@ -55,7 +56,7 @@ impl Overlay {
         }
     }
 
-    /// Keeps `data`, written at `start`.
+    /// Stores `data` at byte offset `start`.
     ///
     /// # Errors
     /// [`DiskError::OutOfRange`]
@@ -63,7 +64,7 @@ impl Overlay {
         self.put(ByteRange { start, len: data.len() as u64 }, |from| data[from..from + self.block()].into())
     }
 
-    /// Keeps zeros in `range`.
+    /// Stores zeros in `range`.
     ///
     /// # Errors
     /// [`DiskError::OutOfRange`]
@@ -71,7 +72,7 @@ impl Overlay {
         self.put(range, |_| vec![0; self.block()].into())
     }
 
-    /// Keeps in `range` the blocks that `bytes` gives for where they begin in it.
+    /// Stores each block of `range`. `bytes` maps an offset within the range to that block's contents.
     fn put(&self, range: ByteRange, bytes: impl Fn(usize) -> Box<[u8]>) -> Result<(), DiskError> {
         let block = self.block() as u64;
         let aligned = range.start.is_multiple_of(block) && range.len.is_multiple_of(block);
@@ -101,7 +102,7 @@ mod tests {
     };
 
     #[test]
-    fn what_was_written_covers_what_is_below_and_nothing_else() {
+    fn only_written_blocks_are_overlaid() {
         let overlay = Overlay::new(BELOW);
         overlay.write(512, &[1; 1024]).unwrap();
         overlay.write_zeroes(ByteRange { start: 1024, len: 1024 }).unwrap();
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_whole() {
+    fn an_invalid_range_writes_nothing() {
         let overlay = Overlay::new(BELOW);
         for (start, len) in [(1, 512), (0, 100), (3584, 1024), (u64::MAX - 511, 1024)] {
             assert_eq!(overlay.write_zeroes(ByteRange { start, len }), Err(DiskError::OutOfRange));

@@ -1,42 +1,42 @@
-//! Hosts that a target turned away, as whoever looks after the node wants to hear of them.
+//! Reports of hosts that a target rejected, for the node's operator.
 
 use core::net::SocketAddr;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// A host that was not let in.
+/// A rejected connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// What it called itself. Nothing of its words need be true, short or printable.
+    /// The name that the host claimed. Untrusted: it may be false, long or unprintable.
     pub host: String,
-    /// The target it asked for, in its words; empty where it asked for none.
+    /// The target name that the host requested; empty if none.
     pub target: String,
-    /// Where it came from.
+    /// The host's address.
     pub from: SocketAddr,
-    /// The address it came to.
+    /// The local address that the host connected to.
     pub at: SocketAddr,
-    /// Why it was refused, never with anything secret.
+    /// The reason for the rejection. Never contains a secret.
     pub why: &'static str,
 }
 
-/// Is told of each. It must not wait.
+/// A callback for each rejected host. It must not block.
 pub type OnRefused = Rc<dyn Fn(&Refused)>;
 
-/// Whom a server tells of those it turns away; nobody at first.
+/// A server's callback for rejected hosts; initially unset.
 #[derive(Default)]
 pub struct Listener(RefCell<Option<OnRefused>>);
 
 impl Listener {
-    /// From now on tells `told`.
-    pub fn set(&self, told: OnRefused) {
-        self.0.replace(Some(told));
+    /// Sets the callback.
+    pub fn set(&self, callback: OnRefused) {
+        self.0.replace(Some(callback));
     }
 
-    /// Tells of one.
+    /// Reports a rejected host to the callback, if one is set.
     pub fn tell(&self, refused: &Refused) {
-        let told = self.0.borrow().clone();
-        if let Some(told) = told {
-            told(refused);
+        let callback = self.0.borrow().clone();
+        if let Some(callback) = callback {
+            callback(refused);
         }
     }
 }

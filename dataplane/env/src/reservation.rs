@@ -1,8 +1,8 @@
-//! The vocabulary of persistent reservations, one for both protocols.
+//! Persistent reservation types shared by NVMe and SCSI.
 //!
-//! Types and actions are those of NVMe (Base specification 2.x, "Reservations"); SCSI's map onto them by the
-//! NVMe SCSI translation reference, and where SCSI asks for something else it has actions of its own
-//! ([`NexusAction`]). The state machine that obeys them is `ashlar_volume::reservation`.
+//! Types and actions follow NVMe (Base specification 2.x, "Reservations"). SCSI commands map onto them
+//! according to the NVMe SCSI translation reference, and SCSI-only behaviour has its own actions
+//! ([`NexusAction`]). The state machine is `ashlar_volume::reservation`.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use uuid::Uuid;
 
 use crate::units::VolumeId;
 
-/// What a reservation is keyed by: the 128-bit NVMe Host Identifier, or what stands for a SCSI nexus
+/// The identity of a registrant: the 128-bit NVMe Host Identifier, or an id derived from a SCSI nexus
 /// ([`Nexus::host`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostId(pub [u8; 16]);
 
-/// The most bytes of an iSCSI name (RFC 7143, section 4.2.7.2).
+/// Maximum length of an iSCSI name in bytes (RFC 7143, section 4.2.7.2).
 pub const INITIATOR_NAME_BYTES_MAX: usize = 223;
 
 /// An I_T nexus as SCSI reservations know it: the initiator port's TransportID (SPC-4, section 7.6.4.6, format 01b)
@@ -28,9 +28,9 @@ pub struct Nexus {
 }
 
 impl Nexus {
-    /// The nexus of this initiator name, initiator session id and relative target port identifier. Names compare
-    /// without regard to case, so it is kept in lower case. `None` where the name is empty, longer than
-    /// [`INITIATOR_NAME_BYTES_MAX`], or has a comma, which ends a name in a TransportID, or a NUL.
+    /// Creates a nexus from an initiator name, ISID and relative target port identifier. Names are
+    /// case-insensitive and stored in lower case. Returns `None` if the name is empty, longer than
+    /// [`INITIATOR_NAME_BYTES_MAX`], or contains a NUL or a comma (which ends the name in a TransportID).
     #[must_use]
     pub fn new(initiator: &str, isid: [u8; 6], port: u16) -> Option<Self> {
         let fits = (1..=INITIATOR_NAME_BYTES_MAX).contains(&initiator.len());
@@ -64,8 +64,8 @@ impl Nexus {
         self.port
     }
 
-    /// What reservations are keyed by: a version 5 UUID of the TransportID and the port, the same on every node and
-    /// after every restart.
+    /// Returns the nexus's host id: a version 5 UUID of the TransportID and the port, stable across nodes and
+    /// restarts.
     #[must_use]
     pub fn host(&self) -> HostId {
         const NAMESPACE: Uuid = Uuid::from_u128(0x6c1c_09f4_93b5_4a3e_8f0a_52d8_4b1f_7a60);
@@ -77,14 +77,15 @@ impl Nexus {
     }
 }
 
-/// What a command does, as reservations tell commands apart.
+/// The access type of a command, for reservation checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// It reads: also compare, verify, the source of a copy, and commands that SPC-4 treats so.
     Read,
     /// It changes the volume, or flushes it.
     Write,
-    /// It does neither: only another's reservation of the whole unit ([`NexusAction::ReserveUnit`]) forbids it.
+    /// Neither reads nor writes. Conflicts only with another host's SPC-2 reservation
+    /// ([`NexusAction::ReserveUnit`]).
     Attend,
 }
 
@@ -122,7 +123,7 @@ impl ReservationType {
     }
 }
 
-/// What a host asks of the reservation state.
+/// A reservation action requested by a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReservationAction {
     /// Register the host under `key`. Succeeds again with the same key; conflicts with another.
@@ -132,7 +133,7 @@ pub enum ReservationAction {
         /// persist through power loss: `None` leaves it as it is
         persist: Option<bool>,
     },
-    /// Give up the registration under `key` (any, with `ignore_key`), and with it a reservation held.
+    /// Remove the registration under `key` (any key, with `ignore_key`) and release a reservation it holds.
     Unregister {
         /// the key registered
         key: u64,
@@ -159,18 +160,18 @@ pub enum ReservationAction {
         /// the type to hold
         kind: ReservationType,
     },
-    /// Take over from whoever is registered under `victim`.
+    /// Preempt the hosts registered under `victim`.
     Preempt {
         /// the host's own key
         key: u64,
-        /// the key of those to preempt; 0 means all others, where all registrants hold
+        /// the key to preempt; under an all-registrants reservation, 0 means all other registrants
         victim: u64,
         /// the type to hold afterwards
         kind: ReservationType,
         /// also abort the victims' commands in flight, before this completes
         abort: bool,
     },
-    /// Give the reservation up; the registration stays.
+    /// Release the reservation; the registration remains.
     Release {
         /// the host's own key
         key: u64,
@@ -184,17 +185,17 @@ pub enum ReservationAction {
     },
     /// Set persistence through power loss (NVMe feature 83h).
     SetPersist(bool),
-    /// Tell the state.
+    /// Report the state.
     Report,
 }
 
-/// What only a SCSI nexus asks of the reservation state. Everything else it asks by a [`ReservationAction`].
+/// A SCSI-only reservation action. All other SCSI actions map to [`ReservationAction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NexusAction {
     /// SPC-4's REGISTER: a nexus that is registered changes its key or, with a new key of 0, unregisters; one that is
     /// not registers under the new key, and has no effect with a new key of 0.
     Register {
-        /// who; must be the nexus whose host issues this
+        /// the nexus to register; must be the issuer's
         nexus: Arc<Nexus>,
         /// the key registered, 0 where there is none
         key: u64,
@@ -207,7 +208,7 @@ pub enum NexusAction {
     },
     /// SPC-4's REGISTER AND MOVE: the holder registers another nexus and gives it the reservation.
     Move {
-        /// who shall hold
+        /// the new holder
         to: Arc<Nexus>,
         /// the issuer's own key
         key: u64,
@@ -220,19 +221,19 @@ pub enum NexusAction {
     },
     /// SPC-2's RESERVE: excludes all others, NVMe hosts among them, until released; does not survive the process.
     ReserveUnit,
-    /// SPC-2's RELEASE, and what the end of the issuer's session does: no effect unless the issuer's session
-    /// reserved the unit.
+    /// SPC-2's RELEASE, also issued when the session ends. Has no effect unless the issuer's session reserved
+    /// the unit.
     ReleaseUnit,
-    /// What a reset of the logical unit does: ends the reservation of the unit, whosesoever it is.
+    /// Logical unit reset: releases the SPC-2 reservation, regardless of its holder.
     ResetUnit,
 }
 
 /// One registered host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registrant {
-    /// who
+    /// the host's id
     pub host: HostId,
-    /// under which key
+    /// the registered key
     pub key: u64,
     /// whether it holds the reservation
     pub holder: bool,
@@ -251,29 +252,29 @@ pub struct ReservationReport {
     pub persist: bool,
     /// The registrants, ascending by host.
     pub registrants: Vec<Registrant>,
-    /// Who has reserved the unit as a whole ([`NexusAction::ReserveUnit`]).
+    /// The holder of the SPC-2 reservation ([`NexusAction::ReserveUnit`]).
     pub unit: Option<HostId>,
 }
 
-/// What happened to a host's registration or reservation by another host's doing.
+/// How another host's action affected a host's registration or reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoticeKind {
     /// its registration was removed
     RegistrationPreempted,
-    /// the reservation was given up
+    /// the reservation was released
     ReservationReleased,
     /// its reservation was taken over
     ReservationPreempted,
 }
 
-/// Who is to be told what.
+/// A reservation notification for one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Notice {
-    /// on which volume
+    /// the affected volume
     pub volume: VolumeId,
-    /// whom it befell
+    /// the host to notify
     pub host: HostId,
-    /// what
+    /// the event
     pub kind: NoticeKind,
 }
 
@@ -291,7 +292,7 @@ mod tests {
         for (name, isid, port) in others {
             assert_ne!(one.host(), nexus(name, isid, port).host());
         }
-        // Stored states hold it: it must never change.
+        // Stored reservation states contain this id, so it must never change.
         assert_eq!(Uuid::from_bytes(one.host().0).to_string(), "e29c427e-3968-5516-a0a6-32088cdaaeac");
     }
 

@@ -1,8 +1,8 @@
 //! Futures of one type in reusable slots: many operations in flight, and no allocation to start one.
 //!
-//! A [`Slots`] holds up to its capacity of futures and polls only those that were woken. The memory of a slot
-//! and its waker are made when the slot is first used and kept; the lowest slots are used first, so memory
-//! follows the greatest depth ever reached. In the steady state starting, waking and ending allocate nothing.
+//! A [`Slots`] holds a bounded number of futures and polls only those that were woken. A slot's memory and
+//! waker are allocated on first use and then reused. The lowest slots are used first, so memory use follows
+//! the peak depth. In the steady state, starting, waking and completing a future allocate nothing.
 //!
 //! The wakers may be called from any thread; everything else belongs to one task.
 
@@ -16,7 +16,7 @@ use atomic_waker::AtomicWaker;
 
 const WORD_BITS: usize = u64::BITS as usize;
 
-/// A future's place in its [`Slots`]. It does not name a later future in the same place.
+/// Identifies a future in its [`Slots`]. Never matches a later future in the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SlotId {
     at: u32,
@@ -24,7 +24,7 @@ pub struct SlotId {
 }
 
 impl SlotId {
-    /// The number of the place, below the capacity. Reused after the future has ended.
+    /// Returns the slot index, which is below the capacity and reused after the future completes.
     #[must_use]
     pub const fn index(self) -> usize {
         self.at as usize
@@ -43,12 +43,13 @@ impl SlotId {
 /// assert_eq!(slots.poll_next(&mut cx), Poll::Ready(None));
 /// ```
 pub struct Slots<F> {
-    places: Vec<Place<F>>,
-    /// Places made and not in use; the last one is used next, for it is the one most likely in cache.
+    entries: Vec<Slot<F>>,
+    /// Allocated but unused slots. LIFO, because the last one is most likely still cached.
     free: Vec<u32>,
     capacity: usize,
     len: usize,
-    /// The place filled last, if it was not polled yet: the usual way, and cheaper than a mark.
+    /// The most recently filled slot, if not yet polled. This common case is cheaper than setting a ready
+    /// bit.
     fresh: Option<u32>,
     /// Bits taken out of `shared.ready[word]` and not polled yet.
     taken: u64,
@@ -56,26 +57,26 @@ pub struct Slots<F> {
     shared: Arc<Shared>,
 }
 
-struct Place<F> {
+struct Slot<F> {
     future: Pin<Box<Option<F>>>,
     waker: Waker,
     generation: u32,
 }
 
 struct Shared {
-    /// One bit per place: woken since it was last polled.
+    /// One bit per slot, set if it was woken since its last poll.
     ready: Box<[AtomicU64]>,
-    /// The task that polls the whole.
+    /// The task that polls the set.
     task: AtomicWaker,
 }
 
-struct PlaceWaker {
+struct SlotWaker {
     shared: Arc<Shared>,
     at: u32,
 }
 
 impl Shared {
-    /// Marks the place ready. Whether it was not.
+    /// Marks the slot as ready. Returns true if it was not marked before.
     fn mark(&self, at: usize) -> bool {
         let bit = 1 << (at % WORD_BITS);
         self.ready[at / WORD_BITS].fetch_or(bit, Ordering::AcqRel) & bit == 0
@@ -96,7 +97,7 @@ impl Shared {
     }
 }
 
-impl Wake for PlaceWaker {
+impl Wake for SlotWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -109,7 +110,7 @@ impl Wake for PlaceWaker {
 }
 
 impl<F: Future> Slots<F> {
-    /// Room for `capacity` futures; their memory comes with their use.
+    /// Creates a set for up to `capacity` futures. Slots are allocated on first use.
     ///
     /// # Panics
     /// If `capacity` is above 2^32 - 1.
@@ -119,7 +120,7 @@ impl<F: Future> Slots<F> {
         let words = capacity.div_ceil(WORD_BITS);
         let ready = (0..words).map(|_| AtomicU64::new(0)).collect();
         Self {
-            places: Vec::new(),
+            entries: Vec::new(),
             free: Vec::new(),
             capacity,
             len: 0,
@@ -154,37 +155,37 @@ impl<F: Future> Slots<F> {
         self.len == self.capacity
     }
 
-    /// Takes `future` in. It is polled first by [`Self::poll_one`], or by the next [`Self::poll_next`]; the
-    /// caller sees to it that one of them follows.
+    /// Inserts `future` without polling it. The caller must follow up with [`Self::poll_one`] or
+    /// [`Self::poll_next`].
     ///
     /// # Errors
-    /// The future itself, where all places are in use.
+    /// Returns the future if all slots are in use.
     pub fn insert(&mut self, future: F) -> Result<SlotId, F> {
         let at = match self.free.pop() {
             Some(at) => at,
-            None if self.places.len() < self.capacity => self.add_place(),
+            None if self.entries.len() < self.capacity => self.add_slot(),
             None => return Err(future),
         };
-        let place = &mut self.places[at as usize];
-        place.future.as_mut().set(Some(future));
+        let slot = &mut self.entries[at as usize];
+        slot.future.as_mut().set(Some(future));
         self.len += 1;
         if let Some(earlier) = self.fresh.replace(at) {
             self.shared.mark(earlier as usize);
         }
-        Ok(SlotId { at, generation: place.generation })
+        Ok(SlotId { at, generation: slot.generation })
     }
 
-    fn add_place(&mut self) -> u32 {
-        let at = self.places.len() as u32;
-        let waker = Waker::from(Arc::new(PlaceWaker { shared: Arc::clone(&self.shared), at }));
-        self.places.push(Place { future: Box::pin(None), waker, generation: 0 });
-        // Every place may be free at once: no later push allocates.
-        self.free.reserve(self.places.len());
+    fn add_slot(&mut self) -> u32 {
+        let at = self.entries.len() as u32;
+        let waker = Waker::from(Arc::new(SlotWaker { shared: Arc::clone(&self.shared), at }));
+        self.entries.push(Slot { future: Box::pin(None), waker, generation: 0 });
+        // Reserve space for every slot, so that no later push allocates.
+        self.free.reserve(self.entries.len());
         at
     }
 
-    /// Polls one future; when it is ready, its place is free again. Right after [`Self::insert`] this lets an
-    /// operation that need not wait end in line.
+    /// Polls one future and frees its slot if it is ready. Called right after [`Self::insert`], it lets an
+    /// operation that need not wait complete inline.
     ///
     /// # Panics
     /// If the future has ended or was cancelled.
@@ -195,10 +196,10 @@ impl<F: Future> Slots<F> {
             self.fresh = None;
         }
         self.shared.unmark(at);
-        if let Poll::Ready(output) = self.poll_place(at) {
+        if let Poll::Ready(output) = self.poll_slot(at) {
             return Poll::Ready(output);
         }
-        // Woken before the task was registered: nobody has been told.
+        // A wakeup before the registration did not reach the task, so check for one.
         self.shared.task.register(cx.waker());
         if self.shared.is_marked(at) {
             cx.waker().wake_by_ref();
@@ -206,9 +207,8 @@ impl<F: Future> Slots<F> {
         Poll::Pending
     }
 
-    /// The next future that ends, with its output; `None` when no future is in flight. Polls those that were
-    /// woken, in turn. To be called until it says `Pending`: only then is the task woken as soon as one of them
-    /// is.
+    /// Polls the woken futures round robin and returns the next that completes, or `None` if the set is
+    /// empty. Call it until it returns `Pending`: only then is the task's waker registered.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<(SlotId, F::Output)>> {
         if self.len == 0 {
             return Poll::Ready(None);
@@ -216,16 +216,16 @@ impl<F: Future> Slots<F> {
         if let Some(at) = self.fresh.take() {
             self.shared.mark(at as usize);
         }
-        // Once around, and the rest of the word at which the last call stopped.
+        // One full pass, plus the rest of the word at which the last call stopped.
         for _ in 0..=self.shared.ready.len() {
             while self.taken != 0 {
                 let at = self.word * WORD_BITS + self.taken.trailing_zeros() as usize;
                 self.taken &= self.taken - 1;
-                let Some(place) = self.places.get(at).filter(|place| place.future.is_some()) else {
+                let Some(slot) = self.entries.get(at).filter(|slot| slot.future.is_some()) else {
                     continue;
                 };
-                let id = SlotId { at: at as u32, generation: place.generation };
-                if let Poll::Ready(output) = self.poll_place(at) {
+                let id = SlotId { at: at as u32, generation: slot.generation };
+                if let Poll::Ready(output) = self.poll_slot(at) {
                     return Poll::Ready(Some((id, output)));
                 }
             }
@@ -237,13 +237,14 @@ impl<F: Future> Slots<F> {
         }
         self.shared.task.register(cx.waker());
         if self.taken != 0 || self.shared.any_marked() {
-            // Woken before the task was registered, or by one another: the rest of the task goes first.
+            // A future was woken before the registration, or by another one. Yield to the rest of the task
+            // first.
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 
-    /// Drops the future, if it has not ended. Whether it had not.
+    /// Drops the future if it is still in flight. Returns true if it was.
     pub fn cancel(&mut self, id: SlotId) -> bool {
         let held = self.holds(id);
         if held {
@@ -255,15 +256,15 @@ impl<F: Future> Slots<F> {
     /// Whether the future is in flight.
     #[must_use]
     pub fn holds(&self, id: SlotId) -> bool {
-        self.places
+        self.entries
             .get(id.index())
-            .is_some_and(|place| place.generation == id.generation && place.future.is_some())
+            .is_some_and(|slot| slot.generation == id.generation && slot.future.is_some())
     }
 
-    fn poll_place(&mut self, at: usize) -> Poll<F::Output> {
-        let place = &mut self.places[at];
-        let future = place.future.as_mut().as_pin_mut().expect("the place is in use");
-        let output = future.poll(&mut Context::from_waker(&place.waker));
+    fn poll_slot(&mut self, at: usize) -> Poll<F::Output> {
+        let slot = &mut self.entries[at];
+        let future = slot.future.as_mut().as_pin_mut().expect("the slot is in use");
+        let output = future.poll(&mut Context::from_waker(&slot.waker));
         if output.is_ready() {
             self.vacate(at);
         }
@@ -271,9 +272,9 @@ impl<F: Future> Slots<F> {
     }
 
     fn vacate(&mut self, at: usize) {
-        let place = &mut self.places[at];
-        place.generation = place.generation.wrapping_add(1);
-        place.future.as_mut().set(None);
+        let slot = &mut self.entries[at];
+        slot.generation = slot.generation.wrapping_add(1);
+        slot.future.as_mut().set(None);
         self.free.push(at as u32);
         self.len -= 1;
     }
@@ -287,7 +288,7 @@ mod tests {
 
     use super::*;
 
-    /// A future that ends when told, and counts how often it was polled.
+    /// A future that completes on demand and counts its polls.
     #[derive(Default)]
     struct Gate {
         open: Cell<Option<u32>>,
@@ -361,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_place_is_reused_under_another_id() {
+    fn a_slot_is_reused_under_another_id() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut slots = Slots::new(4);
         let gate = Rc::new(Gate::default());
@@ -371,7 +372,7 @@ mod tests {
         let second = slots.insert(gate.wait()).ok().unwrap();
         assert_eq!(first.index(), second.index());
         assert!(!slots.holds(first) && slots.holds(second));
-        // A waker left over from the first future reaches the second as a needless poll, no more.
+        // A stale waker of the first future causes only a spurious poll of the second.
         gate.open(5);
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(Some((second, 5))));
     }
@@ -389,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_wakes_itself_for_ever_starves_nobody() {
+    fn a_self_waking_future_does_not_starve_others() {
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let mut cx = Context::from_waker(&waker);
@@ -429,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn random_starts_ends_and_cancels_keep_the_books() {
+    fn random_operations_keep_the_set_consistent() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut slots = Slots::new(70);
         let mut live: Vec<(SlotId, Rc<Gate>)> = Vec::new();

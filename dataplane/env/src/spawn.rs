@@ -4,14 +4,14 @@ use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// Starts tasks on the reactor at hand.
+/// Spawns tasks on the current reactor.
 pub trait Spawn {
-    /// Runs `task` on this reactor until it ends. Nothing waits for it; a task that must be stopped watches
-    /// for that itself. Tasks interleave only where they await.
+    /// Runs `task` on this reactor, detached. A task that must be stoppable has to watch for that itself.
+    /// Tasks interleave only at await points.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
-    /// Wakes the task at hand once those that have something new to do had their turn: for one that has more to do than fits its
-    /// own. However many tasks have stepped back, whoever comes newly is to wait for one of them at most.
+    /// Yields: wakes the current task after the tasks that have new work. For a task that has used up its
+    /// time slice. However many tasks have yielded, a newly woken task should wait for at most one of them.
     fn step_back(&self, cx: &mut Context<'_>) {
         cx.waker().wake_by_ref();
     }

@@ -1,17 +1,18 @@
-//! A volume that is dealt out to several reactors: where each has what.
+//! Address mapping for a volume that is striped across several reactors.
 
 use uuid::Uuid;
 
 use crate::units::{BlockRange, BlockSize, Lba, VolumeId};
 
-/// How much of a volume lies in one part before the next one's turn, in bytes: what a leaf of the engine's maps covers.
+/// The stripe size in bytes: the range that one leaf of the engine's maps covers.
 pub const STRIPE_BYTES: u64 = 2 << 20;
 
-/// Most parts of a volume.
+/// Maximum number of parts of a volume.
 pub const PARTS_MAX: usize = 16;
 
-/// A volume dealt out in stripes to its parts in turn. In each part its stripes lie one after the other, so that what is
-/// one range of the volume is one range of every part. Any unit of length does, as long as all that is said is in the same.
+/// A round-robin stripe layout. Each part stores its stripes contiguously, so a contiguous range of the
+/// volume maps to one contiguous range per part. Any unit of length works, as long as all arguments use the
+/// same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stripes {
     parts: u64,
@@ -20,7 +21,7 @@ pub struct Stripes {
 }
 
 impl Stripes {
-    /// Of so many parts, in stripes of 2^`shift`.
+    /// Creates a layout of `parts` parts with stripes of 2^`shift` units.
     ///
     /// # Panics
     /// If there are no parts, or more than [`PARTS_MAX`].
@@ -30,7 +31,7 @@ impl Stripes {
         Self { parts: parts as u64, shift }
     }
 
-    /// The stripes of a volume of so many parts, in bytes.
+    /// Creates the standard layout of `parts` parts, measured in bytes.
     ///
     /// # Panics
     /// As [`Self::new`].
@@ -39,7 +40,7 @@ impl Stripes {
         Self::new(parts, STRIPE_BYTES.trailing_zeros())
     }
 
-    /// The same in blocks of the volume.
+    /// Creates the standard layout of `parts` parts, measured in blocks of `size`.
     ///
     /// # Panics
     /// As [`Self::new`].
@@ -60,21 +61,22 @@ impl Stripes {
         1 << self.shift
     }
 
-    /// Which part has what is at `at`, and where there.
+    /// Maps the volume offset `at` to its part and the offset within that part.
     #[must_use]
     pub const fn find(self, at: u64) -> (usize, u64) {
         let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
         ((stripe % self.parts) as usize, ((stripe / self.parts) << self.shift) + within)
     }
 
-    /// Where in the volume that is which is at `at` in `part`.
+    /// Maps the offset `at` within `part` to a volume offset. The inverse of [`Self::find`].
     #[must_use]
     pub const fn whole(self, part: usize, at: u64) -> u64 {
         let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
         ((stripe * self.parts + part as u64) << self.shift) + within
     }
 
-    /// How much of what lies before `at` in the volume `part` has. Of the volume's end it is the part's size.
+    /// Returns how much of the volume range `0..at` is stored in `part`. For the volume's size, this is the
+    /// part's size.
     #[must_use]
     pub fn before(self, part: usize, at: u64) -> u64 {
         let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
@@ -87,14 +89,15 @@ impl Stripes {
         (round << self.shift) + more
     }
 
-    /// What `part` has of `range`.
+    /// Returns the portion of `range` stored in `part`, in that part's addresses, or `None` if it is empty.
     #[must_use]
     pub fn share(self, part: usize, range: BlockRange) -> Option<BlockRange> {
         let (first, end) = (self.before(part, range.first().0), self.before(part, range.end().0));
         BlockRange::new(Lba(first), end - first).filter(|range| range.blocks() > 0)
     }
 
-    /// The part that has all of `range`, and where there; `None` where several have some.
+    /// Maps `range` to its part and the range within that part. Returns `None` if it crosses a stripe
+    /// boundary.
     #[must_use]
     pub const fn only(self, range: BlockRange) -> Option<(usize, BlockRange)> {
         let (first, last) = (range.first().0, range.end().0.saturating_sub(1));
@@ -109,7 +112,8 @@ impl Stripes {
     }
 }
 
-/// The name of a part of `volume`, which no volume has: its version of UUID is none that is drawn or derived.
+/// Returns the id of a part of `volume`. It cannot collide with a volume id, because no generated or derived
+/// UUID has its version.
 #[must_use]
 pub fn part_id(volume: VolumeId, part: usize) -> VolumeId {
     const VERSION: u128 = 0xF << 76;
@@ -124,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_place_is_in_one_part(parts in 1..=PARTS_MAX, shift in 0_u32..13, at in 0_u64..1 << 40) {
+        fn every_offset_maps_to_one_part(parts in 1..=PARTS_MAX, shift in 0_u32..13, at in 0_u64..1 << 40) {
             let stripes = Stripes::new(parts, shift);
             let (part, there) = stripes.find(at);
             prop_assert_eq!(stripes.whole(part, there), at);
@@ -134,7 +138,7 @@ mod tests {
         }
 
         #[test]
-        fn shares_of_a_range_are_all_of_it(parts in 1..=PARTS_MAX, first in 0_u64..1 << 20, blocks in 1_u64..5000) {
+        fn the_shares_of_a_range_cover_it_exactly(parts in 1..=PARTS_MAX, first in 0_u64..1 << 20, blocks in 1_u64..5000) {
             let stripes = Stripes::new(parts, 6);
             let range = BlockRange::new(Lba(first), blocks).unwrap();
             let shares: Vec<_> = (0..parts).filter_map(|part| Some((part, stripes.share(part, range)?))).collect();
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_have_names_of_their_own() {
+    fn part_ids_are_unique() {
         let volume = VolumeId(Uuid::from_u128(0x1234_5678_9abc_4def_8123_4567_89ab_cdef));
         let mut names: Vec<_> = (0..PARTS_MAX).map(|part| part_id(volume, part)).collect();
         names.push(volume);

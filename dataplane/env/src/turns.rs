@@ -1,8 +1,8 @@
-//! How much a connection does at a time, before others of its reactor get their turn.
+//! Time slices: how much work a connection does before it yields to the others on its reactor.
 //!
-//! Long turns cost least: more goes out by one system call, and the reactor looks less often for what is new. But a host that
-//! has one command at a time waits with each of them for the rest of another connection's turn. So turns are short while there
-//! is such a host, and long else.
+//! Long slices are the most efficient: each system call sends more, and the reactor polls less often. But
+//! every command of a host at queue depth 1 waits for the rest of another connection's slice. Slices are
+//! therefore short while such a host is active, and long otherwise.
 
 use std::cell::Cell;
 use std::io::IoSliceMut;
@@ -11,53 +11,54 @@ use std::time::Duration;
 
 use crate::clock::Instant;
 
-/// How long turns are. Replies are sent in batches: the other side goes on meanwhile, and buffers are used again while the
-/// processor's cache has them. Reads of 4 KiB from memory on loopback at depth 128: 1.2 times as fast as all at once.
+/// The default slice. Replies are sent in batches, so that the host works in parallel and buffers are reused
+/// while still in the CPU cache. For 4 KiB reads from memory over loopback at queue depth 128, this is 1.2x
+/// as fast as sending all replies at once.
 const LONG: Length = Length { bytes: 512 << 10, batch_bytes: 96 << 10, receive_bytes: usize::MAX };
-/// How long they are beside a host that has few commands at a time: some 20 us for accesses of 4 KiB.
+/// The slice while another connection has a low queue depth: about 20 us of 4 KiB I/O.
 const SHORT: Length = Length { bytes: 32 << 10, batch_bytes: 32 << 10, receive_bytes: 32 << 10 };
-/// What the smallest step counts for, in bytes.
-const LEAST: usize = 4096;
-/// Commands in a turn, at most, of a host that has few at a time.
-const FEW: u32 = 2;
-/// After so many such turns in a row a host is taken for one that always has few.
-const STEADY: u32 = 16;
-/// How long others make their turns short for it after the last of its own.
+/// Minimum cost of one step, in bytes.
+const COST_BYTES_MIN: usize = 4096;
+/// A slice with at most this many commands indicates a low queue depth.
+const LOW_DEPTH_COMMANDS_MAX: u32 = 2;
+/// Consecutive such slices after which a connection counts as having a low queue depth.
+const LOW_DEPTH_SLICES_MIN: u32 = 16;
+/// How long other connections keep their slices short after that connection's last slice.
 const RECENT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy)]
 struct Length {
-    /// Bytes received, sent and put where they belong.
+    /// Budget of bytes received, sent and copied into place.
     bytes: usize,
-    /// Bytes of replies at which these are sent before more is taken in.
+    /// Pending reply bytes above which replies are sent before more is received.
     batch_bytes: usize,
-    /// Bytes received at once, at most.
+    /// Maximum bytes per receive call.
     receive_bytes: usize,
 }
 
-/// The turns of one reactor. Cloning gives the same.
+/// The time slice state of one reactor. Clones refer to the same state.
 #[derive(Clone, Default)]
 pub struct Turns(Rc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     seats: Cell<u32>,
-    /// The two connections that came last with few commands, and until when others go by them. Two, for each has to know
-    /// whether there is another.
+    /// The two most recent low-queue-depth connections, each with its expiry time. Two are stored so that
+    /// each can tell whether there is another.
     steady: Cell<[(u32, Instant); 2]>,
 }
 
-/// A connection's place among those that take turns.
+/// A connection's membership in its reactor's time slicing.
 pub struct Seat {
     turns: Turns,
     number: u32,
-    /// Turns in a row with few commands.
+    /// Consecutive slices with a low queue depth.
     few: u32,
 }
 
-/// What is left of a turn.
+/// The remaining budget of a time slice.
 pub struct Turn {
-    /// Bytes of replies at which these are sent before more is taken in.
+    /// Pending reply bytes above which replies are sent before more is received.
     pub batch_bytes: usize,
     receive_bytes: usize,
     left: usize,
@@ -65,7 +66,7 @@ pub struct Turn {
 }
 
 impl Turns {
-    /// A place for a connection.
+    /// Registers a connection.
     #[must_use]
     pub fn join(&self) -> Seat {
         let number = self.0.seats.get().wrapping_add(1);
@@ -75,7 +76,7 @@ impl Turns {
 }
 
 impl Seat {
-    /// The connection's turn begins.
+    /// Starts a time slice for the connection.
     #[must_use]
     pub fn begin(&self, now: Instant) -> Turn {
         let is_other = |(number, until): &(u32, Instant)| *number != self.number && now < *until;
@@ -84,13 +85,13 @@ impl Seat {
         Turn { batch_bytes, receive_bytes, left: bytes, commands: 0 }
     }
 
-    /// It ends.
+    /// Ends the time slice and updates the connection's queue depth estimate.
     pub fn end(&mut self, turn: &Turn, now: Instant) {
         if turn.commands == 0 {
             return;
         }
-        self.few = if turn.commands <= FEW { self.few.saturating_add(1) } else { 0 };
-        if self.few >= STEADY {
+        self.few = if turn.commands <= LOW_DEPTH_COMMANDS_MAX { self.few.saturating_add(1) } else { 0 };
+        if self.few >= LOW_DEPTH_SLICES_MIN {
             let [last, before] = self.turns.0.steady.get();
             let other = if last.0 == self.number { before } else { last };
             self.turns.0.steady.set([(self.number, now.plus(RECENT)), other]);
@@ -99,37 +100,37 @@ impl Seat {
 }
 
 impl Turn {
-    /// A command arrived that will move so many bytes.
+    /// Charges a new command that will transfer `bytes` bytes.
     pub fn command(&mut self, bytes: usize) {
         self.commands += 1;
-        self.moved(bytes.max(LEAST));
+        self.moved(bytes.max(COST_BYTES_MIN));
     }
 
-    /// So many bytes were received, sent, or put where they belong.
+    /// Charges `bytes` bytes that were received, sent or copied into place.
     pub fn moved(&mut self, bytes: usize) {
         if bytes > 0 {
-            self.left = self.left.saturating_sub(bytes.max(LEAST));
+            self.left = self.left.saturating_sub(bytes.max(COST_BYTES_MIN));
         }
     }
 
-    /// An operation has ended, with so many bytes to be sent.
+    /// Charges a completed operation whose reply has `bytes` bytes.
     pub fn ended(&mut self, bytes: usize) {
-        self.moved(bytes.max(LEAST));
+        self.moved(bytes.max(COST_BYTES_MIN));
     }
 
-    /// Whether others are to have their turn.
+    /// Returns true if the budget is used up and the connection should yield.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.left == 0
     }
 
-    /// Whether more is to be taken in while so many bytes of replies wait to be sent.
+    /// Returns true if the connection should receive more while `pending_bytes` of replies are unsent.
     #[must_use]
     pub fn takes_more(&self, pending_bytes: usize) -> bool {
         !self.is_over() && pending_bytes <= self.batch_bytes
     }
 
-    /// As much of the room for received bytes as is to be filled at once.
+    /// Truncates the receive buffers to the slice's limit per receive call.
     pub fn fit<'a>(&self, room: &'a mut [IoSliceMut<'_>; 2]) -> [IoSliceMut<'a>; 2] {
         let [first, second] = room;
         let in_first = first.len().min(self.receive_bytes);
@@ -144,7 +145,7 @@ mod tests {
 
     const NOW: Instant = Instant(1_000_000_000);
 
-    /// Takes turns with so many commands of 4 KiB in each.
+    /// Runs `turns` slices of `commands` 4 KiB commands each.
     fn take(seat: &mut Seat, turns: u32, commands: u32, now: Instant) {
         for _ in 0..turns {
             let mut turn = seat.begin(now);
@@ -153,44 +154,44 @@ mod tests {
         }
     }
 
-    /// How long a turn would be.
-    fn room(seat: &Seat, now: Instant) -> usize {
+    /// Returns the budget that a new slice would have, in bytes.
+    fn budget(seat: &Seat, now: Instant) -> usize {
         seat.begin(now).left
     }
 
     #[test]
-    fn turns_are_short_beside_a_host_with_one_command_at_a_time() {
+    fn slices_are_short_while_a_host_runs_at_queue_depth_1() {
         let turns = Turns::default();
         let (mut flood, mut quiet) = (turns.join(), turns.join());
         take(&mut flood, 100, 32, NOW);
-        take(&mut quiet, STEADY - 1, 1, NOW);
-        assert_eq!(room(&flood, NOW), LONG.bytes, "it may be chance");
+        take(&mut quiet, LOW_DEPTH_SLICES_MIN - 1, 1, NOW);
+        assert_eq!(budget(&flood, NOW), LONG.bytes, "too few slices to tell");
         take(&mut quiet, 1, 1, NOW);
-        assert_eq!((room(&flood, NOW), room(&quiet, NOW)), (SHORT.bytes, LONG.bytes));
-        // Turns without commands, as of a socket that can be written to again, say nothing.
+        assert_eq!((budget(&flood, NOW), budget(&quiet, NOW)), (SHORT.bytes, LONG.bytes));
+        // Slices without commands, such as after a socket becomes writable, are ignored.
         take(&mut quiet, 1, 0, NOW);
         take(&mut quiet, 1, 1, NOW.plus(RECENT / 2));
-        assert_eq!(room(&flood, NOW.plus(RECENT)), SHORT.bytes);
-        assert_eq!(room(&flood, NOW.plus(2 * RECENT)), LONG.bytes);
+        assert_eq!(budget(&flood, NOW.plus(RECENT)), SHORT.bytes);
+        assert_eq!(budget(&flood, NOW.plus(2 * RECENT)), LONG.bytes);
     }
 
     #[test]
-    fn hosts_with_few_commands_know_of_each_other_and_of_no_flood() {
+    fn only_low_depth_connections_shorten_the_slices_of_others() {
         let turns = Turns::default();
         let (mut flood, mut one, mut other) = (turns.join(), turns.join(), turns.join());
-        take(&mut one, STEADY, 1, NOW);
-        take(&mut other, STEADY, FEW, NOW);
+        take(&mut one, LOW_DEPTH_SLICES_MIN, 1, NOW);
+        take(&mut other, LOW_DEPTH_SLICES_MIN, LOW_DEPTH_COMMANDS_MAX, NOW);
         take(&mut one, 1, 1, NOW);
-        assert_eq!([&flood, &one, &other].map(|seat| room(seat, NOW)), [SHORT.bytes; 3]);
+        assert_eq!([&flood, &one, &other].map(|seat| budget(seat, NOW)), [SHORT.bytes; 3]);
         let later = NOW.plus(RECENT);
-        take(&mut flood, STEADY, 32, later);
-        assert_eq!([&flood, &one, &other].map(|seat| room(seat, later)), [LONG.bytes; 3]);
+        take(&mut flood, LOW_DEPTH_SLICES_MIN, 32, later);
+        assert_eq!([&flood, &one, &other].map(|seat| budget(seat, later)), [LONG.bytes; 3]);
     }
 
     #[test]
-    fn a_turn_ends_by_what_was_moved_however_small() {
+    fn tiny_transfers_also_use_up_a_slice() {
         let mut turn = Turns::default().join().begin(NOW);
-        for _ in 0..LONG.bytes / LEAST {
+        for _ in 0..LONG.bytes / COST_BYTES_MIN {
             assert!(turn.takes_more(0) && !turn.takes_more(LONG.batch_bytes + 1));
             turn.moved(1);
         }
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_received_at_once_fits_the_turn() {
+    fn receive_buffers_are_truncated_to_the_slice() {
         let (mut first, mut second) = ([0; 20], [0; 20]);
         let fit = |receive_bytes, first: &mut [u8], second: &mut [u8]| {
             let turn = Turn { receive_bytes, ..Turns::default().join().begin(NOW) };

@@ -18,7 +18,7 @@ impl BlockSize {
     /// 4096 bytes.
     pub const B4096: Self = Self { shift: 12 };
 
-    /// The block size of `bytes`, where that is one hosts know.
+    /// Returns the block size of `bytes` bytes, or `None` unless that is 512 or 4096.
     #[must_use]
     pub const fn new(bytes: u32) -> Option<Self> {
         match bytes {
@@ -82,7 +82,7 @@ impl BlockRange {
         self.first < other.first + other.blocks && other.first < self.first + self.blocks
     }
 
-    /// The run cut at the multiples of `step` blocks.
+    /// Splits the range at multiples of `step` blocks.
     pub fn pieces(self, step: u64) -> impl Iterator<Item = Self> {
         let (mut first, end) = (self.first, self.first + self.blocks);
         std::iter::from_fn(move || {
@@ -93,7 +93,7 @@ impl BlockRange {
         })
     }
 
-    /// Where the run lies in bytes, or `None` where that is beyond 64 bits.
+    /// Converts to a byte range. Returns `None` if it overflows 64 bits.
     #[must_use]
     pub const fn bytes(self, size: BlockSize) -> Option<ByteRange> {
         let end = self.first + self.blocks;
@@ -107,9 +107,9 @@ impl BlockRange {
 /// A run of bytes of a device; `start + len` does not overflow when made from a [`BlockRange`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ByteRange {
-    /// Where it begins.
+    /// The offset of the first byte.
     pub start: u64,
-    /// How long it is.
+    /// The length in bytes.
     pub len: u64,
 }
 
@@ -121,7 +121,7 @@ impl ByteRange {
     }
 }
 
-/// A volume's identity: a UUID, the same on every node and for ever; never reused.
+/// A volume's permanent identity: a UUID that is the same on every node and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VolumeId(pub uuid::Uuid);
 

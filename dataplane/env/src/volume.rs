@@ -1,8 +1,8 @@
-//! What the targets serve.
+//! The volume interface that the targets serve.
 //!
-//! One method takes every operation as a typed value. So a volume that lives on another reactor is a queue of
-//! the very same values, and a connection holds the operations of all kinds as one type of future, in slots
-//! made once: nothing is allocated per I/O.
+//! One method takes every operation as a typed value. A volume on another reactor is therefore just a queue
+//! of those values, and a connection stores operations of all kinds as one future type in preallocated slots,
+//! with no allocation per I/O.
 
 use std::future::Future;
 
@@ -12,36 +12,36 @@ use crate::disk::{DiskError, Durability};
 use crate::reservation::{Access, HostId, NexusAction, Notice, ReservationAction, ReservationReport};
 use crate::units::{BlockRange, BlockSize, Lba, VolumeId};
 
-/// Who issues an operation. Reservations are checked against the host.
+/// The origin of an operation. Reservations are checked against its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Issuer {
-    /// The host, as reservations know it.
+    /// The host's identity for reservations.
     pub host: HostId,
-    /// The session (NVMe: controller) the command came by, unique in the node's life.
+    /// The session (NVMe: controller) that carried the command. Unique until the node restarts.
     pub session: u64,
-    /// Which of the session's queues it came by, or which of its commands it is part of, where commands can be aborted one
-    /// by one: what [`Volume::give_up`] chooses by.
+    /// The session's queue that carried the command, or the command itself if commands can be aborted
+    /// individually. [`Volume::give_up`] selects operations by this field.
     pub queue: u16,
-    /// The host, as limits know it.
+    /// The host's identity for rate limits.
     pub initiator: InitiatorKey,
-    /// The host, as pools of buffers know it.
+    /// The host's identity for buffer quotas.
     pub holder: Holder,
 }
 
 impl Issuer {
-    /// Stands for all queues of a session, for [`Volume::give_up`].
+    /// Matches all queues of a session in [`Volume::give_up`].
     pub const ANY_QUEUE: u16 = u16::MAX;
 
-    /// What goes on in the background when its command has been answered: no command's end ends it.
+    /// The queue of work that continues after its command has completed. Aborting commands does not abort it.
     pub const BACKGROUND_QUEUE: u16 = u16::MAX - 1;
 
-    /// Whether holding back for this one concerns what `other` asked for: what goes on in the background, too.
+    /// Returns true if pausing this issuer also pauses the operations of `other`, including background work.
     #[must_use]
     pub fn holds(self, other: Self) -> bool {
         self.session == other.session && (self.queue == other.queue || self.queue == Self::ANY_QUEUE)
     }
 
-    /// Whether giving up for this one ends what `other` asked for.
+    /// Returns true if aborting this issuer also aborts the operations of `other`.
     #[must_use]
     pub fn gives_up(self, other: Self) -> bool {
         let is_queue = self.queue == other.queue
@@ -49,15 +49,15 @@ impl Issuer {
         self.session == other.session && is_queue
     }
 
-    /// One that no limit of a host knows, and whose buffers are the node's.
+    /// Creates an issuer that has no host rate limit and whose buffers are charged to the node.
     #[must_use]
     pub const fn new(host: HostId, session: u64) -> Self {
         Self { host, session, queue: 0, initiator: InitiatorKey::NOBODY, holder: Holder::NODE }
     }
 }
 
-/// A host as limits know it, whatever it connects by: made of its NQN or iSCSI name, so that limits hold for hosts
-/// that connected before they were set, and nothing has to be kept per connection.
+/// A host's key for rate limits, the same on all its connections. It is derived from the NQN or iSCSI name,
+/// so limits also apply to hosts that connected before they were set, and no per-connection state is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InitiatorKey(u64);
 
@@ -65,8 +65,8 @@ impl InitiatorKey {
     /// No host at all: the node itself.
     pub const NOBODY: Self = Self(0);
 
-    /// The key of a host with this NQN, or this iSCSI name in lower case. Two names having one key is no more than two
-    /// hosts sharing a limit; whoever wants that can as well claim the other's name.
+    /// Returns the key for an NQN or a lower-case iSCSI name. A hash collision only makes two hosts share a
+    /// limit, which an attacker could also achieve by claiming the other's name.
     #[must_use]
     pub fn of(name: &str) -> Self {
         // FNV-1a.
@@ -75,7 +75,7 @@ impl InitiatorKey {
     }
 }
 
-/// What a volume is, as a host sees it.
+/// The host-visible properties of a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VolumeInfo {
     /// The volume's identity.
@@ -88,32 +88,33 @@ pub struct VolumeInfo {
     pub read_only: bool,
     /// Whether completed writes may be lost on power failure until a flush.
     pub volatile_cache: bool,
-    /// Whether unmapped space is given back.
+    /// Whether unmapping reclaims space.
     pub thin: bool,
-    /// The granule in which unmap frees, in blocks; 0 where it frees nothing.
+    /// The unmap granularity in blocks; 0 if unmap reclaims nothing.
     pub unmap_granularity_blocks: u32,
-    /// The granule that writes without a read-modify-write below, in blocks.
+    /// The write granularity that avoids a read-modify-write in the backend, in blocks.
     pub preferred_write_blocks: u32,
-    /// The largest write that is all or nothing, concurrent commands and power failure alike, in blocks; at
-    /// least 1.
+    /// The largest write that is atomic with respect to both concurrent commands and power failure, in
+    /// blocks; at least 1.
     pub atomic_write_blocks: u32,
-    /// Writes that cross a multiple of this, in blocks, are not all or nothing, however small; 0 where that is no matter.
+    /// Writes that cross a multiple of this many blocks are not atomic, however small; 0 if there is no
+    /// boundary.
     pub atomic_boundary_blocks: u32,
 }
 
-/// An operation on a volume. Lengths of data must be those of the range. No range may be empty.
+/// An operation on a volume. Data lengths must match the range, and no range may be empty.
 #[derive(Clone, Debug)]
 pub enum Operation {
     /// Read; answered by [`Outcome::Data`].
     Read {
-        /// what to read, at most [`crate::buf::MAX_BYTES`]
+        /// the range to read, at most [`crate::buf::MAX_BYTES`]
         range: BlockRange,
     },
     /// Write.
     Write {
-        /// where
+        /// the range to write
         range: BlockRange,
-        /// what
+        /// the data to write
         data: Buf,
         /// durable before completion or by the next flush
         durability: Durability,
@@ -122,7 +123,7 @@ pub enum Operation {
     Flush,
     /// Make the range read as zeros.
     WriteZeroes {
-        /// where
+        /// the range to zero
         range: BlockRange,
         /// also free the space
         free: bool,
@@ -131,69 +132,70 @@ pub enum Operation {
     },
     /// Free the ranges; they read as zeros afterwards.
     Unmap {
-        /// what to free
+        /// the ranges to unmap
         ranges: Box<[BlockRange]>,
     },
     /// Compare with the data; [`VolumeError::Miscompare`] where they differ.
     Compare {
-        /// where
+        /// the range to compare
         range: BlockRange,
-        /// what is expected
+        /// the expected contents
         expected: Buf,
     },
     /// Compare, and write only where equal; atomic against every other operation on the range.
     CompareAndWrite {
-        /// where
+        /// the range to compare and write
         range: BlockRange,
-        /// what is expected
+        /// the expected contents
         expected: Buf,
-        /// what to write
+        /// the data to write
         data: Buf,
         /// durable before completion or by the next flush
         durability: Durability,
     },
-    /// The same, but written only where all of an accord are equal, too; [`VolumeError::Aborted`] where this is and another is
-    /// not. For the parts of a volume that is on several reactors: hosts ask for [`Self::CompareAndWrite`].
+    /// Compare, and write only if all participants of the commit vote match too. Fails with
+    /// [`VolumeError::Aborted`] if this range matches and another does not. Internal to striped volumes:
+    /// hosts issue [`Self::CompareAndWrite`].
     CompareAndWriteWith {
-        /// where
+        /// the range to compare and write
         range: BlockRange,
-        /// what is expected
+        /// the expected contents
         expected: Buf,
-        /// what to write
+        /// the data to write
         data: Buf,
         /// durable before completion or by the next flush
         durability: Durability,
-        /// with whom
+        /// this part's handle in the commit vote
         others: Accord,
     },
-    /// Read without transfer: errors of the medium show.
+    /// Read without transferring data, to detect medium errors.
     Verify {
-        /// what to verify
+        /// the range to verify
         range: BlockRange,
     },
-    /// Copy the sources, one after the other, to where the destination begins; as if all were read first.
+    /// Copy the concatenated sources to the destination, as if all were read first.
     Copy {
-        /// what to copy
+        /// the source ranges
         sources: Box<[BlockRange]>,
-        /// where to
+        /// the first destination block
         to: Lba,
         /// durable before completion or by the next flush
         durability: Durability,
     },
-    /// Copy blocks of another volume of the same block size, without moving their data, where both have their space in
-    /// common. [`VolumeError::Unsupported`] where that cannot be: nothing was done, and the data are to be read and written.
-    /// Durable when it completes.
+    /// Reflink blocks from another volume that has the same block size and shares this one's storage. Durable
+    /// on completion. On [`VolumeError::Unsupported`] nothing was copied, and the caller must read and write
+    /// the data.
     CopyFrom {
-        /// the other volume
+        /// the source volume
         volume: VolumeId,
-        /// what of it to copy
+        /// the source range
         source: BlockRange,
-        /// where to
+        /// the first destination block
         to: Lba,
     },
-    /// Tell which blocks have space below; answered by [`Outcome::Extents`].
+    /// Report which blocks are allocated; answered by [`Outcome::Extents`].
     Allocation {
-        /// which blocks, as many as one likes
+        /// the range to query, of any length
         range: BlockRange,
     },
     /// Count the allocated blocks of the whole volume; answered by [`Outcome::Usage`]. The work is bounded
@@ -201,16 +203,16 @@ pub enum Operation {
     Usage,
     /// Change or report the reservation state; answered by [`Outcome::Reservation`].
     Reserve(ReservationAction),
-    /// Change the reservation state as SCSI has it; answered by [`Outcome::Reservation`].
+    /// Apply a SCSI-only reservation action; answered by [`Outcome::Reservation`].
     ReserveNexus(Box<NexusAction>),
-    /// Do nothing, but fail where reservations forbid the issuer a command of this kind.
+    /// Only check reservations: fail if they deny the issuer this type of access.
     Permit(Access),
-    /// Do nothing, and end when everything has that was under way before.
+    /// A barrier: complete once all operations that were in flight before it have completed.
     Settle,
 }
 
 impl Operation {
-    /// Whether it may change blocks.
+    /// Returns true if the operation may modify blocks.
     #[must_use]
     pub const fn is_change(&self) -> bool {
         matches!(
@@ -226,38 +228,38 @@ impl Operation {
     }
 }
 
-/// The most extents that one [`Operation::Allocation`] is answered with.
+/// Maximum number of extents in the result of one [`Operation::Allocation`].
 pub const EXTENTS_MAX: usize = 256;
 
-/// A run of blocks that have space below, or have none.
+/// A block range that is either allocated or unallocated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
-    /// Which blocks; never empty.
+    /// The range; never empty.
     pub range: BlockRange,
-    /// Whether space is taken for them. True where it cannot be known; where it is false they read as zeros.
+    /// True if the range is allocated or its status is unknown. Unallocated ranges read as zeros.
     pub allocated: bool,
 }
 
-/// How an operation ended well.
+/// The result of a successful operation.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// done
     Done,
     /// the data read
     Data(Buf),
-    /// what has space below: extents one after the other from the first block asked for, at least one and at most
-    /// [`EXTENTS_MAX`]. They may end before the range does, where more would take too long.
+    /// the allocation status as consecutive extents from the first requested block: at least 1, at most
+    /// [`EXTENTS_MAX`]. They may end early if a full scan would take too long.
     Extents(Box<[Extent]>),
     /// the space that the volume uses
     Usage {
         /// allocated logical blocks, at most the volume's size; blocks of unknown state count as allocated
         allocated_blocks: u64,
     },
-    /// the reservation state afterwards, and who must be told
+    /// the result of a reservation action
     Reservation {
-        /// the state, where a report was asked for
+        /// the state, if a report was requested
         report: Option<Box<ReservationReport>>,
-        /// whom to tell what
+        /// the notifications to send to hosts
         notices: Box<[Notice]>,
     },
 }
@@ -271,7 +273,7 @@ pub enum VolumeError {
     /// the volume cannot be written
     #[error("the volume is read-only")]
     ReadOnly,
-    /// no space is left below
+    /// the backing storage is full
     #[error("no space is left for this volume")]
     NoSpace,
     /// the data differ
@@ -289,25 +291,25 @@ pub enum VolumeError {
     /// the registrants' table is full
     #[error("no room for another registrant")]
     TooManyRegistrants,
-    /// the volume does not know the operation
+    /// the volume does not support the operation
     #[error("not supported by this volume")]
     Unsupported,
-    /// the operation was ended before it took effect
+    /// the operation was aborted before it took effect
     #[error("aborted")]
     Aborted,
     /// the volume is not (or no longer) served here; another path may have it
     #[error("the volume is not served here")]
     NotHere,
-    /// the medium failed to give the data
+    /// the medium failed to read the data
     #[error("unrecovered read error")]
     ReadFault,
-    /// the medium failed to take the data
+    /// the medium failed to write the data
     #[error("write fault")]
     WriteFault,
 }
 
 impl VolumeError {
-    /// What a disk's failure to write (or flush) means for the volume.
+    /// Maps a disk's write or flush error to a volume error.
     #[must_use]
     pub fn from_write(error: &DiskError) -> Self {
         match error {
@@ -320,7 +322,7 @@ impl VolumeError {
         }
     }
 
-    /// What a disk's failure to read means for the volume.
+    /// Maps a disk's read error to a volume error.
     #[must_use]
     pub fn from_read(error: &DiskError) -> Self {
         match error {
@@ -330,61 +332,63 @@ impl VolumeError {
     }
 }
 
-/// A virtual disk, as one reactor reaches it. Cloning is cheap and gives the same volume.
+/// One reactor's handle to a virtual disk. Clones are cheap and refer to the same volume.
 pub trait Volume: Clone + 'static {
-    /// What it is now; changes by a resize.
+    /// Returns the current properties. They change on resize.
     fn info(&self) -> VolumeInfo;
 
     /// Executes `operation` for `issuer`, checking reservations and ranges first.
     ///
-    /// Each block is a linearizable register over all paths; a flush covers every write that completed before
-    /// it was issued, by whichever path. The operation goes on when the future is dropped.
+    /// Each block is a linearizable register across all paths. A flush covers every write, on any path, that
+    /// completed before the flush was issued. The operation continues if the future is dropped.
     fn execute(
         &self,
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static;
 
-    /// What [`Self::execute`] would give for an operation that ends well at once and changes nothing: a read of what
-    /// is in memory. `None` for every other; nothing was done then, and it is to be executed.
+    /// Synchronous fast path: returns the result of [`Self::execute`] if the operation succeeds immediately
+    /// without changing anything, such as a read from memory. Otherwise does nothing and returns `None`; the
+    /// caller must then call [`Self::execute`].
     fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let _ = (issuer, operation);
         None
     }
 
-    /// Ends what came to the volume by this queue of this session (or by [`Issuer::ANY_QUEUE`]) and has not begun, because
-    /// limits make it wait, with [`VolumeError::Aborted`]. What has begun goes on.
+    /// Fails the throttled, not yet started operations of the issuer's session and queue (or
+    /// [`Issuer::ANY_QUEUE`]) with [`VolumeError::Aborted`]. Operations already started continue.
     fn give_up(&self, _issuer: Issuer) {}
 
-    /// What becomes from now on of changes that came by this queue of this session (or by [`Issuer::ANY_QUEUE`]) and have not begun, as when
-    /// limits have made them wait or they are parts of a long command. For a host that is silent: it may have sent the same by another path
-    /// since, and written more there. Holds for all volumes of the reactor.
+    /// Pauses, aborts or resumes the not yet started writes of the issuer's session and queue (or
+    /// [`Issuer::ANY_QUEUE`]), such as throttled writes and later steps of a long command. Applies to all
+    /// volumes of the reactor. Used when a host is unresponsive: it may have retried those writes on another
+    /// path and overwritten the blocks since.
     fn hold(&self, _issuer: Issuer, _fate: Unbegun) {}
 }
 
-/// What becomes of changes that have not begun: see [`Volume::hold`].
+/// How to treat writes that have not started; see [`Volume::hold`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unbegun {
-    /// They begin when their turn comes.
+    /// They start normally.
     Begin,
-    /// They wait until something else is said.
+    /// They are paused until the next call of [`Volume::hold`].
     Wait,
-    /// They end with [`VolumeError::Aborted`].
+    /// They fail with [`VolumeError::Aborted`].
     End,
 }
 
-/// Holds changes back ([`Volume::hold`]) until it is dropped.
+/// A guard that pauses an issuer's writes ([`Volume::hold`]) until it is dropped.
 pub struct Hold(Box<dyn Fn(Unbegun)>);
 
 impl Hold {
-    /// Holds back what `issuer` would change, of `volume` and all others of the reactor.
+    /// Pauses the writes of `issuer` on `volume` and all other volumes of the reactor.
     #[must_use]
     pub fn new(volume: impl Volume, issuer: Issuer) -> Self {
         volume.hold(issuer, Unbegun::Wait);
         Self(Box::new(move |fate| volume.hold(issuer, fate)))
     }
 
-    /// Ends what is held back: the host will not be heard of any more.
+    /// Aborts the paused writes. Call it once the host is known to be gone.
     pub fn end(&self) {
         (self.0)(Unbegun::End);
     }

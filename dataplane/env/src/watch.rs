@@ -1,6 +1,6 @@
-//! Who relies on blocks that hosts may change learns that they did.
+//! Write detection for block ranges, for code that depends on their contents staying unchanged.
 //!
-//! Where nothing is watched, that costs one look at a number.
+//! While nothing is watched, the cost per operation is one atomic load.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,13 +11,13 @@ use crate::clock::Instant;
 use crate::units::{BlockRange, VolumeId};
 use crate::volume::Operation;
 
-/// How often marks are looked for that nobody needs any more.
+/// The interval between sweeps for expired and dropped marks.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
 
-/// The blocks of a node that are watched. All reactors share it.
+/// The watched block ranges of a node, shared by all reactors.
 #[derive(Debug, Default)]
 pub struct Watch {
-    /// Of how many volumes there are some.
+    /// The number of volumes with watched ranges.
     volumes: AtomicUsize,
     table: Mutex<Table>,
 }
@@ -29,30 +29,30 @@ struct Table {
     sweep_at: Instant,
 }
 
-/// Some blocks of a volume, watched for as long as somebody holds this, and until a time.
+/// A watch on ranges of one volume. Active until it is dropped or expires.
 #[derive(Debug)]
 pub struct Mark {
     ranges: Box<[BlockRange]>,
-    /// From the first of them to the last, so that most changes elsewhere are told by one look.
+    /// The bounding range of `ranges`, which rules out most unrelated writes with one comparison.
     hull: Option<BlockRange>,
     until: AtomicU64,
     changed: AtomicBool,
 }
 
 impl Mark {
-    /// The blocks.
+    /// Returns the watched ranges.
     #[must_use]
     pub fn ranges(&self) -> &[BlockRange] {
         &self.ranges
     }
 
-    /// Whether a change of any of them has begun since they are watched.
+    /// Returns true if a write to any of the ranges has started since the watch began.
     #[must_use]
     pub fn is_changed(&self) -> bool {
         self.changed.load(Ordering::Acquire)
     }
 
-    /// Watches them until then at least. To be called before the time that was given last.
+    /// Extends the watch to at least `until`. Must be called before the watch expires.
     pub fn keep(&self, until: Instant) {
         self.until.fetch_max(until.0, Ordering::Relaxed);
     }
@@ -63,7 +63,8 @@ impl Mark {
 }
 
 impl Watch {
-    /// Watches blocks of a volume from now on. A change that is under way counts as one before.
+    /// Starts watching `ranges` of `volume` until `until`. Writes already in flight count as earlier than the
+    /// watch.
     #[must_use]
     pub fn begin(&self, volume: VolumeId, ranges: Box<[BlockRange]>, until: Instant) -> Arc<Mark> {
         let (until, changed) = (AtomicU64::new(until.0), AtomicBool::new(false));
@@ -72,7 +73,7 @@ impl Watch {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let marks = table.marks.entry(volume).or_default();
         if marks.len() == marks.capacity() {
-            // Nobody may write for long, which is when they are looked through.
+            // Marks are otherwise pruned only on writes, which may not come for a long time.
             marks.retain(|mark| mark.strong_count() > 0);
         }
         marks.push(Arc::downgrade(&mark));
@@ -86,15 +87,15 @@ impl Watch {
         self.volumes.load(Ordering::Acquire) > 0
     }
 
-    /// An operation on a volume is about to begin.
+    /// Records that `operation` is about to start on `volume`.
     pub fn note(&self, volume: VolumeId, operation: &Operation, now: impl FnOnce() -> Instant) {
         if self.is_on() && operation.is_change() {
-            self.look(volume, operation, now());
+            self.mark_overlapping(volume, operation, now());
         }
     }
 
     #[cold]
-    fn look(&self, volume: VolumeId, operation: &Operation, now: Instant) {
+    fn mark_overlapping(&self, volume: VolumeId, operation: &Operation, now: Instant) {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(marks) = table.marks.get_mut(&volume) {
             marks.retain(|mark| {
@@ -103,7 +104,7 @@ impl Watch {
                 if changes {
                     mark.changed.store(true, Ordering::Release);
                 }
-                // The first change is all that anybody wants to know.
+                // Only the first write matters, so drop the mark after it.
                 !changes
             });
         }
@@ -135,7 +136,7 @@ fn changes(operation: &Operation, mark: &Mark) -> bool {
         Operation::Unmap { ranges } => ranges.iter().any(meets),
         Operation::Copy { sources, to, .. } => {
             let sum = sources.iter().try_fold(0_u64, |sum, range| sum.checked_add(range.blocks()));
-            // What has no end is refused by the volume.
+            // The volume rejects a range that overflows.
             sum.and_then(|blocks| BlockRange::new(*to, blocks)).is_some_and(|range| meets(&range))
         }
         Operation::CopyFrom { source, to, .. } => {
@@ -195,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_needs_costs_nothing() {
+    fn expired_and_dropped_marks_cost_nothing() {
         let watch = Watch::default();
         let [write, ..] = changes_of(0);
         watch.note(VOLUME, &write, || unreachable!("nothing is watched"));

@@ -1,42 +1,44 @@
-//! What each host holds of a pool's buffers, so that none can hold all of them.
+//! Per-host buffer quotas, so that no host can exhaust a pool.
 //!
-//! Of each size a host may have [`TIMES_THE_REST`] times as many as it leaves free, by however many connections and
-//! commands; its first it may have as long as there is one. So a host that takes what it can has four fifths, another
-//! such host four fifths of the rest, and who needs little finds some. What cannot wait may take more
-//! ([`TIMES_PRESSING`]), so that what can does not stand in its way.
+//! In each size class a host may hold [`QUOTA_RATIO`] times as many buffers as it leaves free, over all
+//! its connections and commands. Its first buffer is always granted if one is free. A greedy host therefore
+//! gets 80 %, a second one 80 % of the rest, and a light user still finds buffers. Urgent allocations have a
+//! higher quota ([`URGENT_QUOTA_RATIO`]), so that ordinary ones cannot block them.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use super::CLASS_BYTES;
 
-/// How many times what it leaves free a host may have.
-const TIMES_THE_REST: usize = 4;
-/// The same for what cannot wait.
-const TIMES_PRESSING: usize = 16;
-/// Hosts that can be told apart at once are in sets of so many.
+/// Maximum ratio of a host's buffers to the free buffers.
+const QUOTA_RATIO: usize = 4;
+/// Maximum ratio of a host's buffers to the free buffers, for urgent allocations.
+const URGENT_QUOTA_RATIO: usize = 16;
+/// The associativity of the account table.
 const WAYS: usize = 8;
 const SETS: usize = 128;
 
-/// Whom buffers are taken for. A host is known by its address: it is there before the host says its name, and a host
-/// that need not prove its name could have as many as it likes.
+/// The party to which buffers are charged. A host is identified by its IP address, which is known before the
+/// host sends its name; an unauthenticated host could also claim any number of names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Holder(u64);
 
-/// The bit of a [`Holder`] that says that it cannot wait.
-const PRESSING: u64 = 1 << 63;
+/// The bit of a [`Holder`] that marks an urgent allocation.
+const URGENT: u64 = 1 << 63;
 
 impl Holder {
-    /// The node itself, which may take all there are.
+    /// The node itself, which has no quota.
     pub const NODE: Self = Self(0);
 
-    /// The same host, for data that come unasked: until they have a buffer, nothing behind them can be received.
+    /// Returns this holder with the urgent quota, for unsolicited data. Until such data has a buffer, it
+    /// blocks everything behind it on the connection.
     #[must_use]
     pub const fn pressing(self) -> Self {
-        if self.0 == 0 { self } else { Self(self.0 | PRESSING) }
+        if self.0 == 0 { self } else { Self(self.0 | URGENT) }
     }
 
-    /// The host at this address. Two by IPv4 never are the same; others hardly ever, and share what one may have.
+    /// Returns the holder for the host at `address`. IPv4 addresses never collide. Others collide rarely, and
+    /// then share one quota.
     #[must_use]
     pub fn at(address: IpAddr) -> Self {
         let bits = match address.to_canonical() {
@@ -44,11 +46,11 @@ impl Holder {
             IpAddr::V6(address) => address.to_bits(),
         };
         let (network, host) = ((bits >> 64) as u64, bits as u64);
-        Self(((network.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ host) & !PRESSING).max(1))
+        Self(((network.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ host) & !URGENT).max(1))
     }
 }
 
-/// Which account a buffer is on.
+/// The account to which a buffer is charged.
 pub(super) struct Mark(AtomicU16);
 
 impl Mark {
@@ -59,15 +61,15 @@ impl Mark {
     }
 }
 
-/// The accounts of a pool. Only its reactor takes buffers for hosts; they may be given back anywhere.
+/// The per-host accounts of a pool. Only its reactor allocates for hosts, but any thread may free.
 pub(super) struct Accounts(Box<[Account]>);
 
-/// Kept while its host holds anything.
+/// One host's buffer counts. Reserved for that host while it holds any buffer.
 #[derive(Default)]
 struct Account {
     holder: AtomicU64,
     held: [AtomicU32; CLASS_BYTES.len()],
-    /// Its host waits for what it has itself.
+    /// Set while the host waits for one of its own buffers to be freed.
     waits: AtomicBool,
 }
 
@@ -87,10 +89,10 @@ impl Accounts {
         Self(std::iter::repeat_with(Account::default).take(SETS * WAYS).collect())
     }
 
-    /// Where the account of a host is. Where more hosts of a set hold buffers than it has room for, some share one.
+    /// Returns the index of a host's account. If its set is full, the host shares another host's account.
     #[inline]
     pub fn find(&self, holder: Holder) -> usize {
-        let key = holder.0 & !PRESSING;
+        let key = holder.0 & !URGENT;
         let set = (key.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize % SETS * WAYS;
         let ways = &self.0[set..set + WAYS];
         let own = ways.iter().position(|account| account.holder.load(Ordering::Relaxed) == key);
@@ -103,24 +105,25 @@ impl Accounts {
         })
     }
 
-    /// How many buffers of a class must be left when `holder`, whose account this is, takes one more.
+    /// Returns how many buffers of `class` must remain free after `holder`, the owner of `account`, takes one
+    /// more.
     #[inline]
     pub fn must_leave(&self, account: usize, holder: Holder, class: usize) -> usize {
         match self.0[account].held(class) {
             0 => 0,
-            held if holder.0 & PRESSING == 0 => (held + 1).div_ceil(TIMES_THE_REST),
-            held => (held + 1).div_ceil(TIMES_PRESSING),
+            held if holder.0 & URGENT == 0 => (held + 1).div_ceil(QUOTA_RATIO),
+            held => (held + 1).div_ceil(URGENT_QUOTA_RATIO),
         }
     }
 
-    /// A buffer of `class` is taken for a host.
+    /// Charges a buffer of `class` to `account`.
     #[inline]
     pub fn take(&self, account: usize, class: usize, mark: &Mark) {
         self.0[account].held[class].fetch_add(1, Ordering::SeqCst);
         mark.0.store(account as u16, Ordering::Relaxed);
     }
 
-    /// It is given back; gives the account.
+    /// Credits a freed buffer to its account. Returns the account, if the buffer was charged to one.
     #[inline]
     pub fn give_back(&self, class: usize, mark: &Mark) -> Option<usize> {
         let account = usize::from(mark.0.load(Ordering::Relaxed));
@@ -129,18 +132,18 @@ impl Accounts {
         Some(account)
     }
 
-    /// Whether a host that gets nothing more has about as many of the `limit` buffers of a class as it may. Then it waits
-    /// for itself, and is not to be woken by all that others do.
+    /// Returns true if the account holds roughly its quota of the `limit` buffers of `class`. Such a host
+    /// waits for its own buffers and should not be woken whenever another host frees one.
     pub fn has_its_share(&self, account: usize, class: usize, limit: usize) -> bool {
         4 * self.0[account].held(class) >= 3 * limit
     }
 
-    /// The host of an account waits for what it has itself.
+    /// Marks the account's host as waiting for one of its own buffers.
     pub fn wait(&self, account: usize) {
         self.0[account].waits.store(true, Ordering::SeqCst);
     }
 
-    /// Whether the host of an account waited.
+    /// Clears the account's waiting mark. Returns true if it was set.
     #[inline]
     pub fn waited(&self, account: usize) -> bool {
         let waits = &self.0[account].waits;
@@ -168,12 +171,12 @@ mod tests {
     }
 
     #[test]
-    fn a_host_has_four_fifths_and_the_next_that_much_of_the_rest() {
+    fn each_greedy_host_gets_80_percent_of_the_remainder() {
         let pool = BufPool::on_heap(PoolPlan { limits: [20, 0, 0, 0, 0] });
         for _ in 0..3 {
             let hosts: Vec<_> = (1..4).map(|last| all(&pool, host(last))).collect();
             assert_eq!(hosts.iter().map(Vec::len).collect::<Vec<_>>(), [16, 3, 1]);
-            // They come back from anywhere, and whatever became of them.
+            // Buffers are credited even if they are frozen, sliced and freed on another thread.
             for buf in hosts.into_iter().flatten() {
                 let buf = buf.freeze();
                 let window = buf.slice(0, 1);
@@ -184,16 +187,16 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_wait_finds_some_that_the_host_has_left() {
+    fn urgent_allocations_have_a_higher_quota() {
         let pool = BufPool::on_heap(PoolPlan { limits: [17, 0, 0, 0, 0] });
-        let patient = all(&pool, host(1));
+        let ordinary = all(&pool, host(1));
         let pressing = all(&pool, host(1).pressing());
-        assert_eq!((patient.len(), pressing.len()), (13, 3));
+        assert_eq!((ordinary.len(), pressing.len()), (13, 3));
         assert!(pool.try_alloc_for(host(2), 1).is_some());
     }
 
     #[test]
-    fn what_is_left_is_left_of_each_size() {
+    fn the_quota_applies_per_size_class() {
         let pool = BufPool::on_heap(PoolPlan { limits: [10, 5, 0, 0, 5] });
         let held = all(&pool, host(1));
         assert_eq!(held.len(), 8 + 4 + 4);
@@ -210,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_its_share_waits_for_itself_and_others_for_anybody() {
+    fn a_host_at_its_quota_is_woken_only_by_its_own_buffers() {
         let pool = BufPool::on_heap(PoolPlan { limits: [5, 0, 0, 0, 0] });
         let mut greedy = all(&pool, host(1));
         let other = all(&pool, host(2));
