@@ -1,14 +1,13 @@
-//! What a runtime is started with.
+//! Runtime configuration.
 
 use std::time::Duration;
 
-/// When a reactor that has nothing to do goes to sleep in the kernel.
+/// When an idle reactor stops polling and sleeps in the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spin {
-    /// Never: it polls for ever and takes its whole core.
+    /// Never: it busy-polls and uses its whole core.
     Always,
-    /// After it found nothing for this long, and at once while what comes is so rare that polling for it does
-    /// not pay.
+    /// After polling idle for this long, or immediately while events are too rare for polling to pay off.
     Adaptive(Duration),
 }
 
@@ -17,35 +16,35 @@ impl Spin {
     pub const NEVER: Self = Self::Adaptive(Duration::ZERO);
 }
 
-/// Whether I/O buffers are registered with the kernel, which saves it from looking up their pages in each disk
-/// operation, and pins all of them at once.
+/// Whether I/O buffers are registered with io_uring. Registration saves a page lookup per disk operation, but
+/// pins all buffers at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Register {
-    /// Where they lie in hugepages, which are there anyway.
+    /// Only if they are in hugepages, which are resident anyway.
     Hugepages,
-    /// Always: an idle reactor holds all its buffers.
+    /// Always. Even an idle reactor then has all its buffers resident.
     Always,
     /// Never.
     Never,
 }
 
-/// What a runtime is started with.
+/// The configuration of a runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RuntimeConfig {
-    /// The cores to run on, one reactor each. The same core may stand there twice.
+    /// The cores to run on, one reactor each. A core may be listed more than once.
     pub cores: Vec<usize>,
     /// When an idle reactor sleeps.
     pub spin: Spin,
-    /// The I/O buffers of each reactor, in bytes: so many for hosts, and as many again for the node's own use. Memory is taken from
-    /// the machine when first used.
+    /// The size of each reactor's host buffer pool, in bytes. The node's internal pools get the same amount
+    /// again. Memory is committed on first use.
     pub buffer_bytes: usize,
-    /// Whether they are registered with the kernel.
+    /// Whether the buffers are registered with io_uring.
     pub register: Register,
     /// How many messages each link between two reactors holds.
     pub link_capacity: usize,
-    /// How many requests of other threads may wait for a reactor.
+    /// Maximum number of queued requests from other threads, per reactor.
     pub inbox_capacity: usize,
-    /// How many disk operations a reactor has in the kernel at once; more wait. A power of two.
+    /// Maximum number of disk operations that a reactor has in the kernel; further ones wait. A power of two.
     pub ring_depth: u32,
     /// Most kernel threads that a reactor's io_uring starts; `None` leaves it to the kernel.
     pub ring_workers_max: Option<u32>,

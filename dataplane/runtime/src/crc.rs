@@ -1,9 +1,10 @@
 //! The CRC32C of whole blocks on processors without AVX-512.
 //!
-//! CRC32 takes a word at a time, 8 bytes a cycle. Where there is VPCLMULQDQ, another unit folds vectors at that pace, so a block is
-//! shared between both. What each part comes to is then moved to the block's end, which is a multiplication by a power of x
-//! (Gopal et al., "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel 2009; reflected as CRC32C is).
-//! Since all blocks are of one length, these powers are known beforehand.
+//! The CRC32 instruction processes 8 bytes per cycle. With VPCLMULQDQ, a second execution unit folds vectors
+//! at the same rate, so each block is split between the two. The partial CRCs are then shifted to the end of
+//! the block by multiplying with a power of x (Gopal et al., "Fast CRC Computation for Generic Polynomials
+//! Using PCLMULQDQ Instruction", Intel 2009; bit-reflected like CRC32C). All blocks have the same length, so
+//! these powers are constants.
 
 use std::arch::x86_64::{
     __m256i, _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi32_si128, _mm_cvtsi128_si64, _mm_set_epi64x,
@@ -13,9 +14,9 @@ use std::arch::x86_64::{
 
 use ashlar_codec::{BlocksCrc, CRC_BLOCK_BYTES};
 
-/// Lets all checksums of blocks be made so, where that is faster than what there is.
+/// Installs the fastest implementation here for block checksums, on processors where it beats the default.
 pub(crate) fn install() {
-    if let Some(fastest) = ways().first() {
+    if let Some(fastest) = implementations().first() {
         ashlar_codec::use_for_blocks(*fastest);
     }
 }
@@ -25,10 +26,11 @@ const ROUND_BYTES: usize = 128;
 /// Rounds, the first of which only loads.
 const ROUNDS: usize = 15;
 const FOLDED_BYTES: usize = ROUND_BYTES * ROUNDS;
-/// The rest goes word by word in three streams, since a CRC32 takes three cycles and each cycle can begin one.
+/// The rest is processed in 3 interleaved streams, because CRC32 has a latency of 3 cycles and a throughput
+/// of 1 per cycle.
 const STREAM_WORDS: usize = 90;
 const STREAM_BYTES: usize = STREAM_WORDS * 8;
-/// Words of each stream that are taken during a round.
+/// Words processed per stream in each round.
 const ROUND_WORDS: usize = 6;
 
 const _: () = assert!(FOLDED_BYTES + 3 * STREAM_BYTES + 16 == CRC_BLOCK_BYTES);
@@ -45,7 +47,8 @@ const fn power(n: usize) -> i64 {
     value as i64
 }
 
-/// What moves the two halves of 16 bytes on by `bytes`. A product of reflected numbers comes out 33 powers too high.
+/// Returns the constants that shift both halves of a 16-byte lane forward by `bytes`. A product of reflected
+/// values is too high by x^33.
 const fn fold_by(bytes: usize) -> (i64, i64) {
     (power(bytes * 8 + 64 - 33), power(bytes * 8 - 33))
 }
@@ -56,40 +59,40 @@ const ONE_STREAM: i64 = power(STREAM_BYTES * 8 - 33);
 const TWO_STREAMS: i64 = power(2 * STREAM_BYTES * 8 - 33);
 const THREE_STREAMS: i64 = power(3 * STREAM_BYTES * 8 - 33);
 
-/// The same where all of a block goes word by word, but for two words.
+/// Words per stream when CRC32 alone processes a block. 2 words are left over.
 const LONG_STREAM_WORDS: usize = CRC_BLOCK_BYTES / 8 / 3;
 const ONE_LONG_STREAM: i64 = power(LONG_STREAM_WORDS * 64 - 33);
 const TWO_LONG_STREAMS: i64 = power(2 * LONG_STREAM_WORDS * 64 - 33);
 
-/// What this processor can do, the fastest first.
-fn ways() -> Vec<BlocksCrc> {
+/// Returns the implementations that this processor supports, fastest first.
+fn implementations() -> Vec<BlocksCrc> {
     let has_words = is_x86_feature_detected!("pclmulqdq") && is_x86_feature_detected!("sse4.2");
-    let mut ways: Vec<BlocksCrc> = Vec::new();
+    let mut implementations: Vec<BlocksCrc> = Vec::new();
     if !has_words || is_x86_feature_detected!("avx512vl") {
-        return ways;
+        return implementations;
     }
     if is_x86_feature_detected!("vpclmulqdq") && is_x86_feature_detected!("avx2") {
-        ways.push(by_both);
+        implementations.push(by_both);
     }
-    ways.push(by_words);
-    ways
+    implementations.push(by_words);
+    implementations
 }
 
-/// The CRC32C of what `crc` covers followed by `blocks`. Only for processors for which [`ways`] has it.
+/// Extends `crc` over `blocks` using CRC32 and VPCLMULQDQ. Must only be called through [`implementations`].
 fn by_both(crc: u32, blocks: &[[u8; CRC_BLOCK_BYTES]]) -> u32 {
-    // SAFETY: it is handed out only where the processor was found to have the instructions.
+    // SAFETY: this function is only handed out after its CPU features were detected.
     let add = |state, block| unsafe { add_block(state, block) };
     !blocks.iter().fold(!crc, add)
 }
 
-/// The same.
+/// Extends `crc` over `blocks` using CRC32 and PCLMULQDQ. Must only be called through [`implementations`].
 fn by_words(crc: u32, blocks: &[[u8; CRC_BLOCK_BYTES]]) -> u32 {
-    // SAFETY: it is handed out only where the processor was found to have the instructions.
+    // SAFETY: this function is only handed out after its CPU features were detected.
     let add = |state, block| unsafe { add_words(state, block) };
     !blocks.iter().fold(!crc, add)
 }
 
-/// A register's state after `block`, by CRC32 alone.
+/// Returns the CRC state after `block`, without vector folding.
 #[target_feature(enable = "pclmulqdq,sse4.2")]
 fn add_words(state: u32, block: &[u8; CRC_BLOCK_BYTES]) -> u32 {
     let words = block.as_chunks::<8>().0;
@@ -110,7 +113,7 @@ fn add_words(state: u32, block: &[u8; CRC_BLOCK_BYTES]) -> u32 {
     crc as u32
 }
 
-/// A register's state after `block`.
+/// Returns the CRC state after `block`, with vector folding.
 #[target_feature(enable = "avx2,pclmulqdq,sse4.2,vpclmulqdq")]
 fn add_block(state: u32, block: &[u8; CRC_BLOCK_BYTES]) -> u32 {
     let (folded, words) = block.split_at(FOLDED_BYTES);
@@ -163,7 +166,7 @@ fn load(round: &[u8; ROUND_BYTES]) -> [__m256i; 4] {
     }
 }
 
-/// `vector` moved on by what `by` stands for, where `next` is.
+/// Shifts `vector` forward by the distance that `by` encodes, and adds it to `next`.
 #[target_feature(enable = "avx2,vpclmulqdq")]
 fn fold(vector: __m256i, by: (i64, i64), next: __m256i) -> __m256i {
     let by = _mm256_set_epi64x(by.1, by.0, by.1, by.0);
@@ -186,8 +189,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_come_to_what_they_come_to_byte_by_byte() {
-        let ways = ways();
+    fn block_checksums_match_the_reference() {
+        let implementations = implementations();
         let mut state = 1u64;
         for round in 0..200 {
             let mut blocks = vec![[0; CRC_BLOCK_BYTES]; round % 4];
@@ -198,10 +201,10 @@ mod tests {
                 *word = state.to_le_bytes();
             }
             let before = if round % 8 < 4 { 0 } else { state as u32 };
-            // In pieces that are no blocks, which this does not concern.
+            // The reference uses chunks shorter than a block, which bypass this module.
             let right = blocks.as_flattened().chunks(1000).fold(before, crc32c_append);
-            for (nth, way) in ways.iter().enumerate() {
-                assert_eq!(way(before, &blocks), right, "round {round}, way {nth}");
+            for (nth, implementation) in implementations.iter().enumerate() {
+                assert_eq!(implementation(before, &blocks), right, "round {round}, implementation {nth}");
             }
         }
     }

@@ -1,9 +1,9 @@
-//! How another thread wakes a reactor that sleeps in the kernel.
+//! Wakes a reactor that sleeps in the kernel, from another thread.
 //!
-//! A sender first makes its work visible (pushes to a queue), then rings. A sleeper first announces that it
-//! sleeps, then looks at all queues once more. Each side puts a full fence between its two steps, so at least
-//! one of them sees the other: either the sender finds the announcement and writes the eventfd, or the sleeper
-//! finds the work. A reactor that is awake costs its senders no system call.
+//! A sender first publishes its work (pushes to a queue), then rings. A reactor first announces that it will
+//! sleep, then checks all queues again. Each side has a full fence between its two steps, so at least one
+//! sees the other: either the sender sees the announcement and writes the eventfd, or the reactor sees the
+//! work. Ringing a reactor that is awake needs no system call.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -32,18 +32,18 @@ impl Doorbell {
         }
     }
 
-    /// Announces that the reactor sleeps. It must look at all its queues again before it does.
+    /// Announces that the reactor is about to sleep. It must check all its queues again before sleeping.
     pub(crate) fn announce_sleep(&self) {
         self.sleeping.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Takes the announcement back.
+    /// Withdraws the sleep announcement.
     pub(crate) fn awake(&self) {
         self.sleeping.store(false, Ordering::Relaxed);
     }
 
-    /// What becomes readable when the bell rings.
+    /// Returns the eventfd that becomes readable when the doorbell rings.
     pub(crate) fn event(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }

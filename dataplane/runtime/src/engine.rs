@@ -1,4 +1,4 @@
-//! What a reactor polls: its epoll set, its timers, its ring; one value shared by everything on the reactor.
+//! A reactor's event sources: its epoll set, timers and rings. One instance is shared by all its tasks.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
@@ -22,24 +22,24 @@ use crate::sys;
 use crate::task::{ForeignWakes, Tasks};
 use crate::timers::Timers;
 
-/// Tokens of the reactor's own descriptors; those of sockets are below.
+/// The epoll token of the reactor's internal descriptors. Socket tokens are smaller.
 const TOKEN_OWN: u64 = u64::MAX;
 
-/// Events taken from the kernel in one turn.
+/// Maximum number of epoll events per loop iteration.
 const EVENTS_PER_TURN: usize = 256;
 
 const EDGE: u32 = libc::EPOLLET as u32;
 
-/// How to make the ring.
+/// The configuration of a reactor's rings.
 #[derive(Clone, Debug)]
 pub(crate) struct RingPlan {
-    /// Operations at once.
+    /// Maximum number of operations in flight.
     pub(crate) depth: u32,
     /// Most kernel threads that work for the ring.
     pub(crate) workers_max: Option<u32>,
-    /// The memory to register, in the order of the slabs' numbers; empty for none.
+    /// The slabs to register, in index order; empty to register none.
     pub(crate) slabs: Arc<[SlabRange]>,
-    /// What devices are let reach.
+    /// The memory to map for DMA.
     pub(crate) memory: Arc<BufferMemory>,
 }
 
@@ -49,18 +49,18 @@ pub(crate) struct Engine {
     registry: RefCell<Registry>,
     events: RefCell<Vec<libc::epoll_event>>,
     timers: RefCell<Timers>,
-    /// The soonest deadline; `u64::MAX` for none.
+    /// The earliest deadline; `u64::MAX` if there is none.
     next_timer_ns: Cell<u64>,
     now_ns: Cell<u64>,
     random: RefCell<Random>,
-    /// Made for the first file or block device.
+    /// Created for the first file or block device.
     ring: OnceCell<Ring<Op>>,
-    /// Made for the first namespace that takes commands through the kernel.
+    /// Created for the first passthrough namespace.
     commands: OnceCell<Ring<Command>>,
     ring_plan: RingPlan,
-    /// Controllers driven by this reactor. Those that nobody else has are closed.
+    /// The controllers driven by this reactor. A controller with no other reference is closed.
     devices: RefCell<Vec<Rc<NvmeDevice>>>,
-    /// Started for the first call that blocks.
+    /// Started on the first blocking call.
     helper: OnceCell<Helper>,
     pub(crate) tasks: Tasks,
     pub(crate) patient: Patient,
@@ -76,7 +76,7 @@ impl Engine {
         ring_plan: RingPlan,
     ) -> io::Result<Self> {
         let epoll = sys::epoll_create()?;
-        // Edge-triggered, so that it needs not be read: each ring is an edge of its own.
+        // Edge-triggered, so the eventfd need not be read: every write is a new edge.
         let events = libc::EPOLLIN as u32 | EDGE;
         sys::epoll_add(epoll.as_fd(), doorbell.event().as_raw_fd(), events, TOKEN_OWN)?;
         Ok(Self {
@@ -100,12 +100,12 @@ impl Engine {
         })
     }
 
-    /// The time of this turn, in nanoseconds.
+    /// Returns the cached time of this loop iteration, in nanoseconds.
     pub(crate) fn now_ns(&self) -> u64 {
         self.now_ns.get()
     }
 
-    /// Reads the clock for this turn.
+    /// Reads the clock and updates the cached time.
     pub(crate) fn read_clock(&self) -> u64 {
         let now = sys::monotonic_ns();
         self.now_ns.set(now);
@@ -118,7 +118,7 @@ impl Engine {
 
     // --- Sockets ---
 
-    /// Watches a socket for everything.
+    /// Adds a socket to the epoll set for all events, and returns its token.
     pub(crate) fn watch(&self, fd: RawFd, state: Rc<Readiness>) -> io::Result<u64> {
         let token = self.registry.borrow_mut().add(state);
         let events = (libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP) as u32 | EDGE;
@@ -130,38 +130,40 @@ impl Engine {
         Ok(token)
     }
 
-    /// Ends the watch of a socket that is about to be closed.
+    /// Unregisters a socket that is about to be closed.
     pub(crate) fn unwatch(&self, token: u64) {
         self.registry.borrow_mut().remove(token);
         self.stats.sockets.sub_one();
     }
 
-    /// Takes the socket events there are; `true` if there were any.
+    /// Polls for socket events without blocking. Returns true if there were any.
     pub(crate) fn poll_sockets(&self) -> bool {
         let mut events = self.events.borrow_mut();
         let count = sys::epoll_poll(self.epoll.as_fd(), &mut events);
         self.note(&events, count)
     }
 
-    /// Sleeps in the kernel until a socket, the ring or the doorbell has something, or a deadline comes.
+    /// Sleeps in the kernel until a socket, ring or doorbell event arrives or a deadline passes.
     ///
-    /// Only for a reactor with no runnable task, which has announced its sleep and found all queues empty since.
+    /// The reactor must have no runnable task, must have announced its sleep, and must have found all queues
+    /// empty since then.
     pub(crate) fn sleep(&self) {
         let next = self.next_timer_ns.get().min(self.next_device_ns());
         let timeout = if next == u64::MAX { None } else { Some(next.saturating_sub(sys::monotonic_ns())) };
         self.stats.parks.add(1);
         let mut events = self.events.borrow_mut();
-        // The clock was read when the turn began, in which there was nothing to do.
+        // The cached time is from the start of this iteration, which did no work.
         let since = self.now_ns();
         let count = sys::epoll_wait(self.epoll.as_fd(), &mut events, timeout);
-        // What it wakes runs before the next turn.
+        // The woken tasks run before the next iteration reads the clock.
         self.read_clock();
         self.stats.asleep_ns.add(self.now_ns().saturating_sub(since));
         self.note(&events, count);
     }
 
-    /// Tells the sockets of their events; `true` if there were any. So it is for an event of the reactor's own: with it goes what
-    /// would end a sleep, and a controller that has completed something since it was looked at must be looked at again first.
+    /// Dispatches epoll events to their sockets. Returns true if there were any. Internal events count too:
+    /// consuming one removes the edge that would end a sleep, so a controller that completed a command since
+    /// its last poll must be polled again first.
     fn note(&self, events: &[libc::epoll_event], count: io::Result<usize>) -> bool {
         let events = match count {
             Ok(0) => return false,
@@ -193,14 +195,14 @@ impl Engine {
         self.timers.borrow_mut().update(deadline_ns, number, waker)
     }
 
-    /// Forgets a deadline. The soonest one is left to fire for nobody: that is one needless turn.
+    /// Cancels a timer. If it was the earliest, its deadline still causes one spurious wakeup.
     pub(crate) fn remove_timer(&self, deadline_ns: u64, number: u64) {
         let waker = self.timers.borrow_mut().remove(deadline_ns, number);
-        // Dropping a waker may drop a task, which may come back here.
+        // Dropping a waker may drop a task, which may re-enter this function.
         drop(waker);
     }
 
-    /// Wakes the tasks whose deadline has come; `true` if there were any.
+    /// Wakes the tasks whose deadline has passed. Returns true if there were any.
     pub(crate) fn fire_timers(&self) -> bool {
         let now = self.now_ns.get();
         if self.next_timer_ns.get() > now {
@@ -218,12 +220,12 @@ impl Engine {
 
     // --- Disks ---
 
-    /// Makes the ring for files and block devices if there is none yet.
+    /// Creates the ring for files and block devices, unless it exists.
     pub(crate) fn attach_ring(&self) -> io::Result<()> {
         self.make_ring(&self.ring)
     }
 
-    /// Makes the ring for NVMe commands if there is none yet.
+    /// Creates the ring for NVMe passthrough commands, unless it exists.
     pub(crate) fn attach_commands(&self) -> io::Result<()> {
         self.make_ring(&self.commands)
     }
@@ -242,17 +244,17 @@ impl Engine {
         Ok(())
     }
 
-    /// The ring of a reactor that has a file or block device.
+    /// Returns the ring for files and block devices. Panics if none was attached.
     pub(crate) fn attached_ring(&self) -> &Ring<Op> {
         self.ring.get().expect("a disk is attached after the ring was made")
     }
 
-    /// The ring of a reactor that has a namespace which takes commands through the kernel.
+    /// Returns the ring for NVMe passthrough commands. Panics if none was attached.
     pub(crate) fn attached_commands(&self) -> &Ring<Command> {
         self.commands.get().expect("a disk is attached after the ring was made")
     }
 
-    /// Submits what is queued and collects what has completed; `true` if there was either.
+    /// Submits queued operations and reaps completions. Returns true if there were any.
     #[inline]
     pub(crate) fn turn_rings(&self) -> bool {
         self.ring.get().is_some_and(Ring::turn) | self.commands.get().is_some_and(Ring::turn)
@@ -263,12 +265,12 @@ impl Engine {
         self.ring.get().map_or(0, Ring::running) + self.commands.get().map_or(0, Ring::running)
     }
 
-    /// Whether a thread of the kernel has work to do for this reactor.
+    /// Returns true if a kernel worker thread is running an operation for this reactor.
     pub(crate) fn awaits_threads(&self) -> bool {
         self.ring.get().is_some_and(Ring::awaits_threads)
     }
 
-    /// Asks for events on completion; `false` where there is something to do already.
+    /// Enables completion events. Returns false if work is already pending.
     pub(crate) fn prepare_rings_for_sleep(&self) -> bool {
         let ready = self.ring.get().is_none_or(Ring::prepare_sleep)
             && self.commands.get().is_none_or(Ring::prepare_sleep);
@@ -278,7 +280,7 @@ impl Engine {
         ready
     }
 
-    /// No event is needed any more.
+    /// Disables completion events.
     pub(crate) fn wake_rings(&self) {
         if let Some(ring) = self.ring.get() {
             ring.awake();
@@ -290,7 +292,7 @@ impl Engine {
 
     // --- Controllers ---
 
-    /// The controller on this reactor that `is` picks, or the one that `make` makes.
+    /// Returns this reactor's controller that matches `is`, or creates one with `make`.
     pub(crate) fn attach_device(
         &self,
         is: impl Fn(&NvmeDevice) -> bool,
@@ -307,7 +309,7 @@ impl Engine {
         Ok(device)
     }
 
-    /// Looks at all controllers; `true` if there was anything.
+    /// Polls all controllers. Returns true if there was any work.
     #[inline]
     pub(crate) fn poll_devices(&self) -> bool {
         let (mut worked, mut is_closed) = (false, false);
@@ -323,19 +325,19 @@ impl Engine {
         worked
     }
 
-    /// Closes all controllers, and waits for them: for a reactor that ends.
+    /// Closes all controllers and blocks until they have stopped. Called when the reactor exits.
     pub(crate) fn close_devices(&self) {
         drop(self.devices.take());
     }
 
-    /// The soonest time at which a controller is to be looked at, whether it says something or not.
+    /// Returns the earliest time at which a controller must be polled even without an interrupt.
     fn next_device_ns(&self) -> u64 {
         let now = self.now_ns.get();
         let devices = self.devices.borrow();
         devices.iter().map(|device| device.next_ns(now)).min().unwrap_or(u64::MAX)
     }
 
-    /// The thread for calls that block.
+    /// Returns the thread for blocking calls, starting it if necessary.
     pub(crate) fn helper(&self) -> io::Result<&Helper> {
         if self.helper.get().is_none() {
             assert!(self.helper.set(Helper::start()?).is_ok(), "nothing else started a helper meanwhile");
@@ -354,7 +356,7 @@ mod tests {
         let plan = RingPlan { depth: 1, workers_max: None, slabs: Arc::new([]), memory: Arc::default() };
         let engine = Engine::new(doorbell, stats, plan).unwrap();
         assert!(!engine.poll_sockets());
-        // A controller completes a command just after it was looked at.
+        // A controller completes a command just after it was polled.
         let interrupt = sys::eventfd().unwrap();
         sys::epoll_add(engine.epoll.as_fd(), interrupt.as_raw_fd(), libc::EPOLLIN as u32 | EDGE, TOKEN_OWN)
             .unwrap();

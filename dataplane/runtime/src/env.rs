@@ -14,7 +14,7 @@ use crate::engine::Engine;
 use crate::stats::ReactorStats;
 use crate::task;
 
-/// What a task on a reactor is handed. Cloning is a reference count.
+/// The environment handed to a reactor's tasks. Cloning increments a reference count.
 #[derive(Clone)]
 pub struct ReactorEnv {
     inner: Rc<Inner>,
@@ -24,7 +24,7 @@ struct Inner {
     id: ReactorId,
     engine: Rc<Engine>,
     buffers: BufPool,
-    /// Has the memory of the node's own pools.
+    /// Lends its memory to the node's internal pools.
     lender: BufPool,
     socket_buffer_bytes: Option<u32>,
 }
@@ -50,7 +50,7 @@ impl ReactorEnv {
         self.inner.id
     }
 
-    /// What this reactor has done so far.
+    /// Returns this reactor's statistics.
     #[must_use]
     pub fn stats(&self) -> &Arc<ReactorStats> {
         &self.inner.engine.stats
@@ -103,7 +103,7 @@ impl Clock for ReactorEnv {
     }
 }
 
-/// Ends at that time of the monotonic clock.
+/// Sleeps until `deadline_ns` on the monotonic clock.
 pub(crate) fn sleep_until(engine: &Rc<Engine>, deadline_ns: u64) -> impl Future<Output = ()> + Unpin + use<> {
     Sleep { engine: Rc::clone(engine), deadline_ns, number: None }
 }

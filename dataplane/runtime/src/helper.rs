@@ -1,4 +1,4 @@
-//! System calls that block, and that io_uring does not know: on a thread beside the reactor.
+//! A helper thread per reactor, for blocking system calls that io_uring does not support.
 
 use std::rc::Rc;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -10,12 +10,12 @@ use crate::engine::Engine;
 use crate::reply::reply;
 use crate::sys;
 
-/// How many calls may wait for the thread.
+/// Maximum number of queued calls.
 const WAITING_MAX: usize = 64;
 
 type Call = Box<dyn FnOnce() + Send>;
 
-/// A reactor's helper thread. It ends when the reactor lets go of it.
+/// A reactor's helper thread. It exits when this handle is dropped.
 pub(crate) struct Helper {
     calls: SyncSender<Call>,
 }
@@ -33,7 +33,7 @@ impl Helper {
     }
 }
 
-/// Runs `call` on the helper thread of the reactor. The call goes on when the future is dropped.
+/// Runs `call` on the reactor's helper thread. The call continues if the future is dropped.
 pub(crate) async fn run<T: Send + 'static>(
     engine: &Rc<Engine>,
     call: impl FnOnce() -> Result<T, DiskError> + Send + 'static,

@@ -1,4 +1,4 @@
-//! Requests of other threads to a reactor.
+//! Requests from other threads to a reactor.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,10 +10,10 @@ use crate::env::ReactorEnv;
 use crate::mesh::MeshEnd;
 use crate::reply::NoReply;
 
-/// Something to do on a reactor.
+/// A closure to run on a reactor.
 pub(crate) type Job<M> = Box<dyn FnOnce(&ReactorEnv, &MeshEnd<M>) + Send>;
 
-/// The requests that wait for one reactor.
+/// The queued requests of one reactor.
 pub(crate) struct Inbox<M> {
     jobs: ArrayQueue<Job<M>>,
     stop: AtomicBool,
@@ -31,7 +31,7 @@ impl<M> Inbox<M> {
         }
     }
 
-    /// Hands a request in.
+    /// Queues a request and wakes the reactor.
     pub(crate) fn push(&self, job: Job<M>) -> Result<(), NoReply> {
         if self.ended.load(Ordering::SeqCst) {
             return Err(NoReply::Ended);
@@ -44,7 +44,7 @@ impl<M> Inbox<M> {
         Ok(())
     }
 
-    /// Asks the reactor to end.
+    /// Asks the reactor to stop.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::SeqCst);
         self.doorbell.ring();
@@ -58,10 +58,10 @@ impl<M> Inbox<M> {
         !self.jobs.is_empty() || self.stopped()
     }
 
-    /// Begins what waits; `true` if there was anything.
+    /// Runs the queued requests. Returns true if there were any.
     pub(crate) fn turn(&self, env: &ReactorEnv, mesh: &MeshEnd<M>) -> bool {
         let mut worked = false;
-        // No more than waited at the start, so that one who keeps asking does not hold the reactor.
+        // Run only the requests queued so far, so that a busy sender cannot monopolize the reactor.
         for _ in 0..self.jobs.len() {
             let Some(job) = self.jobs.pop() else { break };
             job(env, mesh);
@@ -70,7 +70,7 @@ impl<M> Inbox<M> {
         worked
     }
 
-    /// The reactor has ended: whoever waits for an answer learns of it.
+    /// Marks the reactor as stopped and fails all queued requests.
     pub(crate) fn end(&self) {
         self.ended.store(true, Ordering::SeqCst);
         self.clear();

@@ -1,12 +1,12 @@
 //! The environment on Linux: one reactor per chosen core, its sockets, devices and links.
 //!
-//! A reactor is a pinned thread with one glommio executor. A task of that executor, the poller, drives our own
-//! engine beside glommio's: an edge-triggered epoll set, an io_uring ring for disks, timers, and the links to
-//! the other reactors. glommio schedules the tasks; no I/O of ours goes through it, and the thread sleeps in our
-//! epoll set.
+//! A reactor is a pinned thread with one glommio executor. One of its tasks, the poller, drives Ashlar's own
+//! event sources: an edge-triggered epoll set, an io_uring for disks, timers, and the links to the other
+//! reactors. glommio only schedules tasks. No I/O goes through it, and the thread sleeps in Ashlar's epoll
+//! set.
 //!
-//! **Architecture invariant:** this is the only crate that names glommio or io-uring, that makes system calls,
-//! and (with FFI leaves of `ashlar-codec`) that holds `unsafe`. It decides nothing of any protocol.
+//! **Architecture invariant:** this is the only crate that uses glommio or io-uring, that makes system calls,
+//! and (apart from the FFI leaves of `ashlar-codec`) that contains `unsafe`. It has no protocol logic.
 
 mod config;
 #[cfg(target_arch = "x86_64")]

@@ -1,4 +1,4 @@
-//! Memory straight from the kernel, in pieces of the size of a hugepage.
+//! Anonymous memory mappings of the size of one hugepage.
 
 use std::io;
 use std::ops::{Deref, DerefMut, Range};
@@ -7,13 +7,13 @@ use std::ptr::{self, NonNull};
 /// The size of a piece, and its alignment, in bytes.
 pub(crate) const PIECE_BYTES: usize = 2 << 20;
 
-/// A piece of zeros. Its memory comes as it is written.
+/// A zeroed mapping. Memory is committed on write.
 pub(crate) struct Piece {
     memory: NonNull<u8>,
 }
 
 impl Piece {
-    /// Maps a piece; where `whole` its memory may come all at once, which is a single page where the host has such.
+    /// Maps a piece. If `whole` is set, the kernel may back it with one transparent hugepage.
     pub(crate) fn map(whole: bool) -> io::Result<Self> {
         let bytes = 2 * PIECE_BYTES;
         let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
@@ -24,10 +24,10 @@ impl Piece {
         }
         let memory = memory.cast::<u8>();
         let before = memory.addr().next_multiple_of(PIECE_BYTES) - memory.addr();
-        // SAFETY: the piece lies within the mapping, which is twice as long.
+        // SAFETY: the piece lies within the mapping, which is twice its size.
         let piece = unsafe { memory.add(before) };
         let after = PIECE_BYTES - before;
-        // SAFETY: what lies before and behind the piece is of this mapping, and nobody knows it.
+        // SAFETY: the ranges before and after the piece belong to this mapping and are not referenced.
         unsafe {
             if before > 0 {
                 libc::munmap(memory.cast(), before);
@@ -37,17 +37,17 @@ impl Piece {
             }
         }
         if whole {
-            // SAFETY: advice on the piece changes nothing that is in it. A kernel without hugepages refuses.
+            // SAFETY: this advice does not change the contents. A kernel without hugepages rejects it.
             unsafe { libc::madvise(piece.cast(), PIECE_BYTES, libc::MADV_HUGEPAGE) };
         }
         Ok(Self { memory: NonNull::new(piece).expect("the kernel maps nothing at 0") })
     }
 
-    /// Gives the memory of `range` back, whole pages; it is zeros afterwards.
+    /// Releases the whole pages in `range` to the kernel. They read as zeros afterwards.
     pub(crate) fn give_back(&mut self, range: Range<usize>) {
         let part = &mut self[range];
         let len = part.len();
-        // SAFETY: the memory is ours alone, anonymous and private: it reads as zeros from now on.
+        // SAFETY: the memory is exclusively borrowed, anonymous and private: it reads as zeros from now on.
         let result = unsafe { libc::madvise(part.as_mut_ptr().cast(), len, libc::MADV_DONTNEED) };
         if result != 0 {
             part.fill(0);
@@ -55,21 +55,22 @@ impl Piece {
     }
 }
 
-// SAFETY: the memory belongs to the piece alone, as that of a box does.
+// SAFETY: the piece owns its memory exclusively, like a `Box`.
 unsafe impl Send for Piece {}
 
 impl Deref for Piece {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the mapping is so long, always initialised (zeros), and lives as long as `self`, which is borrowed.
+        // SAFETY: the mapping has this length, is always initialised, and lives as long as the borrowed
+        // `self`.
         unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), PIECE_BYTES) }
     }
 }
 
 impl DerefMut for Piece {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as for `deref`, and `self` is borrowed alone.
+        // SAFETY: as for `deref`, and `self` is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr(), PIECE_BYTES) }
     }
 }

@@ -1,4 +1,4 @@
-//! The memory of I/O buffers: two slabs for each reactor, for hosts and for the node itself, from hugepages where the host has them.
+//! I/O buffer memory: two slabs per reactor (host data and internal use), from hugepages if available.
 
 use std::io;
 
@@ -18,24 +18,24 @@ pub(crate) struct Slab {
 }
 
 impl Slab {
-    /// Where it lies.
+    /// Returns the slab's address range.
     pub(crate) fn range(&self) -> SlabRange {
         SlabRange { address: self.pages.as_ptr().expose_provenance(), bytes: size_of_val(self.pages) }
     }
 }
 
-/// Where the I/O buffers of all reactors lie, and whether in hugepages.
+/// The address ranges of all reactors' slabs, each with a flag for hugepages.
 #[derive(Debug, Default)]
 pub(crate) struct BufferMemory {
-    /// Those for hosts.
+    /// The slabs for host data.
     pub(crate) hosts: Vec<(SlabRange, bool)>,
-    /// Those for the node's own use, of which less may ever be needed.
+    /// The slabs for the node's internal use, which may never be fully used.
     pub(crate) own: Vec<(SlabRange, bool)>,
 }
 
-/// Maps `bytes` (rounded up), from hugepages if there are enough of them, else from memory that the kernel provides when
-/// it is first touched, in runs as long as a hugepage while it has any. A large transfer then takes one descriptor in the
-/// queue of a disk, not one for each page of 4 KiB, with which a few transfers fill the queue.
+/// Maps `bytes` (rounded up) from reserved hugepages if there are enough, otherwise on demand with
+/// transparent hugepages preferred. A large transfer then needs one descriptor in the disk's queue instead of
+/// one per 4 KiB page, which would let a few transfers fill the queue.
 pub(crate) fn map(bytes: usize) -> io::Result<Slab> {
     let huge_bytes = bytes.next_multiple_of(HUGE_PAGE_BYTES);
     if let Ok(pages) = sys::map_pages(huge_bytes / ALIGN_BYTES, true) {
@@ -46,10 +46,10 @@ pub(crate) fn map(bytes: usize) -> io::Result<Slab> {
     Ok(Slab { pages, huge: false })
 }
 
-/// Maps `bytes` as [`map`] does, on the memory node `node` while it has any.
+/// Maps `bytes` like [`map`], preferring the NUMA node `node`.
 ///
-/// That the reactor touches its buffers first would not suffice: they are registered with the kernel, and mapped for
-/// controllers, by whoever does so first for all.
+/// First-touch placement would not suffice: the first reactor that registers the buffers with the kernel or
+/// maps them for a controller touches those of all reactors.
 pub(crate) fn map_on(bytes: usize, node: Option<u32>) -> io::Result<Slab> {
     let slab = map(bytes)?;
     if let Some(Err(error)) = node.map(|node| sys::prefer_node(slab.pages, node)) {
@@ -68,14 +68,14 @@ mod tests {
         let Ok(maps) = std::fs::read_to_string("/proc/self/numa_maps") else {
             return eprintln!("this kernel knows no memory nodes");
         };
-        // It may be shown as one with neighbours of the same node.
+        // The kernel may merge it with adjacent mappings that have the same policy.
         let start = |line: &&str| usize::from_str_radix(line.split(' ').next().unwrap(), 16).unwrap();
         let line = maps.lines().take_while(|line| start(line) <= slab.range().address).last().unwrap();
         assert!(line.contains(" prefer"), "{line}");
     }
 
     #[test]
-    fn a_slab_has_its_memory_in_long_runs() {
+    fn a_slab_prefers_transparent_hugepages() {
         let slab = map(HUGE_PAGE_BYTES).unwrap();
         if slab.huge || !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
             return eprintln!("skipped: they are hugepages, or this kernel joins no pages");

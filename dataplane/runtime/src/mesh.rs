@@ -1,8 +1,8 @@
 //! Links between reactors: one bounded single-producer queue for each ordered pair.
 //!
-//! A reactor that is awake looks at its queues in every turn; only one that sleeps is woken by its doorbell.
-//! A sender that found a link full waits for room the same way: it marks the link, and the receiver that takes
-//! a message from a marked link rings the sender's bell.
+//! A reactor that is awake polls its queues in every loop iteration; only a sleeping one is woken by its
+//! doorbell. Backpressure works the same way: a sender that finds a link full marks it, and a receiver that
+//! takes a message from a marked link rings the sender's doorbell.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,14 +16,14 @@ use rtrb::{Consumer, Producer, RingBuffer};
 use crate::doorbell::Doorbell;
 use crate::stats::ReactorStats;
 
-/// The smallest link. With at least two messages in a full one, the receiver takes another after it may have
-/// missed the sender's mark, and sees it then.
+/// The minimum link capacity. If the receiver misses the sender's mark on one message, a full link has a
+/// second one, on which it sees the mark.
 const CAPACITY_MIN: usize = 2;
 
-/// Set while the sender of a link waits for room.
+/// Set while the sender of a link waits for space.
 type Mark = Arc<AtomicBool>;
 
-/// One reactor's ends of all its links, before they are brought to its thread.
+/// One reactor's ends of all its links, before they move to its thread.
 pub(crate) struct Ends<M> {
     here: ReactorId,
     senders: Vec<(Producer<M>, Mark)>,
@@ -31,7 +31,7 @@ pub(crate) struct Ends<M> {
     bells: Arc<[Arc<Doorbell>]>,
 }
 
-/// Makes the links of `bells.len()` reactors, each for `capacity` messages.
+/// Creates the links between `bells.len()` reactors, each holding `capacity` messages.
 pub(crate) fn links<M>(bells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<Ends<M>> {
     let bells: Arc<[Arc<Doorbell>]> = bells.into();
     let count = bells.len();
@@ -69,7 +69,7 @@ struct Inner<M> {
     here: ReactorId,
     senders: Vec<Sender<M>>,
     receivers: RefCell<Vec<(Consumer<M>, Mark)>>,
-    /// The link to look at first, so that none starves the others.
+    /// The link to poll first, rotated so that no link starves the others.
     next: Cell<usize>,
     receiver: RefCell<Option<Waker>>,
     waiters: Cell<usize>,
@@ -104,7 +104,7 @@ impl<M> MeshEnd<M> {
         }
     }
 
-    /// Whether a message waits while a task waits for one, or room has come that a task waits for.
+    /// Returns true if a waiting task can proceed because a message or link space is available.
     pub(crate) fn has_work(&self) -> bool {
         let inner = &*self.inner;
         let messages = inner.receiver.borrow().is_some()
@@ -114,7 +114,7 @@ impl<M> MeshEnd<M> {
                 && inner.senders.iter().any(|s| !s.waiting.borrow().is_empty() && !s.queue.borrow().is_full())
     }
 
-    /// Wakes who can go on; `true` if there was anybody.
+    /// Wakes the tasks that can proceed. Returns true if there were any.
     pub(crate) fn turn(&self) -> bool {
         if !self.has_work() {
             return false;
@@ -156,7 +156,7 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         }
         inner.stats.mesh_sent.add(1);
         if to == inner.here {
-            // The task that runs now keeps this reactor awake, but perhaps not for another turn.
+            // The running task keeps this reactor awake now, but perhaps not for another iteration.
             if let Some(waker) = inner.receiver.borrow_mut().take() {
                 waker.wake();
             }

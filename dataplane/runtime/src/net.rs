@@ -1,7 +1,7 @@
 //! TCP on the reactor's epoll set.
 //!
-//! Sockets are watched once, edge-triggered, for both directions. A read that comes back short has emptied the
-//! socket, so the next edge is awaited without asking the kernel again (`EAGAIN` costs as much as a read).
+//! Each socket is registered once, edge-triggered, for both directions. A short read has drained the socket,
+//! so the reactor waits for the next edge without reading again (`EAGAIN` costs as much as a read).
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -29,14 +29,14 @@ const ACCEPTS_PER_TURN: u32 = 32;
 /// Least time between two warnings that a listener cannot accept.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A connection without traffic is probed after so long, then as often, and given up after so many probes without
-/// an answer; so is one whose peer acknowledges nothing for as long in all. A host that fell silent would else hold
-/// its connections, and what they stand for, until the node ends.
+/// TCP keepalive: idle time before the first probe, probe interval, and unanswered probes before the
+/// connection is closed. The total is also the timeout for unacknowledged data. Without it, an unresponsive
+/// host would hold its connections and their resources until the node stops.
 const PROBE_AFTER_S: libc::c_int = 30;
 const PROBE_EVERY_S: libc::c_int = 10;
 const PROBES: libc::c_int = 3;
 
-/// The kernel's limit of parts in one call.
+/// The kernel's limit on iovecs per call.
 const PARTS_MAX: usize = libc::UIO_MAXIOV as usize;
 
 /// A connection that no reactor owns yet. Sent to another reactor, it is adopted there.
@@ -241,7 +241,7 @@ impl TcpListener {
             }
             match sys::accept(self.socket.fd.as_fd()) {
                 Ok((fd, Some(peer))) => return Poll::Ready(Ok((Accepted { fd, peer }, peer))),
-                // Of another family than those of the internet: cannot be, and is closed.
+                // Not an IP address family. This cannot happen; the socket is closed.
                 Ok((_, None)) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => state.drained(true),
                 Err(error) if is_of_one_connection(&error) => {}

@@ -1,7 +1,7 @@
-//! One disk operation: how it is put to the kernel, and what its result means.
+//! A disk operation on io_uring: its submission entry and the interpretation of its result.
 //!
-//! The kernel hands syncs and allocations to worker threads of its own at once, and reads and writes where they
-//! would block, so that none of them holds up the reactor.
+//! The kernel runs syncs and allocations on its worker threads, and also reads and writes that would block,
+//! so none of them stalls the reactor.
 
 use std::os::fd::{AsRawFd, RawFd};
 use std::rc::Rc;
@@ -23,7 +23,7 @@ pub(crate) enum Held {
 }
 
 impl Held {
-    /// The device may still reach the buffer, for good: its memory is not used again.
+    /// Leaks the buffer's memory because the device may still access it at any time.
     pub(crate) fn write_off(&self) {
         match self {
             Self::Nothing => {}
@@ -33,7 +33,7 @@ impl Held {
     }
 }
 
-/// What to do.
+/// The type of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
@@ -52,14 +52,14 @@ pub(crate) struct Op {
     target: Rc<Target>,
     kind: Kind,
     start: u64,
-    /// How much of the buffer is done.
+    /// Bytes transferred so far.
     done: usize,
     held: Held,
 }
 
-/// What follows a completion.
+/// The next step after a completion.
 pub(crate) enum Step<E = DiskError> {
-    /// The rest is to be queued again.
+    /// Resubmit the remainder.
     Again,
     Ended(Result<(), E>),
 }
@@ -69,8 +69,8 @@ impl Op {
         Self { target, kind, start, done: 0, held }
     }
 
-    /// The kernel did it. A flush or durable write that ends after another one has failed promises nothing: the kernel tells of what
-    /// was lost only once.
+    /// Handles a successful completion. A flush or write still fails if the device is latched, because the
+    /// kernel reports a writeback error only once.
     fn succeeded(&self) -> Step {
         Step::Ended(if self.kind == Kind::Read { Ok(()) } else { self.target.check_writable() })
     }
@@ -80,7 +80,7 @@ impl Op {
             return Step::Again;
         }
         let target = &*self.target;
-        // What it holds is as it was.
+        // A removed device still has its data, so do not latch it.
         if target.is_gone() {
             return Step::Ended(Err(DiskError::Gone));
         }
@@ -89,9 +89,10 @@ impl Op {
         Step::Ended(Err(match (self.kind, errno) {
             (_, libc::ECANCELED | libc::EBADF) => DiskError::Gone,
             (Kind::Read, _) => DiskError::Medium(what("reading")),
-            // What a failed sync leaves behind is unknown, whatever the reason.
+            // After a failed sync the device's contents are unknown, whatever the cause.
             (Kind::Sync, _) => target.latch(what("flushing")),
-            // It may be what became of earlier writes, which were acknowledged: the next flush would not tell of it again.
+            // This may be the writeback error of earlier, acknowledged writes, which the next flush would not
+            // report again.
             (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG)
                 if target.is_cached() && !target.reserves_on_write =>
             {
@@ -171,8 +172,7 @@ impl Work for Op {
         if self.done >= len {
             return self.succeeded();
         }
-        // A part was done. The rest must still be a whole number of blocks, or it is the end of a file that
-        // somebody cut.
+        // A short transfer. It must end on a block boundary; otherwise the file has been truncated.
         if result > 0 && self.done.is_multiple_of(self.target.block_bytes as usize) {
             return Step::Again;
         }
@@ -187,7 +187,7 @@ impl Work for Op {
     fn is_threaded(&self) -> bool {
         match self.kind {
             Kind::Read | Kind::Write(Durability::Cached) => false,
-            // A file system makes its own data durable, too; a device does that by itself.
+            // On a file, FUA also commits file system metadata; a block device handles FUA itself.
             Kind::Write(Durability::Fua) => !self.target.is_block,
             Kind::Sync | Kind::Allocate { .. } => true,
         }
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ends_well_after_a_failed_flush_is_not_taken_for_durable() {
+    fn success_after_a_failed_flush_is_not_reported_as_durable() {
         for kind in [Kind::Sync, Kind::Write(Durability::Fua)] {
             let target = target();
             let (mut later, mut read) = (op(&target, kind), op(&target, Kind::Read));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_device_answers_is_no_failure_of_it() {
+    fn expected_errors_do_not_latch_the_device() {
         let target = target();
         assert_eq!(end(&target, WRITE, libc::ENOSPC), Err(DiskError::NoSpace));
         assert_eq!(end(&target, WRITE, libc::EROFS), Err(DiskError::ReadOnly));
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_flushes_is_durable_with_each_write() {
+    fn a_device_that_is_never_flushed_uses_dsync_writes() {
         let flags = |is_block, volatile_cache, durability| {
             write_flags(&Shared { is_block, volatile_cache, ..shared() }, durability)
         };
@@ -301,13 +301,13 @@ mod tests {
     }
 
     #[test]
-    fn a_part_done_goes_on_where_it_ended() {
+    fn a_short_transfer_resumes_where_it_stopped() {
         let target = target();
         let mut read = op(&target, Kind::Read);
         assert!(matches!(read.advance(1024), Step::Again));
         assert_eq!(read.done, 1024);
         assert!(matches!(read.advance(3072), Step::Ended(Ok(()))));
-        // Not a whole block, or nothing: the file is shorter than it was.
+        // A partial block or 0 bytes: the file was truncated.
         assert!(matches!(op(&target, Kind::Read).advance(100), Step::Ended(Err(DiskError::Medium(_)))));
         assert!(matches!(op(&target, Kind::Read).advance(0), Step::Ended(Err(DiskError::Medium(_)))));
     }

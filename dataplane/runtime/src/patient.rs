@@ -1,30 +1,30 @@
-//! Tasks that have more to do than fits a turn, and let others go first.
+//! The yield queue, for tasks that have used up their time slice.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::task::Waker;
 
-/// Those that stepped back. One of them goes on at a time, so that whoever comes newly waits for one at most, however many
-/// there are.
+/// The tasks that have yielded. They resume one at a time, so a newly woken task waits for at most one of
+/// them.
 #[derive(Default)]
 pub(crate) struct Patient {
     wakers: RefCell<VecDeque<Waker>>,
-    /// Whether the last turn was left to others.
+    /// True if the previous iteration was left to other tasks.
     waited: Cell<bool>,
 }
 
 impl Patient {
     pub(crate) fn push(&self, waker: &Waker) {
         let mut wakers = self.wakers.borrow_mut();
-        // It may have been woken by something else before its turn came.
+        // The task may already be queued, if another event woke it before it was resumed.
         if !wakers.iter().any(|waits| waits.will_wake(waker)) {
             wakers.push_back(waker.clone());
         }
     }
 
-    /// Once in each turn of the reactor, after it has looked at all that is new. Where there are others to run, they go first,
-    /// and what they ask of disks goes out before one of these tasks goes on; but that waits for one turn at most. `true` if there
-    /// are any.
+    /// Resumes one yielded task. Called once per loop iteration, after polling for events. If `others` are
+    /// runnable, they run first and their disk I/O is submitted first, which delays the yielded task by at
+    /// most one iteration. Returns true if the queue was not empty.
     pub(crate) fn turn(&self, others: bool) -> bool {
         if self.wakers.borrow().is_empty() {
             return false;
@@ -63,12 +63,12 @@ mod tests {
     }
 
     #[test]
-    fn one_goes_on_at_a_time_and_others_go_first_once() {
+    fn tasks_resume_one_at_a_time_after_other_work() {
         let (patient, tasks) = (Patient::default(), [0; 3].map(|_| Arc::new(Count::default())));
         assert!(!patient.turn(true) && !patient.turn(false));
         let wakers = tasks.clone().map(Waker::from);
         wakers.iter().for_each(|waker| patient.push(waker));
-        // It came by again before its turn, and is there once.
+        // A task that yields again before it is resumed is queued only once.
         patient.push(&wakers[0]);
         assert!(patient.turn(true));
         assert_eq!(woken(&tasks), [0, 0, 0]);

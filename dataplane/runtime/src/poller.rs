@@ -1,9 +1,9 @@
-//! The task that drives a reactor's engine.
+//! The reactor's event loop.
 //!
-//! While there is work it takes a turn, lets every other runnable task run, and takes the next. When there has
-//! been none for a while, and no task is runnable, it blocks the thread in its epoll set. All it looks at is in
-//! that set (sockets, the ring's event, the doorbell) or is its time-out, so anything wakes it. While threads of the
-//! kernel work for it, it blocks at once: they may need its core, and would wait for the scheduler's next tick.
+//! While there is work, the poller alternates with the other runnable tasks. After an idle period with no
+//! runnable task, it blocks the thread in epoll. Every event source is in the epoll set (sockets, the ring's
+//! eventfd, the doorbell) or sets its timeout, so any event wakes it. While kernel worker threads run its
+//! I/O, it blocks immediately: they may need its core, and would otherwise wait for the next scheduler tick.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,13 +14,13 @@ use crate::env::ReactorEnv;
 use crate::inbox::Inbox;
 use crate::mesh::MeshEnd;
 
-/// Below this, spinning is given up altogether.
+/// Spin times below this are rounded down to 0.
 const SPIN_MIN_NS: u64 = 1_000;
 
-/// How long a reactor that ends waits for its disk operations.
+/// How long a stopping reactor waits for its disk operations.
 const DRAIN_MAX_NS: u64 = 5_000_000_000;
 
-/// How long to spin before sleeping, learned from how long the reactor was idle each time.
+/// How long to spin before sleeping, adapted to the length of recent idle periods.
 #[derive(Debug)]
 struct SpinPolicy {
     max_ns: u64,
@@ -43,8 +43,8 @@ impl SpinPolicy {
         !self.always && idle_ns >= self.now_ns
     }
 
-    /// Learns that it slept, and that work came when it had been idle for `idle_ns` in all. Had it come within
-    /// the longest spin, spinning would have caught it. If not, the spin was for nothing, and becomes shorter.
+    /// Records a sleep after which work arrived, `idle_ns` after the last work. If the maximum spin would
+    /// have caught it, restores the maximum. Otherwise the spin was wasted, and is halved.
     fn slept(&mut self, idle_ns: u64) {
         if idle_ns <= self.max_ns {
             self.now_ns = self.max_ns;
@@ -63,20 +63,20 @@ pub(crate) struct Poller<M: Send + 'static> {
     mesh: MeshEnd<M>,
     inbox: Arc<Inbox<M>>,
     spin: SpinPolicy,
-    /// When the last turn began.
+    /// The start time of the last iteration.
     turn_ns: u64,
     /// When the last work was seen.
     worked_ns: u64,
-    /// Whether it has slept since.
+    /// True if the reactor has slept since `worked_ns`.
     slept: bool,
-    /// How often tasks had been polled at the last turn.
+    /// The task poll count at the last iteration.
     seen_polls: u64,
-    /// When the end was asked for.
+    /// The time at which the stop was requested.
     stopping_ns: Option<u64>,
 }
 
 impl<M: Send + 'static> Poller<M> {
-    /// A poller for the executor it is made on.
+    /// Creates the poller for the current executor.
     pub(crate) fn new(env: ReactorEnv, mesh: MeshEnd<M>, inbox: Arc<Inbox<M>>, spin: Spin) -> Self {
         let now = env.engine().read_clock();
         Self {
@@ -92,7 +92,7 @@ impl<M: Send + 'static> Poller<M> {
         }
     }
 
-    /// Looks at everything once; `true` if there was work, or tasks had or have some.
+    /// Polls every event source once. Returns true if there was work, or a task ran or is runnable.
     fn turn(&mut self) -> bool {
         let engine = self.env.engine();
         let polls = engine.tasks.polls();
@@ -108,7 +108,7 @@ impl<M: Send + 'static> Poller<M> {
         worked || engine.tasks.runnable() > 0
     }
 
-    /// Accounts for the time since the last turn.
+    /// Accounts the time since the last iteration as busy or idle.
     fn account(&mut self, worked: bool) {
         let engine = self.env.engine();
         let now = engine.now_ns();
@@ -122,7 +122,7 @@ impl<M: Send + 'static> Poller<M> {
         }
     }
 
-    /// Sleeps until there is something to do, unless there is already.
+    /// Sleeps until the next event, unless work is already pending.
     fn sleep(&mut self) {
         let engine = self.env.engine();
         engine.doorbell.announce_sleep();
@@ -138,8 +138,8 @@ impl<M: Send + 'static> Poller<M> {
         engine.doorbell.awake();
     }
 
-    /// Ends all tasks. `true` once they are gone and the kernel has let go of the disk operations they left, or
-    /// had long enough for it.
+    /// Cancels all tasks. Returns true once they are gone and their disk operations have completed, or the
+    /// drain has timed out.
     fn ended(&mut self, now_ns: u64) -> bool {
         let engine = self.env.engine();
         if self.stopping_ns.is_none() {

@@ -24,7 +24,7 @@ impl Random {
         let (bytes, _) =
             self.batch[self.used..].split_first_chunk_mut::<8>().expect("batches hold whole numbers");
         self.used += 8;
-        // What was handed out is wiped.
+        // Wipe the bytes that were handed out.
         u64::from_le_bytes(std::mem::take(bytes))
     }
 }

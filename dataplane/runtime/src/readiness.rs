@@ -1,10 +1,10 @@
-//! Whether a socket can be read or written, as the edge-triggered epoll set has told, and who waits for it.
+//! Socket readiness, as reported by edge-triggered epoll, and the tasks waiting for it.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-/// The waker of one waiter. It is kept after it was used, as the same task comes back most of the time.
+/// One waiter's waker. Retained after a wakeup, because the same task usually waits again.
 #[derive(Debug, Default)]
 struct Waiter {
     waker: RefCell<Option<Waker>>,
@@ -34,8 +34,8 @@ impl Waiter {
 pub(crate) struct Readiness {
     readable: Cell<bool>,
     writable: Cell<bool>,
-    /// The peer has finished or the connection broke: no further edge will tell of it, so reads go on until
-    /// they have seen it.
+    /// The peer has closed or the connection broke. No further edge will come, so reads continue until they
+    /// see the end of the stream.
     ended: Cell<bool>,
     receiver: Waiter,
     sender: Waiter,
@@ -46,7 +46,7 @@ const WRITE_EVENTS: u32 = (libc::EPOLLOUT | libc::EPOLLHUP | libc::EPOLLERR) as 
 const END_EVENTS: u32 = (libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR) as u32;
 
 impl Readiness {
-    /// A socket of which nothing is known: the first try of each kind asks the kernel.
+    /// Creates the state of a new socket. It starts as ready, so the first read and write go to the kernel.
     pub(crate) fn new() -> Self {
         Self {
             readable: Cell::new(true),
@@ -57,7 +57,7 @@ impl Readiness {
         }
     }
 
-    /// Notes what epoll told, and wakes who waits for it.
+    /// Records epoll events and wakes the waiting tasks.
     pub(crate) fn note(&self, events: u32) {
         if events & END_EVENTS != 0 {
             self.ended.set(true);
@@ -80,20 +80,20 @@ impl Readiness {
         self.writable.get()
     }
 
-    /// Notes that the kernel has nothing more to read. `certain` where it said so itself (`EAGAIN`), not so
-    /// where a read came back short: then the end of the stream may be all that is left.
+    /// Records that the receive buffer is empty. `certain` is true after `EAGAIN` and false after a short
+    /// read, when the end of the stream may still be unread.
     pub(crate) fn drained(&self, certain: bool) {
         if certain || !self.ended.get() {
             self.readable.set(false);
         }
     }
 
-    /// Notes that the kernel takes no more.
+    /// Records that the send buffer is full.
     pub(crate) fn filled(&self) {
         self.writable.set(false);
     }
 
-    /// Forgets that it was writable: a socket that connects is not until epoll says so.
+    /// Marks a connecting socket as not writable until epoll reports otherwise.
     pub(crate) fn await_connection(&self) {
         self.writable.set(false);
     }
@@ -106,7 +106,7 @@ impl Readiness {
         self.sender.arm(cx);
     }
 
-    /// Wakes everybody.
+    /// Wakes the receiver and the sender.
     pub(crate) fn wake_all(&self) {
         self.receiver.wake();
         self.sender.wake();
@@ -122,7 +122,7 @@ pub(crate) struct Registry {
 
 #[derive(Debug)]
 struct Entry {
-    /// Raised when the entry is freed, so that a late event does not reach its next user.
+    /// Incremented when the entry is freed, so that a stale event does not reach its next user.
     generation: u32,
     state: Option<Rc<Readiness>>,
 }
@@ -150,7 +150,7 @@ impl Registry {
         let index = token as u32;
         let entry = &mut self.entries[index as usize];
         assert_eq!(u64::from(entry.generation), token >> 32, "a socket is removed once");
-        // The upper quarter of the numbers is for the reactor's own descriptors.
+        // The upper token values are reserved for the reactor's internal descriptors.
         entry.generation = (entry.generation + 1) & 0x3fff_ffff;
         entry.state = None;
         self.free.push(index);

@@ -1,4 +1,4 @@
-//! The answer of a reactor to another thread.
+//! A one-shot reply from a reactor to another thread.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,13 +6,13 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Why there is no answer.
+/// Why a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoReply {
-    /// the reactor has as many requests waiting as it takes; the request was not begun
+    /// the reactor's inbox is full; the request was not started
     #[error("the reactor is busy: its inbox is full; nothing was begun, ask again later")]
     Busy,
-    /// the reactor ended, or ended before it answered
+    /// the reactor stopped before it replied
     #[error("the reactor has ended")]
     Ended,
     /// the request panicked
@@ -31,13 +31,13 @@ struct Shared<T> {
     done: Condvar,
 }
 
-/// An answer to come. Await it, or block on [`Self::wait`].
+/// A pending reply. Await it, or block on [`Self::wait`].
 #[must_use = "an answer nobody looks at"]
 pub struct Reply<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// The obligation to answer; dropped without an answer, it answers [`NoReply::Ended`].
+/// The sending side of a reply. If dropped unused, it replies with [`NoReply::Ended`].
 pub(crate) struct Promise<T> {
     shared: Arc<Shared<T>>,
 }
@@ -47,8 +47,8 @@ pub(crate) fn reply<T>() -> (Promise<T>, Reply<T>) {
     (Promise { shared: Arc::clone(&shared) }, Reply { shared })
 }
 
-/// Has a thread of its own make `call`, which may block. For threads that others wait for. Where no thread can be had, or the call
-/// panics, there is no answer.
+/// Runs the blocking `call` on a new thread, so that the calling thread stays responsive. The reply is an
+/// error if the thread cannot be started or the call panics.
 pub fn aside<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Reply<T> {
     let (promise, answer) = reply();
     let _ = std::thread::Builder::new().name("aside".into()).spawn(move || promise.settle(Ok(call())));
@@ -81,7 +81,7 @@ impl<T> Drop for Promise<T> {
 }
 
 impl<T> Reply<T> {
-    /// Blocks the calling thread until the answer is there. Never to be called on a reactor.
+    /// Blocks the calling thread until the reply arrives. Never call it on a reactor.
     ///
     /// # Errors
     /// [`NoReply`].
@@ -95,7 +95,7 @@ impl<T> Reply<T> {
         }
     }
 
-    /// The same for no longer than `time`; `None` where there is no answer by then. One that comes later is dropped.
+    /// Blocks like [`Self::wait`] for at most `time`. Returns `None` on timeout; a later reply is dropped.
     pub fn wait_for(self, time: Duration) -> Option<Result<T, NoReply>> {
         let state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
         let waits = |state: &mut State<T>| matches!(state, State::Waiting(_));

@@ -1,11 +1,11 @@
-//! A reactor's own io_uring rings: one for files and block devices, and one whose entries are larger for NVMe commands
-//! (`disk/passthrough`). Each is made for the first disk that takes it.
+//! A reactor's io_uring rings: one for files and block devices, and one with larger entries for NVMe commands
+//! (`disk/passthrough`). Each is created for the first disk that needs it.
 //!
-//! The ring has as many slots as it may have operations in the kernel; an operation waits for a free one. A slot
-//! owns the operation, its buffer included, until the kernel has completed it, also when the future that asked
-//! for it is gone; then another slot takes its place, so that a disk that does not answer leaves the others theirs, up to
-//! [`SPARE`] times over. Operations are queued by tasks and submitted once in each turn of the reactor, all with one
-//! system call, which also collects what has completed.
+//! A ring has one slot per operation in flight; further operations wait for a free slot. A slot owns its
+//! operation and buffer until the kernel completes it, even if the future is dropped. A spare slot then
+//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are [`SPARE`]
+//! spares per slot. Tasks queue operations, and once per loop iteration a single system call submits them all
+//! and reaps completions.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,61 +25,63 @@ use crate::op::{Held, Step};
 use crate::stats::ReactorStats;
 use crate::sys;
 
-/// `IORING_ENTER_GETEVENTS`: also complete what waits to be completed in this thread.
+/// `IORING_ENTER_GETEVENTS`: also run this thread's deferred completion work.
 const GET_EVENTS: u32 = 1;
 
-/// For each slot, how many more there are for operations that nobody asks for any more.
+/// Spare slots per regular slot, for abandoned operations.
 const SPARE: u32 = 3;
 
-/// What a ring carries: an operation that owns its buffer.
+/// An operation that a ring can execute. It owns its buffer.
 pub(crate) trait Work: Sized + 'static {
-    /// What it is put to the kernel as.
+    /// The submission queue entry type.
     type Entry: squeue::EntryMarker;
-    /// What the kernel answers.
+    /// The completion queue entry type.
     type Completion: cqueue::EntryMarker;
-    /// How it fails.
+    /// The error type.
     type Error;
 
-    /// The entry for what is still to do, with `slot` as its user data. Slabs with a number below `registered` are known
-    /// to the kernel. What it points to is the operation's own.
+    /// Builds the entry for the remaining work, with `slot` as its user data. Slabs with an index below
+    /// `registered` are registered with the kernel. The entry must point only to memory that the operation
+    /// owns.
     fn entry(&mut self, registered: u16, slot: u64) -> Self::Entry;
 
-    /// The slot and the result of a completion.
+    /// Returns the slot and the result of a completion.
     fn answer(completion: &Self::Completion) -> (u64, i32);
 
-    /// Takes the kernel's result of the entry queued last.
+    /// Processes the kernel's result for the most recent entry.
     fn advance(&mut self, result: i32) -> Step<Self::Error>;
 
     fn into_held(self) -> Held;
 
-    /// Whether it takes threads of the kernel, which need a core to run on: often this reactor's.
+    /// Returns true if the operation runs on kernel worker threads, which often compete for this reactor's
+    /// core.
     fn is_threaded(&self) -> bool;
 
-    /// The ring for it, of a reactor that has such a disk.
+    /// Returns the reactor's ring for this type of operation. A matching disk must be attached.
     fn ring(engine: &Engine) -> &Ring<Self>;
 }
 
-/// How an operation went, and its buffer.
+/// An operation's buffer and result.
 type Outcome<W> = (Held, Result<(), <W as Work>::Error>);
 
-/// Who is to be told that an operation has ended.
-enum Asker {
-    /// Who began it, and has not asked yet.
-    Coming,
+/// The state of the future that waits for an operation.
+enum Caller {
+    /// Not polled yet.
+    NotPolled,
     Waits(Waker),
-    /// Nobody any more. Whether a spare slot has taken its place.
+    /// Dropped. `replaced` is true if a spare slot has taken this slot's place.
     Gone {
         replaced: bool,
     },
 }
 
-/// Where an operation's slot stands.
+/// The state of a slot.
 enum Slot<W: Work> {
     Free,
     /// Queued or in the kernel.
     Running {
         op: W,
-        asker: Asker,
+        caller: Caller,
     },
     Done(Outcome<W>),
 }
@@ -88,14 +90,14 @@ struct Inner<W: Work> {
     uring: IoUring<W::Entry, W::Completion>,
     slots: Vec<Slot<W>>,
     free: Vec<u32>,
-    /// Slots that become free where others are given up.
+    /// Slots that are released to replace those of abandoned operations.
     spare: Vec<u32>,
-    /// Who waits for a free slot, each with its number, first come, first served.
+    /// Tasks waiting for a free slot, keyed by arrival number (FIFO).
     waiting: BTreeMap<u64, Waker>,
     next_waiting: u64,
-    /// Operations queued that the kernel has not been told of.
+    /// Operations queued but not yet submitted to the kernel.
     unsubmitted: u32,
-    /// Operations queued or in the kernel that take threads of it.
+    /// Operations in flight that use kernel worker threads.
     threaded: u32,
 }
 
@@ -104,13 +106,13 @@ pub(crate) struct Ring<W: Work> {
     inner: RefCell<Inner<W>>,
     /// Operations queued or in the kernel.
     running: Cell<u32>,
-    /// Slabs of buffers registered with the kernel: those with a number below.
+    /// The number of slabs registered with the kernel; they have the lowest indices.
     registered: u16,
     event: OwnedFd,
     stats: Arc<ReactorStats>,
 }
 
-/// A run of memory to register.
+/// The address range of a slab.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SlabRange {
     pub(crate) address: usize,
@@ -118,12 +120,12 @@ pub(crate) struct SlabRange {
 }
 
 impl<W: Work> Ring<W> {
-    /// A ring for `depth` operations at once, with `slabs` registered if the kernel lets it.
+    /// Creates a ring for `depth` concurrent operations, and registers `slabs` if the kernel allows it.
     pub(crate) fn new(depth: u32, slabs: &[SlabRange], stats: Arc<ReactorStats>) -> io::Result<Self> {
         let depth = depth.clamp(1, 4096).next_power_of_two();
         let slots = depth * (1 + SPARE);
         let mut uring = build::<W>(slots)?;
-        // One look-up of the ring's descriptor less in each call; older kernels do without.
+        // Saves one descriptor lookup per system call. Older kernels do not support it.
         let _ = uring.submitter().register_ring_fd();
         let event = sys::eventfd()?;
         uring.submitter().register_eventfd(event.as_raw_fd())?;
@@ -153,7 +155,7 @@ impl<W: Work> Ring<W> {
         }
     }
 
-    /// What becomes readable when something completes while [`Self::prepare_sleep`] is in force.
+    /// Returns the eventfd that signals completions after [`Self::prepare_sleep`].
     pub(crate) fn event(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }
@@ -163,12 +165,12 @@ impl<W: Work> Ring<W> {
         self.running.get()
     }
 
-    /// Whether a thread of the kernel has work to do for this reactor.
+    /// Returns true if a kernel worker thread is running an operation for this reactor.
     pub(crate) fn awaits_threads(&self) -> bool {
         self.running.get() > 0 && self.inner.borrow().threaded > 0
     }
 
-    /// Submits what is queued and collects what has completed; `true` if there was either.
+    /// Submits queued operations and reaps completions. Returns true if there were any.
     #[inline]
     pub(crate) fn turn(&self) -> bool {
         self.running.get() > 0 && self.turn_busy()
@@ -180,7 +182,7 @@ impl<W: Work> Ring<W> {
         self.stats.disk_submitted.add(u64::from(submitted));
         let mut completed = 0;
         loop {
-            // One at a time: an operation that goes on is queued again.
+            // Reap one at a time, because an unfinished operation is requeued.
             let Some(entry) = inner.uring.completion().next() else { break };
             let (slot, result) = W::answer(&entry);
             if inner.complete(slot as u32, result, self.registered) {
@@ -191,7 +193,7 @@ impl<W: Work> Ring<W> {
         submitted > 0 || completed > 0
     }
 
-    /// Asks for the event on completion; `false` where there is something to do already.
+    /// Enables the completion eventfd. Returns false if work is already pending.
     pub(crate) fn prepare_sleep(&self) -> bool {
         if self.running.get() == 0 {
             return true;
@@ -208,7 +210,7 @@ impl<W: Work> Ring<W> {
         true
     }
 
-    /// No event is needed any more.
+    /// Disables the completion eventfd.
     pub(crate) fn awake(&self) {
         if self.running.get() > 0 {
             self.inner.borrow_mut().uring.completion().disable_eventfd();
@@ -219,18 +221,19 @@ impl<W: Work> Ring<W> {
         self.inner.borrow().free.is_empty()
     }
 
-    /// Queues `op` in a free slot; gives it back where there is none.
+    /// Queues `op` in a free slot. Returns it in `Err` if there is none.
     fn start(&self, op: W) -> Result<u32, W> {
         let mut inner = self.inner.borrow_mut();
         let Some(slot) = inner.free.pop() else { return Err(op) };
         inner.threaded += u32::from(op.is_threaded());
-        inner.slots[slot as usize] = Slot::Running { op, asker: Asker::Coming };
+        inner.slots[slot as usize] = Slot::Running { op, caller: Caller::NotPolled };
         inner.queue(slot, self.registered);
         self.running.set(self.running.get() + 1);
         Ok(slot)
     }
 
-    /// Has `waker` woken when a slot is free; `number`: who waits already. Returns the number.
+    /// Registers `waker` for the next free slot and returns its waiter number. Pass the earlier `number` if
+    /// already waiting.
     fn wait_for_slot(&self, number: Option<u64>, waker: &Waker) -> u64 {
         let mut inner = self.inner.borrow_mut();
         let number = number.unwrap_or_else(|| {
@@ -242,7 +245,7 @@ impl<W: Work> Ring<W> {
         number
     }
 
-    /// This one does not wait any more. If it had been woken, the slot that it was woken for goes to the next.
+    /// Removes a waiter. If it had already been woken, passes the wakeup to the next.
     fn stop_waiting(&self, number: u64) {
         let mut inner = self.inner.borrow_mut();
         if inner.waiting.remove(&number).is_none() {
@@ -250,14 +253,14 @@ impl<W: Work> Ring<W> {
         }
     }
 
-    /// Takes the outcome of a slot's operation, or leaves the waker to be woken with.
+    /// Takes the outcome of a slot's operation, or registers `waker` if it is still in flight.
     fn poll_done(&self, slot: u32, waker: &Waker) -> Poll<Outcome<W>> {
         let mut inner = self.inner.borrow_mut();
         let state = &mut inner.slots[slot as usize];
-        if let Slot::Running { asker, .. } = state {
-            match asker {
-                Asker::Waits(old) => old.clone_from(waker),
-                Asker::Coming | Asker::Gone { .. } => *asker = Asker::Waits(waker.clone()),
+        if let Slot::Running { caller, .. } = state {
+            match caller {
+                Caller::Waits(old) => old.clone_from(waker),
+                Caller::NotPolled | Caller::Gone { .. } => *caller = Caller::Waits(waker.clone()),
             }
             return Poll::Pending;
         }
@@ -271,19 +274,19 @@ impl<W: Work> Ring<W> {
         Poll::Ready((held, result))
     }
 
-    /// Nobody asks for the outcome any more.
+    /// Abandons an operation whose future was dropped.
     fn abandon(&self, slot: u32) {
         let mut inner = self.inner.borrow_mut();
         let spare = inner.spare.last().copied();
         let dropped = match &mut inner.slots[slot as usize] {
-            Slot::Running { asker, .. } => {
-                let asker = std::mem::replace(asker, Asker::Gone { replaced: spare.is_some() });
+            Slot::Running { caller, .. } => {
+                let caller = std::mem::replace(caller, Caller::Gone { replaced: spare.is_some() });
                 if let Some(spare) = spare {
                     inner.spare.pop();
                     inner.release(spare);
                 }
                 drop(inner);
-                drop(asker);
+                drop(caller);
                 return;
             }
             state => std::mem::replace(state, Slot::Free),
@@ -298,14 +301,14 @@ impl<W: Work> Ring<W> {
 impl<W: Work> Drop for Ring<W> {
     fn drop(&mut self) {
         if self.running.get() > 0 {
-            // The kernel may still write to these buffers: they are never given back.
+            // The kernel may still write to these buffers, so leak them.
             std::mem::forget(std::mem::take(&mut self.inner.get_mut().slots));
         }
     }
 }
 
 impl<W: Work> Inner<W> {
-    /// Tells the kernel of the queue; returns how many operations it took.
+    /// Submits the queued entries. Returns the number that the kernel accepted.
     fn enter(&mut self) -> u32 {
         if self.unsubmitted == 0 && !self.uring.submission().taskrun() {
             return 0;
@@ -320,7 +323,7 @@ impl<W: Work> Inner<W> {
                 self.unsubmitted -= taken;
                 taken
             }
-            // The kernel lacks memory for now, or was interrupted: the next turn tries again.
+            // The kernel is short of memory or was interrupted: retry in the next iteration.
             Err(error)
                 if matches!(
                     error.raw_os_error(),
@@ -345,10 +348,10 @@ impl<W: Work> Inner<W> {
         self.unsubmitted += 1;
     }
 
-    /// Notes a completion; `true` if that ends the operation.
+    /// Processes a completion. Returns true if the operation has finished.
     fn complete(&mut self, slot: u32, result: i32, registered: u16) -> bool {
         let state = &mut self.slots[slot as usize];
-        let Slot::Running { op, .. } = state else { panic!("what completes was running") };
+        let Slot::Running { op, .. } = state else { panic!("a completion belongs to a running operation") };
         let result = match op.advance(result) {
             Step::Again => {
                 self.queue(slot, registered);
@@ -356,12 +359,12 @@ impl<W: Work> Inner<W> {
             }
             Step::Ended(result) => result,
         };
-        let Slot::Running { op, asker } = std::mem::replace(state, Slot::Free) else {
-            panic!("what completes was running");
+        let Slot::Running { op, caller } = std::mem::replace(state, Slot::Free) else {
+            panic!("a completion belongs to a running operation");
         };
         self.threaded -= u32::from(op.is_threaded());
         let held = op.into_held();
-        if let Asker::Gone { replaced } = asker {
+        if let Caller::Gone { replaced } = caller {
             drop(held);
             if replaced {
                 self.spare.push(slot);
@@ -371,13 +374,13 @@ impl<W: Work> Inner<W> {
             return true;
         }
         *state = Slot::Done((held, result));
-        if let Asker::Waits(waker) = asker {
+        if let Caller::Waits(waker) = caller {
             waker.wake();
         }
         true
     }
 
-    /// Makes a slot free for the next who waits.
+    /// Frees a slot and wakes the next waiter.
     fn release(&mut self, slot: u32) {
         self.free.push(slot);
         self.wake_next();
@@ -390,14 +393,15 @@ impl<W: Work> Inner<W> {
     }
 }
 
-/// The best ring this kernel has: completions are worked off when the reactor asks, not by interrupting it.
+/// Creates a ring, with deferred task work if the kernel supports it: completions are then processed when the
+/// reactor asks, without interrupting it.
 fn build<W: Work>(depth: u32) -> io::Result<IoUring<W::Entry, W::Completion>> {
     let deferred =
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(depth);
     deferred.or_else(|_| IoUring::builder().build(depth))
 }
 
-/// The largest slab the kernel registers as one, in bytes.
+/// The largest buffer that the kernel can register, in bytes.
 const REGISTERED_MAX_BYTES: usize = 1 << 30;
 
 /// Registers all slabs or none; returns how many.
@@ -426,8 +430,8 @@ fn register<S: squeue::EntryMarker, C: cqueue::EntryMarker>(
     }
 }
 
-/// An operation on its way; its output is the buffer and how it went. It is small, as it moves with every future around it:
-/// the operation itself is in its slot from the beginning.
+/// The future of a ring operation; resolves to its buffer and result. Small, because it is moved with every
+/// enclosing future: the operation itself is stored in its slot from the start.
 pub(crate) struct Run<W: Work> {
     engine: Rc<Engine>,
     state: RunState<W>,
@@ -435,17 +439,17 @@ pub(crate) struct Run<W: Work> {
 
 enum RunState<W> {
     Running(u32),
-    /// There was no slot free.
+    /// Waiting for a free slot.
     Unstarted {
         op: Option<Box<W>>,
-        /// Its number among those who wait.
+        /// The waiter number.
         waits: Option<u64>,
     },
     Ended,
 }
 
 impl<W: Work> Run<W> {
-    /// Begins `op`, if the ring has room now.
+    /// Starts `op` immediately if a slot is free.
     pub(crate) fn new(engine: Rc<Engine>, op: W) -> Self {
         let state = match W::ring(&engine).start(op) {
             Ok(slot) => RunState::Running(slot),
@@ -455,7 +459,7 @@ impl<W: Work> Run<W> {
     }
 }
 
-/// Nothing in it is ever pinned.
+/// No field is structurally pinned.
 impl<W: Work> Unpin for Run<W> {}
 
 impl<W: Work> Future for Run<W> {
@@ -472,9 +476,9 @@ impl<W: Work> Future for Run<W> {
             if let Some(number) = waits.take() {
                 ring.inner.borrow_mut().waiting.remove(&number);
             }
-            let op = op.take().expect("it is there until it starts");
+            let op = op.take().expect("an unstarted future holds its operation");
             let started = ring.start(*op);
-            this.state = RunState::Running(started.ok().expect("there is room"));
+            this.state = RunState::Running(started.ok().expect("a slot is free"));
         }
         let RunState::Running(slot) = this.state else { panic!("an operation's outcome is taken once") };
         let outcome = std::task::ready!(ring.poll_done(slot, cx.waker()));
@@ -524,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_does_not_answer_leaves_the_others_their_slots() {
+    fn an_unresponsive_disk_does_not_use_up_the_slots() {
         let ring = Ring::new(2, &[], Arc::default()).unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 4096]).unwrap();
@@ -538,7 +542,7 @@ mod tests {
             let slot = start(&file).unwrap();
             turn_until(&ring, || is_done(&ring, slot));
         }
-        // What is given up beyond that keeps its slot until it ends.
+        // Once the spares are used up, an abandoned operation holds its slot until it completes.
         let stuck = [start(&silent).unwrap(), start(&silent).unwrap()];
         stuck.into_iter().for_each(|slot| ring.abandon(slot));
         assert!(start(&file).is_none());
@@ -549,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_is_woken_once_and_in_turn() {
+    fn waiters_are_woken_once_in_fifo_order() {
         struct Woken(std::sync::atomic::AtomicU32);
         impl std::task::Wake for Woken {
             fn wake(self: Arc<Self>) {
@@ -561,11 +565,11 @@ mod tests {
         let wakers = tasks.clone().map(Waker::from);
         let woken = || tasks.each_ref().map(|task| task.0.load(Ordering::Relaxed));
         let numbers = wakers.each_ref().map(|waker| ring.wait_for_slot(None, waker));
-        // Asked again and again, as with many futures in one task.
+        // Repeated registration, as with many futures in one task.
         (0..5).for_each(|_| _ = ring.wait_for_slot(Some(numbers[0]), &wakers[0]));
         ring.inner.borrow_mut().wake_next();
         assert_eq!(woken(), [1, 0, 0]);
-        // It goes without the slot, and one that was never woken goes.
+        // The woken waiter leaves without taking the slot; then a waiter that was never woken leaves.
         ring.stop_waiting(numbers[0]);
         assert_eq!(woken(), [1, 1, 0]);
         ring.stop_waiting(numbers[2]);

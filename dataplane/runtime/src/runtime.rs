@@ -28,11 +28,11 @@ use crate::ring::SlabRange;
 use crate::stats::ReactorStats;
 use crate::{memory, sys, topology};
 
-/// glommio's own I/O memory, which nothing here uses: the least it takes.
+/// The minimum size of glommio's own I/O memory, which Ashlar does not use.
 const GLOMMIO_MEMORY_BYTES: usize = 64 << 10;
 
-/// glommio's timer that interrupts a run of tasks: longer than the process lives (34 years). Nothing here needs
-/// it, and see `task.rs` for what it does to an executor that is late.
+/// glommio's preemption timer, set to 34 years to disable it. Ashlar does not need it; `task.rs` describes
+/// how it can stall an executor.
 const PREEMPT: Duration = Duration::from_secs(1 << 30);
 
 /// Why a runtime does not start.
@@ -41,23 +41,23 @@ pub enum StartError {
     /// no core was named
     #[error("no core to run on: name at least one")]
     NoCores,
-    /// more reactors than can be numbered
+    /// more reactors than the limit
     #[error("{0} reactors were asked for; the most is 1024")]
     TooManyCores(usize),
     /// memory for I/O buffers was refused
     #[error("cannot map {bytes} bytes of I/O buffers for each reactor: {source}; lower the buffer size")]
     Memory {
-        /// what was asked for
+        /// the requested size
         bytes: usize,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
     /// the kernel refused a descriptor or thread
     #[error("cannot start reactor {reactor}: {source}")]
     Kernel {
-        /// its number
+        /// the reactor's number
         reactor: usize,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
     /// the executor did not start
@@ -66,9 +66,9 @@ pub enum StartError {
          (`ulimit -l`)"
     )]
     Executor {
-        /// its number
+        /// the reactor's number
         reactor: usize,
-        /// what it said
+        /// the executor's error
         reason: String,
     },
 }
@@ -79,7 +79,7 @@ pub struct Runtime<M: Send + 'static> {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// How other threads reach a reactor. Cloning gives the same reactor.
+/// A handle through which other threads reach a reactor. Clones refer to the same reactor.
 pub struct ReactorHandle<M: Send + 'static> {
     id: ReactorId,
     inbox: Arc<Inbox<M>>,
@@ -92,13 +92,13 @@ impl<M: Send + 'static> Clone for ReactorHandle<M> {
     }
 }
 
-/// What a reactor's thread is made of.
+/// The state passed to a reactor's thread.
 struct Parts<M: Send + 'static> {
     id: ReactorId,
     core: usize,
     config: Arc<RuntimeConfig>,
     buffers: BufPool,
-    /// Has the memory of the node's own pools.
+    /// Lends its memory to the node's internal pools.
     lender: BufPool,
     ring_plan: RingPlan,
     ends: Ends<M>,
@@ -166,7 +166,7 @@ impl<M: Send + 'static> Runtime<M> {
         }
         drop(started);
         for _ in 0..count {
-            starting.recv().expect("each reactor tells how it started")?;
+            starting.recv().expect("each reactor reports its startup result")?;
         }
         Ok(runtime)
     }
@@ -177,8 +177,8 @@ impl<M: Send + 'static> Runtime<M> {
         &self.handles
     }
 
-    /// Stops all reactors and waits for their threads. Tasks are dropped where they stand; disk operations
-    /// already in the kernel are waited for.
+    /// Stops all reactors and joins their threads. Tasks are dropped at their current await point; disk
+    /// operations already submitted are drained.
     pub fn shutdown(self) {
         drop(self);
     }
@@ -203,16 +203,16 @@ impl<M: Send + 'static> ReactorHandle<M> {
         self.id
     }
 
-    /// What the reactor has done so far.
+    /// Returns the reactor's statistics.
     #[must_use]
     pub fn stats(&self) -> &ReactorStats {
         &self.stats
     }
 
-    /// Runs `begin` on the reactor, and the future it makes as a task there.
+    /// Calls `begin` on the reactor and spawns the returned future there.
     ///
     /// # Errors
-    /// [`NoReply::Busy`] and [`NoReply::Ended`]; nothing was begun then.
+    /// [`NoReply::Busy`] or [`NoReply::Ended`]; nothing was started.
     pub fn spawn<F>(
         &self,
         begin: impl FnOnce(ReactorEnv, MeshEnd<M>) -> F + Send + 'static,
@@ -224,8 +224,8 @@ impl<M: Send + 'static> ReactorHandle<M> {
         self.inbox.push(job)
     }
 
-    /// Runs `begin` on the reactor, and the future it makes as a task there; its result is the answer. A panic
-    /// of this task is reported to the caller alone.
+    /// Calls `begin` on the reactor, spawns the returned future there, and replies with its output. A panic
+    /// in this task is only reported to the caller.
     pub fn call<T, F>(&self, begin: impl FnOnce(ReactorEnv, MeshEnd<M>) -> F + Send + 'static) -> Reply<T>
     where
         T: Send + 'static,
@@ -247,7 +247,8 @@ impl<M: Send + 'static> ReactorHandle<M> {
     }
 }
 
-/// What other threads ask for is rare, and of many types: as tasks of one type they are a tenth less of a program to compile.
+/// Erases a task's type. Requests from other threads are rare but have many types, and boxing them saves 10 %
+/// of the code to compile.
 fn boxed(task: impl Future<Output = ()> + 'static) -> Pin<Box<dyn Future<Output = ()>>> {
     Box::pin(task)
 }
@@ -263,13 +264,14 @@ async fn answering<T>(promise: Promise<T>, task: impl Future<Output = T>) {
     promise.settle(result);
 }
 
-/// What [`buffers`] makes.
+/// The result of [`buffers`].
 type Buffers = (Vec<(BufPool, BufPool)>, Arc<[SlabRange]>, Arc<BufferMemory>);
 
-/// The pools of each reactor, for hosts and to lend memory to others; what of all that is to be registered; and all of it.
+/// Allocates the I/O buffers. Returns each reactor's host pool and internal lender pool, the slabs to
+/// register, and the ranges of all slabs.
 ///
-/// The node has as much again for its own use. That is taken from the machine as it is used, too; or lies in hugepages, where
-/// those for hosts do and there are enough.
+/// The internal slabs are as large as the host slabs. They are also committed on first use, or use hugepages
+/// if enough are left after the host slabs.
 fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
     let plan = PoolPlan::for_bytes(config.buffer_bytes);
     let bytes = plan.total_bytes();
@@ -298,7 +300,7 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
     Ok((hosts.into_iter().zip(own).collect(), ranges, Arc::new(memory)))
 }
 
-/// Ends the process if `body` panics: the panic hook has told why.
+/// Aborts the process if `body` panics. The panic hook has already printed the cause.
 fn guard(body: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(body)).is_err() {
         // Standard error may be stalled or closed, and neither may delay the abort for long.

@@ -1,8 +1,8 @@
-//! Counters of a reactor, written by it alone and read by any thread.
+//! A reactor's counters, written only by that reactor and readable from any thread.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A number only its owner writes: no locked instruction is needed.
+/// A single-writer counter, updated without locked instructions.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -26,18 +26,18 @@ impl Counter {
     }
 }
 
-/// What one reactor did since it started.
+/// A reactor's counters since startup.
 #[derive(Debug, Default)]
 pub struct ReactorStats {
-    /// Nanoseconds in turns that found work.
+    /// Nanoseconds in loop iterations that found work.
     pub busy_ns: Counter,
-    /// Nanoseconds in turns that found none, and asleep.
+    /// Nanoseconds in loop iterations that found no work, plus time asleep.
     pub idle_ns: Counter,
     /// Nanoseconds asleep in the kernel.
     pub asleep_ns: Counter,
     /// How often it went to sleep in the kernel.
     pub parks: Counter,
-    /// Turns of the poller.
+    /// Loop iterations of the poller.
     pub turns: Counter,
     /// Tasks started.
     pub tasks_spawned: Counter,

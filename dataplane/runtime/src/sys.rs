@@ -1,4 +1,4 @@
-//! System calls that the standard library has no safe form of, as thin safe functions.
+//! Thin safe wrappers for system calls that the standard library does not provide.
 
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
@@ -7,7 +7,7 @@ use std::ptr;
 
 use ashlar_env::buf::Page;
 
-/// The error of the last system call, where `result` says that it failed.
+/// Converts a negative system call result into the last OS error.
 pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
@@ -19,7 +19,7 @@ fn check_size(result: isize) -> io::Result<usize> {
 /// Takes ownership of a descriptor a system call has just returned.
 fn own(result: libc::c_int) -> io::Result<OwnedFd> {
     let fd = check(result)?;
-    // SAFETY: the call succeeded, so `fd` is open, and nobody else knows it yet.
+    // SAFETY: the call succeeded, so `fd` is open, and it has no other owner yet.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -61,7 +61,7 @@ pub(crate) fn pin_thread(core: usize) -> io::Result<()> {
     check(unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) }).map(drop)
 }
 
-/// Lets the calling thread run on every core again: a new thread is pinned like the one that made it.
+/// Lets the calling thread run on every core. New threads inherit their creator's affinity.
 pub(crate) fn unpin_thread() {
     // SAFETY: an all-zero `cpu_set_t` is the empty set, and every index is below its size.
     let set = unsafe {
@@ -128,7 +128,7 @@ pub(crate) fn limit_malloc_arenas(count: u64) {
     let _ = count;
 }
 
-/// Maps `count` pages of zeros, for as long as the process lives; from hugepages or not at all where `huge`.
+/// Maps `count` zeroed pages for the lifetime of the process. With `huge`, uses reserved hugepages or fails.
 pub(crate) fn map_pages(count: usize, huge: bool) -> io::Result<&'static mut [Page]> {
     let bytes = count.checked_mul(size_of::<Page>()).filter(|&bytes| bytes > 0);
     let bytes = bytes.ok_or_else(|| io::Error::from_raw_os_error(libc::EINVAL))?;
@@ -140,27 +140,28 @@ pub(crate) fn map_pages(count: usize, huge: bool) -> io::Result<&'static mut [Pa
         return Err(io::Error::last_os_error());
     }
     // SAFETY: the mapping is `count` pages long, page-aligned, zeroed (a valid `Page`), never unmapped, and
-    // known to nobody else.
+    // not referenced elsewhere.
     Ok(unsafe { std::slice::from_raw_parts_mut(memory.cast::<Page>(), count) })
 }
 
-/// Lets what is not there yet of `memory` come in runs as long as a hugepage, while the machine has any.
+/// Asks the kernel to back the uncommitted parts of `memory` with transparent hugepages.
 pub(crate) fn prefer_hugepages(memory: &mut [Page]) {
-    // SAFETY: advice on memory of ours changes nothing that is in it. A kernel that knows no such runs refuses.
+    // SAFETY: this advice does not change the contents. A kernel without transparent hugepages rejects it.
     unsafe { libc::madvise(memory.as_mut_ptr().cast(), size_of_val(memory), libc::MADV_HUGEPAGE) };
 }
 
-/// Lets the pages of `memory` that are not there yet come from the memory node `node` while it has any, whoever touches
-/// them first.
+/// Asks the kernel to allocate the uncommitted pages of `memory` on NUMA node `node`, regardless of which
+/// thread touches them first.
 pub(crate) fn prefer_node(memory: &[Page], node: u32) -> io::Result<()> {
     const WORD_BITS: usize = libc::c_ulong::BITS as usize;
     let mut nodes: [libc::c_ulong; 16] = [0; 16];
     let word = nodes.get_mut(node as usize / WORD_BITS).ok_or(io::ErrorKind::InvalidInput)?;
     *word = 1 << (node as usize % WORD_BITS);
     let (start, bytes) = (memory.as_ptr(), size_of_val(memory));
-    // The kernel counts one bit less than it is told.
+    // The kernel reads one bit less than `maxnode`.
     let bits = nodes.len() * WORD_BITS + 1;
-    // SAFETY: a policy changes no contents, the memory is ours, and `nodes` is valid for reads of that many bits but one.
+    // SAFETY: a policy changes no contents, the memory is ours, and `nodes` is valid for reads of `bits - 1`
+    // bits.
     let result = unsafe {
         libc::syscall(libc::SYS_mbind, start, bytes, libc::MPOL_PREFERRED, nodes.as_ptr(), bits, 0)
     };
@@ -173,21 +174,21 @@ pub(crate) fn eventfd() -> io::Result<OwnedFd> {
     own(unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) })
 }
 
-/// Raises an event counter by one. A counter at its limit is as good as raised.
+/// Increments an eventfd. Failure at the counter's limit is harmless, because it is readable anyway.
 pub(crate) fn raise_eventfd(fd: BorrowedFd<'_>) {
     let one = 1_u64;
     // SAFETY: `one` is valid for reads of its size.
     unsafe { libc::write(fd.as_raw_fd(), (&raw const one).cast(), size_of_val(&one)) };
 }
 
-/// Whether an event counter was raised since it was asked last.
+/// Resets an eventfd. Returns true if it had been signalled.
 pub(crate) fn was_raised(fd: BorrowedFd<'_>) -> bool {
     let mut count = 0_u64;
     // SAFETY: `count` is valid for writes of its size.
     unsafe { libc::read(fd.as_raw_fd(), (&raw mut count).cast(), size_of_val(&count)) > 0 }
 }
 
-/// Lets the calling thread's waits end when asked for, not up to 50 us later.
+/// Minimizes the calling thread's timer slack, which by default delays wakeups by up to 50 us.
 pub(crate) fn set_timer_slack_least() {
     // SAFETY: no pointers are passed. Where the kernel refuses, waits are a little late.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong, 0, 0, 0) };
@@ -206,7 +207,7 @@ pub(crate) fn epoll_add(epoll: BorrowedFd<'_>, fd: RawFd, events: u32, token: u6
     check(unsafe { libc::epoll_ctl(epoll.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &raw mut event) }).map(drop)
 }
 
-/// Takes the events there are, without waiting; returns how many.
+/// Fetches pending events without blocking and returns their number.
 pub(crate) fn epoll_poll(epoll: BorrowedFd<'_>, events: &mut [libc::epoll_event]) -> io::Result<usize> {
     let room = events.len() as libc::c_int;
     // SAFETY: `events` is valid for writes of `room` entries.
@@ -214,7 +215,7 @@ pub(crate) fn epoll_poll(epoll: BorrowedFd<'_>, events: &mut [libc::epoll_event]
     event_count(result)
 }
 
-/// Waits for events, `timeout_ns` at most (`None`: for ever); returns how many there are.
+/// Waits at most `timeout_ns` (`None`: indefinitely) for events and returns their number.
 pub(crate) fn epoll_wait(
     epoll: BorrowedFd<'_>,
     events: &mut [libc::epoll_event],
@@ -237,7 +238,7 @@ pub(crate) fn epoll_wait(
     }
 }
 
-/// The same in whole milliseconds, rounded up.
+/// Waits like [`epoll_wait`], with the timeout rounded up to whole milliseconds.
 fn epoll_wait_ms(
     epoll: BorrowedFd<'_>,
     events: &mut [libc::epoll_event],
@@ -302,7 +303,7 @@ impl RawAddress {
         raw
     }
 
-    /// The address, where it is one of the internet.
+    /// Returns the address if it is IPv4 or IPv6.
     pub(crate) fn get(&self) -> Option<SocketAddr> {
         match libc::c_int::from(self.storage.ss_family) {
             libc::AF_INET => {
@@ -346,7 +347,7 @@ pub(crate) fn set_option(
     check(unsafe { libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), len) }).map(drop)
 }
 
-/// Binds `fd` to `address` and listens with room for `backlog` connections.
+/// Binds `fd` to `address` and listens with the given `backlog`.
 pub(crate) fn bind_and_listen(
     fd: BorrowedFd<'_>,
     address: SocketAddr,
@@ -359,7 +360,7 @@ pub(crate) fn bind_and_listen(
     check(unsafe { libc::listen(fd.as_raw_fd(), backlog) }).map(drop)
 }
 
-/// Starts to connect `fd` to `address`. `false` while under way.
+/// Starts connecting `fd` to `address`. Returns false if the connection is still in progress.
 pub(crate) fn connect(fd: BorrowedFd<'_>, address: SocketAddr) -> io::Result<bool> {
     let raw = RawAddress::new(address);
     // SAFETY: `raw.storage` holds an address of `raw.len` bytes.
@@ -371,7 +372,7 @@ pub(crate) fn connect(fd: BorrowedFd<'_>, address: SocketAddr) -> io::Result<boo
     }
 }
 
-/// The next connection of a listening socket, non-blocking itself, and the peer's address.
+/// Accepts a connection. Returns its non-blocking socket and the peer's address.
 pub(crate) fn accept(fd: BorrowedFd<'_>) -> io::Result<(OwnedFd, Option<SocketAddr>)> {
     let mut raw = RawAddress::empty();
     let flags = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
@@ -394,7 +395,7 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, bufs: &mut [io::IoSliceMut<'_>]) -> io
     check_size(result)
 }
 
-/// Sends the front of `bufs`, in order.
+/// Sends a prefix of `bufs` and returns its length.
 pub(crate) fn send(fd: BorrowedFd<'_>, bufs: &[io::IoSlice<'_>]) -> io::Result<usize> {
     let result = if let [buf] = bufs {
         // SAFETY: `buf` is valid for reads of its length.
@@ -413,7 +414,7 @@ pub(crate) fn send(fd: BorrowedFd<'_>, bufs: &[io::IoSlice<'_>]) -> io::Result<u
 
 /// Ends a connection both ways.
 pub(crate) fn shutdown(fd: BorrowedFd<'_>) {
-    // SAFETY: no pointers are passed. A socket that is not connected (any more) needs no ending.
+    // SAFETY: no pointers are passed. Failure on a socket that is not connected is harmless.
     unsafe { libc::shutdown(fd.as_raw_fd(), libc::SHUT_RDWR) };
 }
 

@@ -15,8 +15,8 @@ pub(crate) fn set_direct(file: &File) -> io::Result<()> {
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETFL, flags | libc::O_DIRECT) }).map(drop)
 }
 
-/// What direct I/O demands in memory and in the file, in bytes, 0 where there is no direct I/O; `None` where
-/// the kernel does not tell.
+/// Returns the memory and offset alignment for direct I/O in bytes, both 0 if it is unsupported. Returns
+/// `None` if the kernel does not report them.
 pub(crate) fn direct_alignment(file: &File) -> io::Result<Option<(u32, u32)>> {
     // SAFETY: all zeros is a valid `statx`.
     let mut stat: libc::statx = unsafe { std::mem::zeroed() };
@@ -45,7 +45,7 @@ fn file_system(file: &File) -> Option<libc::c_long> {
     told.then_some(stat.f_type)
 }
 
-/// Whether a file's data lie in memory, and nowhere else.
+/// Returns true if the file is on tmpfs.
 pub(crate) fn is_in_memory(file: &File) -> bool {
     file_system(file) == Some(libc::TMPFS_MAGIC)
 }
@@ -97,13 +97,12 @@ pub(crate) fn punch_hole(file: &File, start: u64, len: u64) -> io::Result<()> {
     check(unsafe { libc::fallocate(file.as_raw_fd(), mode, start, len) }).map(drop)
 }
 
-/// The runs of data and of holes of a file from `start` to before `end`, at most `most`: where each begins, where it
-/// ends, and whether it is data.
+/// Returns up to `most` data and hole runs in `start..end`, as (start, end, is data).
 pub(crate) fn runs(file: &File, start: u64, end: u64, most: usize) -> io::Result<Vec<(u64, u64, bool)>> {
     let mut runs = Vec::new();
     let mut at = start;
     while at < end && runs.len() < most {
-        // Data begin here or further on; beyond the last there are none.
+        // Find the next data. If there is none, the rest is a hole.
         let data = seek(file, at, libc::SEEK_DATA)?.unwrap_or(end).clamp(at, end);
         if data > at {
             runs.push((at, data, false));
@@ -113,7 +112,7 @@ pub(crate) fn runs(file: &File, start: u64, end: u64, most: usize) -> io::Result
         }
         let hole = seek(file, data, libc::SEEK_HOLE)?.unwrap_or(end).clamp(data, end);
         if hole == data {
-            // The file was punched meanwhile: what is known ends here.
+            // A hole was punched concurrently: return the runs found so far.
             break;
         }
         runs.push((data, hole, true));
@@ -122,10 +121,11 @@ pub(crate) fn runs(file: &File, start: u64, end: u64, most: usize) -> io::Result
     Ok(runs)
 }
 
-/// The next place of a kind; `None` where there is none up to the end of the file.
+/// Returns the offset of the next data or hole (`kind`), or `None` if there is none before the end of the
+/// file.
 fn seek(file: &File, from: u64, kind: libc::c_int) -> io::Result<Option<u64>> {
     let Ok(from) = libc::off_t::try_from(from) else { return Ok(None) };
-    // SAFETY: no pointers are passed. The file's own position is of no interest to anybody.
+    // SAFETY: no pointers are passed. No code depends on the file position.
     let found = unsafe { libc::lseek(file.as_raw_fd(), from, kind) };
     match u64::try_from(found) {
         Ok(found) => Ok(Some(found)),
@@ -136,10 +136,10 @@ fn seek(file: &File, from: u64, kind: libc::c_int) -> io::Result<Option<u64>> {
     }
 }
 
-/// Bytes that are free for ordinary users in the file system that holds `folder`.
+/// Returns the bytes available to ordinary users in the file system that holds `folder`.
 ///
 /// # Errors
-/// The directory cannot be opened or asked.
+/// The directory cannot be opened or queried.
 pub fn free_bytes(folder: &Path) -> io::Result<u64> {
     free_and_total_bytes(&File::open(folder)?).map(|(free_bytes, _)| free_bytes)
 }
@@ -190,7 +190,7 @@ pub(crate) fn block_size_bytes(file: &File) -> io::Result<u64> {
     Ok(bytes)
 }
 
-/// Tells a block device that a range is not needed. Blocks.
+/// Discards a range of a block device. Blocks.
 pub(crate) fn block_discard(file: &File, start: u64, len: u64) -> io::Result<()> {
     let range = [start, len];
     // SAFETY: the request reads two numbers of 64 bits.

@@ -1,13 +1,13 @@
 //! Tasks of a reactor and their wakers.
 //!
-//! A task is woken through a waker of ours. On its own reactor that passes the wake on to glommio, and counts the
-//! runnable tasks: so the poller knows when the reactor may sleep. On another thread it queues the wake and rings
-//! the reactor's doorbell; the poller passes it on.
+//! Tasks are woken through Ashlar's own waker. On the task's reactor, it forwards the wakeup to glommio and
+//! counts runnable tasks, so the poller knows when the reactor may sleep. On another thread, it queues the
+//! wakeup and rings the reactor's doorbell, and the poller forwards it.
 //!
-//! glommio's own way for wakes from other threads, and its parking, are not used. A busy executor would not look
-//! at such wakes, and the timer that would make it look can send one to sleep while it has runnable tasks (it
-//! takes a timer that expires before the first task was run for having nothing to run). And a sleep of its own
-//! takes eight system calls.
+//! glommio's cross-thread wakeups and its parking are not used. A busy executor does not check for such
+//! wakeups, and the preemption timer that would make it check can put it to sleep with runnable tasks: it
+//! mistakes a timer that expires before the first task has run for an empty run queue. Its sleep also costs 8
+//! system calls.
 
 use std::cell::{Cell, RefCell, UnsafeCell};
 use std::future::{Future, poll_fn};
@@ -23,7 +23,7 @@ use glommio::TaskQueueHandle;
 use crate::doorbell::Doorbell;
 use crate::engine::Engine;
 
-/// Tells threads apart; never 0.
+/// A unique thread id; never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ThreadNumber(u64);
 
@@ -42,7 +42,7 @@ impl ThreadNumber {
     }
 }
 
-/// The wakes that other threads ask a reactor for. Each task is in it once at most.
+/// A reactor's queue of wakeups from other threads. Each task is queued at most once.
 pub(crate) struct ForeignWakes {
     queue: SegQueue<Arc<TaskWaker>>,
     doorbell: Arc<Doorbell>,
@@ -57,7 +57,7 @@ impl ForeignWakes {
         self.queue.is_empty()
     }
 
-    /// Passes the wakes on; `true` if there were any.
+    /// Delivers the queued wakeups. Returns true if there were any.
     pub(crate) fn turn(&self) -> bool {
         let mut worked = false;
         while let Some(waker) = self.queue.pop() {
@@ -69,7 +69,7 @@ impl ForeignWakes {
     }
 }
 
-/// What only the owner's thread knows of a task.
+/// The task state that only the owning thread accesses.
 struct Local {
     /// glommio's waker, from the first poll on; a task is runnable until then.
     waker: Option<Waker>,
@@ -91,14 +91,15 @@ impl Local {
 /// Wakes one task.
 pub(crate) struct TaskWaker {
     owner: ThreadNumber,
-    /// Touched by the owner's thread alone. Empty when the task has ended.
+    /// Accessed only by the owning thread. `None` after the task has ended.
     local: UnsafeCell<Option<Local>>,
     queued: AtomicBool,
     foreign: Arc<ForeignWakes>,
 }
 
-// SAFETY: `local` is touched on the owner's thread alone, which every access checks; it is empty when the last
-// reference goes on another thread, as the task's end has emptied it. The rest is `Sync` by itself.
+// SAFETY: `local` is accessed only on the owning thread, which every access checks. If the last reference is
+// dropped on another thread, `local` is already empty because the task has ended. The other fields are
+// `Sync`.
 unsafe impl Send for TaskWaker {}
 // SAFETY: as above.
 unsafe impl Sync for TaskWaker {}
@@ -116,15 +117,15 @@ impl TaskWaker {
         }
     }
 
-    /// What only the owner's thread may touch; `None` after the task's end.
+    /// Calls `touch` with the thread-local state, which is `None` after the task has ended.
     fn with_local<T>(&self, touch: impl FnOnce(&mut Option<Local>) -> T) -> T {
         assert_eq!(self.owner, ThreadNumber::here(), "a task stays on its reactor");
-        // SAFETY: this is the owner's thread, and no other reference to the contents is alive: what is done with
-        // one (below) neither runs a task nor drops one, so it does not come back here.
+        // SAFETY: this is the owning thread, and no other reference to the contents exists: the closures
+        // passed here neither run nor drop a task, so this function is not re-entered.
         touch(unsafe { &mut *self.local.get() })
     }
 
-    /// The task is about to be polled, with `waker` of glommio.
+    /// Records that the task is about to be polled with glommio's `waker`.
     fn begins(&self, waker: &Waker) {
         self.with_local(|local| {
             let local = local.as_mut().expect("a task that has ended is not polled");
@@ -135,7 +136,7 @@ impl TaskWaker {
         });
     }
 
-    /// The task has ended.
+    /// Records that the task has ended.
     fn ends(&self) {
         let ended = self.with_local(|local| {
             if let Some(local) = local {
@@ -143,7 +144,7 @@ impl TaskWaker {
             }
             local.take()
         });
-        // Outside: it may be the last reference to glommio's part of the task.
+        // Drop outside `with_local`: this may be the last reference to glommio's task.
         drop(ended);
     }
 
@@ -173,7 +174,7 @@ impl Wake for TaskWaker {
     }
 }
 
-/// The tasks of a reactor, so that all can be ended.
+/// All tasks of a reactor, tracked so that they can be cancelled.
 #[derive(Default)]
 pub(crate) struct Tasks {
     all: RefCell<Vec<Option<Arc<TaskWaker>>>>,
@@ -205,12 +206,12 @@ impl Tasks {
         self.runnable.get()
     }
 
-    /// How often tasks were polled: whoever looks twice sees whether any was.
+    /// Returns the total number of task polls. Comparing two readings shows whether any task ran.
     pub(crate) fn polls(&self) -> u64 {
         self.polls.get()
     }
 
-    /// Ends all tasks: each is dropped where it stands, in its next turn.
+    /// Cancels all tasks. Each is dropped the next time it is polled.
     pub(crate) fn end(&self) {
         self.ending.set(true);
         let wakers: Vec<_> = self.all.borrow().iter().flatten().cloned().collect();
@@ -220,8 +221,8 @@ impl Tasks {
     }
 }
 
-/// Starts a task of the present executor, whose engine is `engine`. It first runs after the one that starts it
-/// awaits something.
+/// Spawns a task on the current executor, whose engine is `engine`. It first runs after the spawning task
+/// yields.
 pub(crate) fn spawn(engine: &Rc<Engine>, task: impl Future<Output = ()> + 'static) {
     if engine.tasks.ending.get() {
         return;
@@ -241,14 +242,14 @@ pub(crate) fn spawn(engine: &Rc<Engine>, task: impl Future<Output = ()> + 'stati
         })
         .await;
     };
-    // Not glommio's plain spawn: that one runs the task at once, in the midst of the one that starts it.
+    // glommio's plain spawn would run the task immediately, inside the spawning task.
     glommio::executor()
         .spawn_local_into(watched, TaskQueueHandle::default())
         .expect("each executor has its default queue")
         .detach();
 }
 
-/// A task, while it lives.
+/// The registration of a live task.
 struct Running {
     engine: Rc<Engine>,
     waker: Arc<TaskWaker>,

@@ -6,35 +6,35 @@ use std::task::Waker;
 /// The deadlines that tasks wait for, soonest first.
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
-    /// By deadline (ns), then in the order of their making.
+    /// Ordered by deadline in nanoseconds, then by creation.
     waiting: BTreeMap<(u64, u64), Waker>,
     made: u64,
 }
 
 impl Timers {
-    /// Adds a deadline; returns the number to name it by.
+    /// Adds a timer and returns its number.
     pub(crate) fn add(&mut self, deadline_ns: u64, waker: Waker) -> u64 {
         self.made += 1;
         self.waiting.insert((deadline_ns, self.made), waker);
         self.made
     }
 
-    /// Changes who is woken; `false` where the deadline has fired.
+    /// Replaces a timer's waker. Returns false if the timer has fired.
     pub(crate) fn update(&mut self, deadline_ns: u64, number: u64, waker: &Waker) -> bool {
         self.waiting.get_mut(&(deadline_ns, number)).map(|old| old.clone_from(waker)).is_some()
     }
 
-    /// Forgets a deadline.
+    /// Cancels a timer.
     pub(crate) fn remove(&mut self, deadline_ns: u64, number: u64) -> Option<Waker> {
         self.waiting.remove(&(deadline_ns, number))
     }
 
-    /// The soonest deadline.
+    /// Returns the earliest deadline.
     pub(crate) fn next_ns(&self) -> Option<u64> {
         self.waiting.first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Takes the soonest deadline, if it has come.
+    /// Removes the earliest timer and returns its waker, if it is due.
     pub(crate) fn pop_due(&mut self, now_ns: u64) -> Option<Waker> {
         let entry = self.waiting.first_entry()?;
         if entry.key().0 > now_ns { None } else { Some(entry.remove()) }

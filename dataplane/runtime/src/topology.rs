@@ -1,5 +1,4 @@
-//! How the machine is made, as far as it matters to where reactors run: which cores, disks and network cards share a
-//! memory node (NUMA).
+//! NUMA topology, for reactor placement: which cores, disks and network cards share a node.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,25 +7,25 @@ use std::path::{Path, PathBuf};
 
 use crate::vfio::PciPath;
 
-/// What of a machine matters to where its reactors run. Nodes are numbered as the kernel numbers them.
+/// The NUMA nodes of a machine's cores, disks and network cards, numbered as by the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
     /// The node of each core.
     pub cores: BTreeMap<u32, u32>,
-    /// The node of most disks; `None` where the kernel knows of none.
+    /// The node with the most disks; `None` if unknown.
     pub disks: Option<u32>,
-    /// The node of most of the fastest network cards that are up; `None` likewise.
+    /// The node with the most of the fastest network cards that are up; `None` if unknown.
     pub network: Option<u32>,
 }
 
 impl Topology {
-    /// This one, with `disks` in use: block devices, files, or `pci:ADDRESS`.
+    /// Reads this machine's topology for the given `disks`: block devices, files, or `pci:ADDRESS`.
     #[must_use]
     pub fn read<'a>(disks: impl IntoIterator<Item = &'a Path>) -> Self {
         Self::described(Path::new("/sys"), disks)
     }
 
-    /// The one that `sys` describes.
+    /// Reads the topology from the sysfs tree at `sys`.
     fn described<'a>(sys: &Path, disks: impl IntoIterator<Item = &'a Path>) -> Self {
         let disks = disks.into_iter().filter_map(|disk| node_above(&folder_of(sys, disk)?));
         Self { cores: cores(sys), disks: most(disks), network: network(sys) }
@@ -56,7 +55,7 @@ fn network(sys: &Path) -> Option<u32> {
     most(cards.into_iter().filter(|(speed, _)| *speed == fastest).map(|(_, node)| node))
 }
 
-/// Where the kernel describes a disk, or the one that a file is on.
+/// Returns the sysfs directory of a disk, or of the disk that holds a file.
 fn folder_of(sys: &Path, disk: &Path) -> Option<PathBuf> {
     if let Some(Ok(pci)) = disk.to_str().map(str::parse::<PciPath>) {
         return Some(sys.join("bus/pci/devices").join(pci.address.to_string()));
@@ -66,22 +65,22 @@ fn folder_of(sys: &Path, disk: &Path) -> Option<PathBuf> {
     Some(sys.join(format!("dev/block/{}:{}", libc::major(number), libc::minor(number))))
 }
 
-/// The node of the hardware that a device belongs to: the nearest folder above it that names one.
+/// Returns a device's NUMA node, from the nearest sysfs ancestor that has one.
 fn node_above(device: &Path) -> Option<u32> {
     let device = fs::canonicalize(device).ok()?;
     let named = device.ancestors().find_map(|folder| fs::read_to_string(folder.join("numa_node")).ok())?;
-    // -1 where the firmware does not tell.
+    // -1 if the firmware does not report it.
     named.trim().parse().ok()
 }
 
-/// The node named most often; of several the first.
+/// Returns the most frequent node; the lowest one in a tie.
 fn most(nodes: impl Iterator<Item = u32>) -> Option<u32> {
     let mut counts = BTreeMap::new();
     nodes.for_each(|node| *counts.entry(node).or_insert(0) += 1);
     counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(node, _)| node)
 }
 
-/// Names and paths in a folder; none where it is not there.
+/// Lists the names and paths in a directory; empty if it does not exist.
 fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
@@ -135,7 +134,7 @@ mod tests {
         let machine = Topology::described(sys.path(), disks);
         assert_eq!(machine.cores, BTreeMap::from([(0, 0), (1, 1), (2, 0), (3, 1)]));
         assert_eq!((machine.disks, machine.network), (Some(1), Some(0)));
-        // The firmware does not tell.
+        // The firmware reports no node.
         assert_eq!(Topology::described(sys.path(), [Path::new("pci:0000:02:00.0")]).disks, None);
         assert_eq!(Topology::described(&sys.path().join("none"), disks), Topology::default());
     }

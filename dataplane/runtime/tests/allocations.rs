@@ -1,4 +1,4 @@
-//! Nothing is allocated per I/O. A process of its own, as it counts the allocations of all threads.
+//! Nothing is allocated per I/O. Runs in its own process, because it counts the allocations of all threads.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::future::poll_fn;
@@ -30,7 +30,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// The allocations of 1000 turns of `turn`, after 100 to warm up.
+/// Returns the number of allocations in 1000 calls of `turn`, after 100 warm-up calls.
 async fn counted(mut turn: impl AsyncFnMut()) -> u64 {
     for _ in 0..100 {
         turn().await;
@@ -65,7 +65,7 @@ async fn mesh_turn(mesh: &MeshEnd<u64>) {
 fn input_and_output_allocate_nothing() {
     let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let open = OpenDevice::create(&folder.path().join("image"), 1 << 20, OpenOptions::default()).unwrap();
-    // A reactor that goes to sleep allocates for that.
+    // Going to sleep allocates, so busy-poll.
     let config = RuntimeConfig { spin: Spin::Always, buffer_bytes: 1 << 20, ..RuntimeConfig::default() };
     let runtime = Runtime::<u64>::start(config).unwrap();
     let answer = runtime.reactors()[0].call(|env, mesh| async move {

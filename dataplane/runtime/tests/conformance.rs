@@ -9,7 +9,7 @@ use ashlar_runtime::{Device, OpenDevice, OpenOptions, ReactorEnv, Runtime, Runti
 use ashlar_sim::conformance::{buffers, clock, disk, mesh, net, spawn};
 use common::{SHORT, runtime};
 
-/// Runs `test` as a task of a reactor of its own, asleep whenever it can and spinning for a while.
+/// Runs `test` on a new reactor twice: once without spinning, and once with a short spin.
 fn on_reactor<F: Future<Output = ()> + 'static>(test: impl FnOnce(ReactorEnv) -> F + Copy + Send + 'static) {
     for spin in [Spin::NEVER, SHORT] {
         let runtime = runtime::<()>(1, spin);

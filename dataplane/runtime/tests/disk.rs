@@ -23,7 +23,7 @@ const CACHED: OpenOptions =
 const READ_ONLY: OpenOptions =
     OpenOptions { read_only: true, direct: true, block_bytes_max: 4096, passthrough: false };
 
-/// Says why a test ends early. In the gate that is a failure: nobody would notice there that nothing was tested.
+/// Reports why a test is skipped. In the gate this is a failure, because a skip would go unnoticed there.
 fn not_tested(why: &str) {
     assert!(std::env::var_os("ASHLAR_GATE").is_none(), "{why}, and the gate has to test it");
     eprintln!("not tested: {why}");
@@ -63,15 +63,15 @@ where
     answer.wait().unwrap()
 }
 
-/// What every device that keeps its data must do.
+/// Checks the behaviour required of every device that stores data.
 async fn behaves(env: ReactorEnv, disk: Device) {
     let info = disk.info();
     let block = info.block_bytes as usize;
     assert_eq!(info.size_bytes, 4 * MIB);
     assert!(!info.read_only && block.is_power_of_two() && info.physical_block_bytes >= info.block_bytes);
-    // What was never written is zeros.
+    // Unwritten blocks read as zeros.
     assert_eq!(read(&env, &disk, 0, 4096).await.unwrap(), [0; 4096]);
-    // Neighbours do not touch; FUA and windows that are not aligned in memory are fine.
+    // Writes leave adjacent blocks intact. FUA and buffers that are misaligned in memory work.
     write(&env, &disk, 4096, 8192, 1).await.unwrap();
     disk.write(8192, filled(&env, 4096, 2).freeze(), Durability::Fua).await.unwrap();
     let mut odd = env.buffers().try_alloc(block + 100).unwrap();
@@ -91,7 +91,7 @@ async fn behaves(env: ReactorEnv, disk: Device) {
         assert_eq!(write(&env, &disk, start, len, 5).await, Err(DiskError::OutOfRange));
         assert_eq!(read(&env, &disk, start, len).await, Err(DiskError::OutOfRange));
     }
-    // Zeros, freeing and not, over more than one buffer's length and at odd ends.
+    // Write zeroes, with and without deallocation, over more than one buffer and at odd offsets.
     for free in [true, false] {
         write(&env, &disk, MIB, MIB as usize, 6).await.unwrap();
         let range = ByteRange { start: MIB + block as u64, len: 2 * MIB };
@@ -118,7 +118,7 @@ fn memory_and_files_behave_alike() {
         with(device, behaves);
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len() as u64, 4 * MIB);
-        assert_eq!(bytes[0], 7, "what was written is in the file");
+        assert_eq!(bytes[0], 7, "the data is in the file");
     }
     let runtime = runtime::<()>(1, SHORT);
     let memory = runtime.reactors()[0].call(|env, _| behaves(env, Device::memory(4 * MIB)));
@@ -126,7 +126,7 @@ fn memory_and_files_behave_alike() {
 }
 
 #[test]
-fn a_file_in_memory_is_read_and_written_by_the_call() {
+fn a_tmpfs_file_is_read_and_written_synchronously() {
     let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {
         not_tested("there is no /dev/shm");
         return;
@@ -141,7 +141,7 @@ fn a_file_in_memory_is_read_and_written_by_the_call() {
         assert!(disk.is_memory() && disk.read_now(4096, &mut out) && out == [5; 4096]);
         assert!(!disk.read_now(4 * MIB, &mut out), "beyond the end");
         assert_eq!(env.stats().disk_submitted.get(), 0, "nothing was left to the kernel's threads");
-        // What fails is told as it is of any file.
+        // Errors are reported as for any other file.
         std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB).unwrap();
         assert!(!disk.read_now(2 * MIB, &mut out));
         let error = read(&env, &disk, 2 * MIB, 4096).await.unwrap_err();
@@ -168,7 +168,7 @@ fn registered_buffers_are_used_like_others() {
             behaves(env.clone(), disk.clone()).await;
             let own = env.pool(PoolPlan { limits: [1, 0, 0, 0, 0] });
             let mut data = own.alloc(4096).await;
-            assert!(data.slab() >= Some(2), "the node's own lie in slabs behind those for hosts");
+            assert!(data.slab() >= Some(2), "internal slabs are numbered after the host slabs");
             data.fill(9);
             disk.write(4096, data.freeze(), Durability::Cached).await.unwrap();
             assert_eq!(disk.read(4096, own.alloc(4096).await).await.unwrap()[..], [9; 4096]);
@@ -227,7 +227,7 @@ fn a_write_goes_on_when_its_future_is_dropped_and_waiters_are_not_lost() {
         })
         .await;
         let free = env.buffers().free_count();
-        // Two are in the kernel, six wait for a slot; the last of them stays.
+        // 2 are in the kernel and 6 wait for a slot. Only the last future is retained.
         let last = futures.pop().unwrap();
         drop(futures);
         last.await.unwrap();
@@ -250,7 +250,7 @@ fn a_reactor_that_always_polls_makes_way_for_the_kernels_threads() {
         }
         env.stats().parks.get()
     });
-    // They may need its core, which the kernel's scheduler takes from it after milliseconds only.
+    // Kernel workers may need its core, and the scheduler would preempt it only after milliseconds.
     assert!(parks.wait().unwrap() > 0, "it never slept");
 }
 
@@ -265,7 +265,7 @@ fn reads_and_writes_begin_with_the_call_and_are_small() {
         let free = env.buffers().free_count();
         let asked_late = disk.write(0, filled(&env, 4096, 7).freeze(), Durability::Cached);
         let never_asked = disk.read(8192, filled(&env, 4096, 0));
-        // Every future around them has room for them, and moves with them.
+        // Every enclosing future contains and moves these futures.
         assert!(size_of_val(&asked_late) <= 48 && size_of_val(&never_asked) <= 48);
         write(&env, &disk, 4096, 4096, 8).await.unwrap();
         assert_eq!(env.stats().disk_submitted.get(), 3);
@@ -280,7 +280,7 @@ fn reads_and_writes_begin_with_the_call_and_are_small() {
 }
 
 #[test]
-fn a_shutdown_waits_for_what_the_kernel_holds() {
+fn shutdown_drains_submitted_operations() {
     let folder = folder();
     let path = folder.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
@@ -305,7 +305,7 @@ fn a_shutdown_waits_for_what_the_kernel_holds() {
 }
 
 #[test]
-fn a_resize_keeps_data_and_cuts_what_is_beyond() {
+fn a_resize_preserves_data_and_truncates_the_rest() {
     let folder = folder();
     let path = folder.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
@@ -348,7 +348,7 @@ fn a_hole_takes_no_space() {
 }
 
 #[test]
-fn what_was_written_to_a_file_has_space_and_the_rest_has_none() {
+fn only_written_ranges_of_a_file_are_allocated() {
     let folder = folder();
     let path = folder.path().join("image");
     std::fs::write(&path, []).unwrap();
@@ -358,7 +358,7 @@ fn what_was_written_to_a_file_has_space_and_the_rest_has_none() {
         write(&env, &disk, 4 << 20, 64 << 10, 7).await.unwrap();
         let found = disk.allocation(ByteRange { start: 1 << 20, len: 15 << 20 }).await.unwrap();
         let found: Vec<_> = found.iter().map(|it| (it.range.start, it.range.len, it.allocated)).collect();
-        // File systems that do not tell holes say that all of it is data.
+        // File systems that do not report holes show everything as data.
         let holes = [
             (1 << 20, 3 << 20, false),
             (4 << 20, 64 << 10, true),
@@ -370,7 +370,7 @@ fn what_was_written_to_a_file_has_space_and_the_rest_has_none() {
 }
 
 #[test]
-fn a_file_cut_short_behind_our_back_is_an_error_not_zeros() {
+fn an_externally_truncated_file_is_an_error_not_zeros() {
     for options in [OpenOptions::default(), CACHED] {
         let folder = folder();
         let path = folder.path().join("image");
@@ -418,7 +418,7 @@ impl Drop for Loop {
     }
 }
 
-/// Opens what a reactor had: the kernel lets go of it some time after the reactor's end.
+/// Reopens a device that a reactor used. The kernel releases it some time after the reactor stops.
 fn open_again(path: &Path, options: OpenOptions) -> OpenDevice {
     let until = Instant::now() + Duration::from_secs(30);
     loop {
@@ -466,7 +466,7 @@ fn an_image_is_served_by_one_process_at_a_time() {
 }
 
 #[test]
-fn what_cannot_be_opened_says_why_and_is_left_alone() {
+fn a_failed_open_reports_the_cause_and_changes_nothing() {
     let folder = folder();
     let at = |name: &str| folder.path().join(name);
     let open = |path: &Path| OpenDevice::open(path, OpenOptions::default());
@@ -482,7 +482,7 @@ fn what_cannot_be_opened_says_why_and_is_left_alone() {
     assert_eq!(std::fs::read(at("tiny")).unwrap(), [1; 100]);
     let too_small = OpenDevice::create(&at("none"), 0, OpenOptions::default());
     assert!(matches!(too_small, Err(OpenError::TooSmall { .. })));
-    assert!(!at("none").exists(), "what could not be finished is removed");
+    assert!(!at("none").exists(), "a partly created file is removed");
     // A size that is no multiple of a block is used up to the last whole one.
     std::fs::write(at("odd"), [1; 1000]).unwrap();
     assert_eq!(open(&at("odd")).unwrap().size_bytes(), 512);

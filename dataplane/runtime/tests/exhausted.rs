@@ -1,4 +1,4 @@
-//! A process without a free descriptor. A process of its own, as it takes them all.
+//! File descriptor exhaustion. Runs in its own process, because it uses up all descriptors.
 
 use std::fs::File;
 use std::net::TcpStream as StdStream;

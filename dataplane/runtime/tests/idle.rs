@@ -1,4 +1,4 @@
-//! What an idle runtime costs. A process of its own, as it looks at the whole process.
+//! The cost of an idle runtime. Runs in its own process, because it measures the whole process.
 
 use std::time::Duration;
 

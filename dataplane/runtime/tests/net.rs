@@ -1,4 +1,4 @@
-//! TCP: what the peer of a reactor sees and what the reactor sees of its peer.
+//! TCP between a reactor and its peer, observed from both sides.
 
 mod common;
 
@@ -137,7 +137,7 @@ fn a_connection_moves_to_another_reactor() {
     drop(peers);
     let start = Instant::now();
     while runtime.reactors()[1].stats().sockets.get() > 0 {
-        assert!(start.elapsed() < Duration::from_secs(10), "closed connections are let go");
+        assert!(start.elapsed() < Duration::from_secs(10), "closed connections are released");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
@@ -197,13 +197,13 @@ fn many_parts_go_out_in_order() {
 }
 
 #[test]
-fn ends_show() {
+fn shutdown_and_reset_are_reported() {
     let runtime = runtime::<()>(1, SHORT);
     let answer = runtime.reactors()[0].call(|env: ReactorEnv, _| async move {
         let listener = env.listen(ANY.parse().unwrap()).unwrap();
         let address = listener.local_addr();
         let (near, far) = pair(&env, &listener, address).await;
-        // The peer finishes: what it sent comes first, then the end, again and again.
+        // The peer shuts down: its data arrives first, then end of stream on every read.
         send_all(&far, b"bye").await.unwrap();
         far.shutdown();
         let mut buf = [0; 64];
@@ -212,7 +212,7 @@ fn ends_show() {
         assert_eq!(recv(&near, &mut buf).await, Ok(0));
         assert_eq!(recv(&far, &mut buf).await, Ok(0));
         assert_eq!(send_all(&far, b"x").await, Err(NetError::Reset));
-        // The peer goes without reading what it was sent: a reset.
+        // The peer closes with unread data, which causes a reset.
         let (near, far) = pair(&env, &listener, address).await;
         send_all(&near, b"unread").await.unwrap();
         recv(&far, &mut buf[..1]).await.unwrap();
@@ -262,7 +262,7 @@ fn a_silent_peer_is_probed() {
     peer.write_all(b"x").unwrap();
     peer.read_exact(&mut [0]).unwrap();
     let deadline = Instant::now() + Duration::from_secs(10);
-    // Until the echo is acknowledged the timer is that of the retransmission.
+    // Until the echo is acknowledged, the active timer is the retransmission timer.
     while timer(address, peer.local_addr().unwrap()).is_none_or(|(kind, _)| kind != 2) {
         assert!(Instant::now() < deadline, "{:?}", timer(address, peer.local_addr().unwrap()));
         std::thread::sleep(Duration::from_millis(5));
@@ -286,7 +286,7 @@ fn a_waiting_receiver_learns_of_a_shutdown_by_another_task() {
 }
 
 #[test]
-fn addresses_that_cannot_be_had_are_refused() {
+fn unavailable_addresses_are_refused() {
     let runtime = runtime::<()>(1, SHORT);
     let answer = runtime.reactors()[0].call(|env, _| async move {
         let listener = env.listen(ANY.parse().unwrap()).unwrap();
@@ -299,7 +299,7 @@ fn addresses_that_cannot_be_had_are_refused() {
         drop(listener);
         let nobody = env.connect(address).await.err();
         assert!(matches!(nobody, Some(NetError::Unreachable(_))), "{nobody:?}");
-        // At once available again.
+        // The address can be reused immediately.
         env.listen(address).map(drop)
     });
     assert_eq!(answer.wait(), Ok(Ok(())));

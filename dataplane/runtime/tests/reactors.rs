@@ -137,7 +137,7 @@ fn a_reactor_reaches_itself() {
 }
 
 #[test]
-fn a_buffer_given_back_by_another_reactor_wakes_who_waits_for_it() {
+fn a_buffer_freed_by_another_reactor_wakes_its_waiter() {
     for spin in [Spin::NEVER, Spin::Always] {
         let runtime = runtime::<ashlar_env::BufMut>(2, spin);
         runtime.reactors()[1]
@@ -182,7 +182,7 @@ fn a_wake_from_another_thread_arrives_asleep_or_spinning() {
         let waking = std::thread::spawn(move || {
             for waker in woken {
                 flag.fetch_add(1, Ordering::SeqCst);
-                // Twice: the second is one too many, and harmless, also when the task has ended meanwhile.
+                // Wake twice: the second wakeup is spurious and must be harmless, even if the task has ended.
                 waker.wake_by_ref();
                 waker.wake();
             }
@@ -193,7 +193,7 @@ fn a_wake_from_another_thread_arrives_asleep_or_spinning() {
 }
 
 #[test]
-fn a_task_that_never_waits_does_not_hold_up_the_end() {
+fn a_task_that_never_waits_does_not_block_shutdown() {
     let runtime = runtime::<()>(1, SHORT);
     let yields = async {
         loop {
@@ -229,13 +229,13 @@ fn a_trickle_of_work_does_not_make_it_spin() {
         }
         env.stats().turns.get() - before
     });
-    // Spinning 200 us would be hundreds of turns each time.
+    // Spinning for 200 us would take hundreds of iterations each time.
     assert!(turns.wait().unwrap() < 20 * 20);
 }
 
 #[test]
 fn frequent_work_keeps_it_awake() {
-    // Work that comes long before the longest spin is over, and is over at once: it never pays to sleep.
+    // Short work that arrives well within the maximum spin, so sleeping never pays off.
     let runtime = runtime::<u64>(2, Spin::Adaptive(Duration::from_millis(20)));
     runtime.reactors()[1]
         .spawn(|_, mesh| async move {
@@ -267,7 +267,7 @@ fn time_goes_on_while_it_sleeps() {
         let before = env.now();
         began.send(()).unwrap();
         let (_, sent) = recv(&mesh).await;
-        // The time this task sees is that of its wake-up, not that of the reactor's falling asleep.
+        // The task must see the time of its wakeup, not the time at which the reactor went to sleep.
         (env.now().since(before), sent)
     });
     has_begun.recv().unwrap();
@@ -301,7 +301,7 @@ fn tasks_take_turns_while_one_never_waits() {
 }
 
 #[test]
-fn a_panic_in_a_call_is_its_callers_alone() {
+fn a_panic_in_a_call_is_only_reported_to_the_caller() {
     let runtime = runtime::<()>(1, SHORT);
     let reactor = &runtime.reactors()[0];
     let failed = reactor.call(|_, _| async move {
@@ -337,7 +337,7 @@ fn a_full_inbox_refuses() {
 }
 
 #[test]
-fn a_shutdown_drops_tasks_and_answers_those_who_wait() {
+fn a_shutdown_drops_tasks_and_fails_pending_calls() {
     struct Dropped(Arc<AtomicU32>);
     impl Drop for Dropped {
         fn drop(&mut self) {

@@ -1,12 +1,12 @@
-//! Runs the disk conformance suite on a device, whichever road it takes: a file, a block device, or an NVMe controller
-//! that is bound (`pci:0000:3b:00.0`); and says which road that was.
+//! Runs the disk conformance suite on a file, a block device or a VFIO-bound NVMe controller
+//! (`pci:0000:3b:00.0`), and prints the backend that was used.
 //!
-//! `cargo run -p ashlar-runtime --example conformance PATH...`   What the devices hold is lost.
+//! `cargo run -p ashlar-runtime --example conformance PATH...` (destroys the devices' contents)
 //!
-//! With `--block` in front, NVMe disks of the kernel are used by their block devices, not by NVMe commands.
+//! With `--block` first, kernel NVMe disks are accessed as block devices instead of by passthrough.
 //!
-//! With `registers SECONDS PATH...` it tests devices of this machine that lead to one volume, which must hold zeros:
-//! what is read by one must be what was written by any.
+//! With `registers SECONDS PATH...`, tests local devices that are paths to the same zeroed volume: a read on
+//! any path must see the writes of all paths.
 
 mod registers;
 
@@ -22,17 +22,17 @@ use ashlar_env::{Clock, Disk, Env, Spawn};
 use ashlar_runtime::{OpenDevice, OpenOptions, ReactorEnv, Register, Road, Runtime, RuntimeConfig, Spin};
 use ashlar_sim::conformance::disk;
 
-/// Blocks that are read at once on another reactor than wrote them, and what each has.
-const BESIDE: u64 = 64;
+/// The number and size of the blocks that a second reactor reads concurrently.
+const SHARED_READ_BLOCKS: u64 = 64;
 const BLOCK_BYTES: usize = 4096;
-/// The buffers of each reactor, for hosts. A process keeps all it ever had, so all tests of some devices together must fit
-/// into the hugepages of a machine without an IOMMU.
+/// The size of each reactor's host buffer pool. The process never unmaps buffers, so the total over all tests
+/// must fit in the hugepages of a machine without an IOMMU.
 const BUFFER_BYTES: usize = 16 << 20;
 
 /// About as long as a controller takes to stop.
 const STOPPING: Duration = Duration::from_millis(50);
 
-/// Opens a device, by NVMe commands to the kernel's driver where these are wanted and work.
+/// Opens a device, with io_uring passthrough if it is requested and usable.
 fn open(path: &str, passthrough: bool) -> Result<OpenDevice, String> {
     let options = OpenOptions { passthrough, ..OpenOptions::default() };
     OpenDevice::open(Path::new(path), options).map_err(|error| error.to_string())
@@ -43,7 +43,7 @@ fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Road, String> {
     if let Some(why) = open.detour() {
         println!("{path}: {road}, because {why}");
     }
-    // Buffers that the kernel knows, and others.
+    // Test both registered and unregistered buffers.
     let register = if spin == Spin::NEVER { Register::Never } else { Register::Always };
     let config = RuntimeConfig { spin, buffer_bytes: BUFFER_BYTES, register, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).map_err(|error| error.to_string())?;
@@ -57,8 +57,8 @@ fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Road, String> {
     result?.map(|()| road)
 }
 
-/// What the reactor that has the device writes, another one reads there.
-fn read_beside(open: OpenDevice) -> Result<Road, String> {
+/// Writes on the reactor that owns the device, and reads the data back on another.
+fn read_on_second_reactor(open: OpenDevice) -> Result<Road, String> {
     let (road, owned) = (open.road(), open.clone());
     let config = RuntimeConfig { cores: vec![0, 0], buffer_bytes: BUFFER_BYTES, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).map_err(|error| error.to_string())?;
@@ -70,16 +70,17 @@ fn read_beside(open: OpenDevice) -> Result<Road, String> {
         read.wait().map_err(|error| error.to_string()).flatten()
     });
     is_over.store(true, Ordering::Relaxed);
-    // The one that drives it goes first, as in a node that is stopped: whoever opens it next still finds it free.
+    // Stop the driving reactor first, as a stopping node does. The next open must still find the device free.
     std::thread::sleep(STOPPING);
     runtime.shutdown();
     ran.map(|()| road)
 }
 
-/// Writes its number to each block, and keeps the device until that `is_over`: a controller is read only while somebody drives it.
+/// Fills each block with its number, then holds the device until `is_over` is set: a controller can be read
+/// only while a reactor drives it.
 async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBool>) -> Result<(), String> {
     let device = open.attach(&env).map_err(|error| error.to_string())?;
-    for block in 0..BESIDE {
+    for block in 0..SHARED_READ_BLOCKS {
         let mut data = env.buffers().alloc(BLOCK_BYTES).await;
         data.fill(block as u8);
         let written = device.write(block * BLOCK_BYTES as u64, data.freeze(), Durability::Cached).await;
@@ -95,12 +96,12 @@ async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBo
     Ok(())
 }
 
-/// Reads all of these blocks at once, some times over; keeps the device until the reactor ends.
+/// Reads all the blocks concurrently, several times. Holds the device until the reactor stops.
 async fn read_together(env: ReactorEnv, open: OpenDevice) -> Result<(), String> {
     let device = open.attach_to_read(&env).map_err(|error| error.to_string())?;
     for _ in 0..20 {
         let mut reads = Vec::new();
-        for block in 0..BESIDE {
+        for block in 0..SHARED_READ_BLOCKS {
             let buf = env.buffers().alloc(BLOCK_BYTES).await;
             reads.push(device.read(block * BLOCK_BYTES as u64, buf));
         }
@@ -118,7 +119,7 @@ async fn read_together(env: ReactorEnv, open: OpenDevice) -> Result<(), String> 
     Ok(())
 }
 
-/// Runs one test of a device, and says how it went.
+/// Runs one test on a device and prints the result.
 fn passes(path: &str, name: &str, test: impl FnOnce() -> Result<Road, String>) -> bool {
     let began = Instant::now();
     let result = test();
@@ -130,7 +131,7 @@ fn passes(path: &str, name: &str, test: impl FnOnce() -> Result<Road, String>) -
 }
 
 /// `registers SECONDS PATH...`
-fn meet(arguments: &[String]) -> ExitCode {
+fn run_registers(arguments: &[String]) -> ExitCode {
     let seconds = arguments.first().and_then(|seconds| seconds.parse().ok()).unwrap_or(1);
     let ran = registers::run(seconds, arguments.get(1..).unwrap_or_default());
     match &ran {
@@ -143,7 +144,7 @@ fn meet(arguments: &[String]) -> ExitCode {
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let (passthrough, paths) = match &arguments[..] {
-        [mode, rest @ ..] if mode == "registers" => return meet(rest),
+        [mode, rest @ ..] if mode == "registers" => return run_registers(rest),
         [mode, rest @ ..] if mode == "--block" => (false, rest),
         all => (true, all),
     };
@@ -153,7 +154,7 @@ fn main() -> ExitCode {
         // Asleep whenever it can, which needs interrupts; and polling, which does not.
         passed &= passes(path, "sleeping", || run(open()?, path, Spin::NEVER));
         passed &= passes(path, "spinning", || run(open()?, path, Spin::Adaptive(Duration::from_millis(1))));
-        passed &= passes(path, "read beside", || read_beside(open()?));
+        passed &= passes(path, "read beside", || read_on_second_reactor(open()?));
     }
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -1,5 +1,5 @@
-//! Several hosts at one volume: threads write and read the same few blocks by devices that lead to one volume, and every
-//! read must give what a register may hold then.
+//! Multi-host linearizability test: threads write and read the same few blocks through several paths to one
+//! volume, and every read must return a value that a register could hold at that time.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -10,15 +10,15 @@ use ashlar_sim::Prng;
 use ashlar_sim::check::ledger::{Ledger, WriteEnd};
 
 const BLOCK_BYTES: usize = 512;
-/// How many blocks they meet on, and the most that one command has.
+/// The number of contended blocks, and the maximum blocks per command.
 const BLOCKS: u64 = 64;
 const TRANSFER_MAX: u64 = 8;
 /// Threads for each device.
 const THREADS: u32 = 3;
 
-/// As direct I/O wants its memory.
+/// A buffer aligned for direct I/O.
 #[repr(align(4096))]
-struct Room([u8; TRANSFER_MAX as usize * BLOCK_BYTES]);
+struct AlignedBuf([u8; TRANSFER_MAX as usize * BLOCK_BYTES]);
 
 /// One thread of a host.
 struct Host<'a> {
@@ -33,11 +33,11 @@ impl Host<'_> {
         entry(&mut self.ledger.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// One command, and what is wrong with its outcome.
-    fn step(&mut self, room: &mut Room) -> Result<(), String> {
+    /// Issues one command and checks its result.
+    fn step(&mut self, buf: &mut AlignedBuf) -> Result<(), String> {
         let lba = self.random.below(BLOCKS);
         let blocks = 1 + self.random.below(TRANSFER_MAX.min(BLOCKS - lba));
-        let (start, data) = (lba * BLOCK_BYTES as u64, &mut room.0[..blocks as usize * BLOCK_BYTES]);
+        let (start, data) = (lba * BLOCK_BYTES as u64, &mut buf.0[..blocks as usize * BLOCK_BYTES]);
         let failed = |error: std::io::Error| format!("lba={lba}: {error}");
         if self.random.below(2) == 0 {
             let ticket = self.book(|ledger| ledger.begin_write(self.number, lba, data, false));
@@ -50,19 +50,20 @@ impl Host<'_> {
         }
     }
 
-    /// How many commands it came to until `end`.
+    /// Issues commands until `end` and returns their number.
     fn run(mut self, end: Instant) -> Result<u64, String> {
-        let mut room = Room([0; _]);
+        let mut buf = AlignedBuf([0; _]);
         let mut steps = 0;
         while Instant::now() < end {
-            self.step(&mut room)?;
+            self.step(&mut buf)?;
             steps += 1;
         }
         Ok(steps)
     }
 }
 
-/// Runs the hosts for `seconds` on `paths`, which lead to one volume of zeros. What is there is lost. The number of commands.
+/// Runs the hosts for `seconds` on `paths`, which must lead to one zeroed volume. Overwrites its contents.
+/// Returns the number of commands.
 pub fn run(seconds: u64, paths: &[String]) -> Result<u64, String> {
     let open = |path: &String| {
         let opened = OpenOptions::new().read(true).write(true).custom_flags(libc::O_DIRECT).open(path);

@@ -1,4 +1,4 @@
-//! The client: keeps a number of commands under way on each connection, polling all the time.
+//! The client: busy-polls and keeps a fixed number of commands in flight on each connection.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::server::{COMMAND_BYTES, REPLY_BYTES};
 
-/// A level of epoll that both the client and the plain server use.
+/// A minimal epoll wrapper, used by the client and the plain server.
 pub struct Poll {
     fd: OwnedFd,
     events: Vec<libc::epoll_event>,
@@ -56,7 +56,7 @@ struct Connection {
     part: usize,
 }
 
-/// Runs the load for `time`; returns replies per second, the first fifth left out.
+/// Runs the load for `time` and returns replies per second, excluding the first 20 % as warm-up.
 pub fn run(address: SocketAddr, core: usize, connections: usize, depth: usize, time: Duration) -> f64 {
     let load = move || {
         pin(core);
@@ -102,7 +102,7 @@ fn drive(address: SocketAddr, connections: usize, depth: usize, time: Duration) 
             connection.part %= REPLY_BYTES;
             replies += complete;
             if complete > 0 {
-                // Commands are small: the socket always has room for all that may be under way.
+                // Commands are small, so the socket buffer always has space for all that are in flight.
                 connection.stream.write_all(&commands[..complete * COMMAND_BYTES]).unwrap();
             }
         }

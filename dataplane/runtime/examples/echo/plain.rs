@@ -62,7 +62,7 @@ fn serve(listener: &TcpListener, stop: &AtomicBool) {
     }
 }
 
-/// Sends and receives until the socket has no more to give or to take. A short read has emptied it.
+/// Sends and receives until the socket would block. A short read means that it is drained.
 fn turn(stream: &mut TcpStream, session: &mut Session, parts: &mut Vec<std::io::IoSlice<'static>>) {
     let mut emptied = false;
     loop {

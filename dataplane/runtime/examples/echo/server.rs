@@ -1,4 +1,4 @@
-//! What both servers do with the bytes of a connection.
+//! The connection logic shared by both servers.
 
 use std::io::IoSlice;
 
@@ -9,7 +9,7 @@ pub const REPLY_BYTES: usize = HEADER_BYTES + DATA_BYTES;
 
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// Replies in one send: two parts each, and the kernel takes 1024.
+/// Maximum replies per send: each needs 2 iovecs, and the kernel accepts 1024.
 const REPLIES_MAX: usize = 512;
 
 static HEADER: [u8; HEADER_BYTES] = [7; HEADER_BYTES];
@@ -30,7 +30,7 @@ impl Session {
         Self { buffer: vec![0; BUFFER_BYTES], filled: 0, due: 0, sent: 0 }
     }
 
-    /// Where the next bytes go.
+    /// Returns the free part of the receive buffer.
     pub fn room(&mut self) -> &mut [u8] {
         &mut self.buffer[self.filled..]
     }

@@ -1,4 +1,4 @@
-//! Block devices: their geometry and cache, as the kernel tells them.
+//! Block devices: their geometry and cache mode, as reported by the kernel.
 
 use std::fs::File;
 use std::io;
@@ -12,21 +12,21 @@ use super::kernel::Shared;
 use super::open::{OpenError, OpenOptions, open_file};
 use crate::sysdisk;
 
-/// What the kernel's queue says of a device.
+/// A device's queue attributes in sysfs.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Queue {
-    /// `None` where it does not say.
+    /// `None` if the attribute is missing.
     write_back: Option<bool>,
     discard_granularity_bytes: u32,
     discard_max_bytes: u64,
     write_zeroes_max_bytes: u64,
 }
 
-/// Opens a block device for this process alone: not one that is mounted or part of an array.
+/// Opens a block device exclusively. Fails if it is mounted or a member of an array.
 pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, OpenError> {
-    let alone = if options.read_only { 0 } else { libc::O_EXCL };
+    let exclusive = if options.read_only { 0 } else { libc::O_EXCL };
     let direct = if options.direct { libc::O_DIRECT } else { 0 };
-    let file = open_file(path, options, alone | direct)?;
+    let file = open_file(path, options, exclusive | direct)?;
     let io = |source| OpenError::Io { path: path.to_owned(), source };
     let metadata = file.metadata().map_err(io)?;
     if !metadata.file_type().is_block_device() {
@@ -56,14 +56,15 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
         is_memory: false,
         reserves_on_write: false,
         block_bytes,
-        // Buffers and windows of them are at least that aligned when their data is of whole blocks.
+        // Buffers and their slices are at least this aligned when they hold whole blocks.
         memory_align_bytes: block_bytes,
         physical_block_bytes: geometry.physical_bytes.max(block_bytes),
         volatile_cache,
         forgets_fua,
         read_only: options.read_only,
         discard_granularity_bytes: if frees { queue.discard_granularity_bytes.max(block_bytes) } else { 0 },
-        // A hole in a block device is a write of zeros that may unmap, and fails where the device has none.
+        // Punching a hole in a block device is a write-zeroes that may unmap. It fails if the device lacks
+        // that command.
         discard_zeroes: frees && queue.write_zeroes_max_bytes > 0,
         size_bytes: AtomicU64::new(size_bytes - size_bytes % u64::from(block_bytes)),
         lacks: AtomicU8::new(0),
@@ -76,11 +77,11 @@ pub(super) fn size_bytes(file: &File) -> io::Result<u64> {
     sysdisk::block_size_bytes(file)
 }
 
-/// Where the kernel describes the device with number `rdev`.
+/// Returns the sysfs queue directory of device `rdev`.
 fn sysfs(rdev: u64) -> PathBuf {
     let device = PathBuf::from(format!("/sys/dev/block/{}:{}", libc::major(rdev), libc::minor(rdev)));
     let own = device.join("queue");
-    // A partition has the queue of its disk, the folder above (of where the link leads).
+    // A partition uses its disk's queue, in the parent of the symlink's target.
     if own.exists() { own } else { device.join("../queue") }
 }
 

@@ -1,4 +1,4 @@
-//! Buffers that a controller reaches, for data that do not lie where it does.
+//! Bounce buffers, for data in memory that a controller cannot access by DMA.
 
 use std::io;
 use std::sync::Mutex;
@@ -11,10 +11,10 @@ use crate::ring::SlabRange;
 /// How many buffers of each size a controller has.
 const PLAN: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
 
-/// Those of controllers that were closed, for the next: their memory stays mapped as long as the process lives.
+/// Pools of closed controllers, saved for reuse because their memory stays mapped until the process exits.
 static SPARE: Mutex<Vec<Bounce>> = Mutex::new(Vec::new());
 
-/// A pool of such buffers, and where its memory lies.
+/// A pool of bounce buffers and its address range.
 #[derive(Clone)]
 pub(super) struct Bounce {
     pub(super) pool: BufPool,
@@ -23,7 +23,7 @@ pub(super) struct Bounce {
 }
 
 impl Bounce {
-    /// One that no controller has.
+    /// Returns a pool that no controller is using.
     pub(super) fn take() -> io::Result<Self> {
         let spare = SPARE.lock().expect("no panic while held").pop();
         if let Some(spare) = spare {
@@ -31,11 +31,12 @@ impl Bounce {
         }
         let slab = memory::map(PLAN.total_bytes())?;
         let (range, huge) = (slab.range(), slab.huge);
-        // No ring knows this slab: its number is beyond all of theirs.
+        // This slab is not registered with any ring: its index is above all of theirs.
         Ok(Self { pool: BufPool::on_slab(PLAN, slab.pages, u16::MAX), range, huge })
     }
 
-    /// No controller reaches it any more. Buffers that somebody still has come back to the pool by themselves.
+    /// Saves the pool for reuse once no controller can access it. Outstanding buffers return to it when
+    /// dropped.
     pub(super) fn give_back(self) {
         SPARE.lock().expect("no panic while held").push(self);
     }
@@ -46,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_controller_has_the_memory_of_the_last() {
+    fn a_returned_pool_is_reused() {
         let first = Bounce::take().unwrap();
         let (address, all) = (first.range.address, first.pool.free_count());
         let late = first.pool.try_alloc(4096).unwrap();

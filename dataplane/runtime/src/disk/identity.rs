@@ -1,4 +1,4 @@
-//! Which disk it is, as far as a disk says so: another one in its place is noticed by that.
+//! A disk's self-reported identity, used to detect that it was replaced by another disk.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use ashlar_nvme::{ControllerInfo, NamespaceInfo};
 
-/// Where the kernel keeps what a disk calls itself, in the folder of the disk.
+/// The identifying attributes in a disk's sysfs directory.
 const NAMES: [&str; 8] = [
     "wwid",
     "serial",
@@ -18,22 +18,22 @@ const NAMES: [&str; 8] = [
     "loop/backing_file",
 ];
 
-/// Where the kernel describes block devices.
+/// The sysfs directory of block devices.
 const BLOCK_DEVICES: &str = "/sys/dev/block";
 
-/// Where it describes this one.
+/// Returns the sysfs directory of an open block device.
 fn described(block: &File) -> Option<PathBuf> {
     let number = block.metadata().ok()?.rdev();
     Some(Path::new(BLOCK_DEVICES).join(format!("{}:{}", libc::major(number), libc::minor(number))))
 }
 
-/// Whether the kernel does not know an open block device any more.
+/// Returns true if an open block device has been removed from the kernel.
 pub(super) fn is_gone(block: &File) -> bool {
-    // Where sysfs is not mounted, nothing is there.
+    // Without sysfs mounted, a missing directory proves nothing.
     Path::new(BLOCK_DEVICES).exists() && described(block).is_some_and(|folder| !folder.exists())
 }
 
-/// What a block device calls itself; empty where it says nothing.
+/// Returns a block device's identity; empty if it reports none.
 pub(super) fn of_block(block: &File) -> String {
     let folder = described(block).and_then(|folder| std::fs::canonicalize(folder).ok());
     folder.map_or(String::new(), |folder| in_folder(&folder))
@@ -42,7 +42,7 @@ pub(super) fn of_block(block: &File) -> String {
 fn in_folder(folder: &Path) -> String {
     let text = |path: PathBuf| std::fs::read_to_string(path).ok();
     let part = text(folder.join("partition"));
-    // A partition is named by its disk, the folder above.
+    // A partition is identified by its disk, in the parent directory.
     let disk = if part.is_some() { folder.parent().unwrap_or(folder) } else { folder };
     let names = NAMES.iter().filter_map(|name| text(disk.join(name)));
     let part = part.map(|number| format!("partition {number}"));
@@ -50,7 +50,7 @@ fn in_folder(folder: &Path) -> String {
     names.into_iter().filter(|name| !name.is_empty()).collect::<Vec<_>>().join(", ")
 }
 
-/// What a namespace of a controller of our own calls itself.
+/// Returns the identity of a namespace on a VFIO controller.
 pub(super) fn of_namespace(controller: &ControllerInfo, nsid: u32, info: &NamespaceInfo) -> String {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let mut names = vec![format!("{} {}", controller.model, controller.serial), format!("namespace {nsid}")];

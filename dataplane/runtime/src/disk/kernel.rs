@@ -1,4 +1,4 @@
-//! Files and block devices of the kernel, through the reactor's ring.
+//! Files and kernel block devices, accessed through the reactor's io_uring.
 
 use std::fs::File;
 use std::future::Future;
@@ -25,18 +25,18 @@ use crate::reply::aside;
 use crate::ring::Run;
 use crate::sysdisk;
 
-/// How many buffers of each size a device may copy data into that is not aligned for it.
+/// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
 
-/// An open file or device, as all reactors share it.
+/// The state of an open file or device, shared by all reactors.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) file: File,
-    /// What to call it in messages.
+    /// The name used in messages.
     pub(crate) name: String,
     pub(crate) is_block: bool,
-    /// Whether it is a file whose data lie in memory. What is asked of it is done by the call itself: io_uring leaves it to
-    /// threads of the kernel, which take longer to wake than to copy, and may need the reactor's core.
+    /// True for a memory-backed file, which is read and written synchronously. io_uring would hand the I/O to
+    /// kernel threads, whose wakeup takes longer than the copy and which may need the reactor's core.
     pub(crate) is_memory: bool,
     /// True if `ENOSPC` from a buffered write says nothing about earlier writes; see
     /// [`sysdisk::reserves_on_write`].
@@ -47,14 +47,14 @@ pub(crate) struct Shared {
     pub(crate) memory_align_bytes: u32,
     pub(crate) physical_block_bytes: u32,
     pub(crate) volatile_cache: bool,
-    /// Whether writes that are to be durable are so only after a flush.
+    /// True if FUA writes need a flush to be durable.
     pub(crate) forgets_fua: bool,
     pub(crate) read_only: bool,
     pub(crate) discard_granularity_bytes: u32,
     /// Whether punching a hole is certain to leave zeros.
     pub(crate) discard_zeroes: bool,
     pub(crate) size_bytes: AtomicU64,
-    /// What the device was found not to know: [`NO_PUNCH`], [`NO_ZERO_RANGE`], [`NO_PREALLOCATE`].
+    /// Operations found to be unsupported: [`NO_PUNCH`], [`NO_ZERO_RANGE`], [`NO_PREALLOCATE`].
     pub(crate) lacks: AtomicU8,
     /// The first failure to write or flush.
     pub(crate) failure: OnceLock<String>,
@@ -78,23 +78,24 @@ impl Shared {
         }
     }
 
-    /// Whether its data wait in the page cache for the file system to write them.
+    /// Returns true if writes are buffered in the page cache until writeback.
     pub(crate) fn is_cached(&self) -> bool {
         self.memory_align_bytes == 1 && !self.is_memory
     }
 
-    /// Whether nobody flushes it, so that all that ends must be durable. A block device without a volatile cache may get one while it is
-    /// in use, as a logical volume does that moves to another disk: only the kernel knows, and does no more than is needed.
+    /// Returns true if the device is never flushed, so that every operation must be durable on completion. A
+    /// block device can gain a volatile cache while in use, for example a logical volume moved to another
+    /// disk. Only the kernel knows this, and it flushes only if needed.
     pub(crate) fn writes_through(&self) -> bool {
         self.is_block && !self.volatile_cache
     }
 
-    /// Whether it is a block device that was taken out of the machine since it was opened.
+    /// Returns true for a block device that has been hot-removed since it was opened.
     pub(crate) fn is_gone(&self) -> bool {
         self.is_block && identity::is_gone(&self.file)
     }
 
-    /// Takes the device out of use for writing, for good: what it holds is unknown.
+    /// Permanently fails all further writes, because the device's contents are unknown.
     pub(crate) fn latch(&self, what: String) -> DiskError {
         if self.failure.set(what.clone()).is_ok() {
             tracing::error!(device = self.name, failure = what, "a device failed; no more writes go to it");
@@ -132,7 +133,7 @@ impl Shared {
 
 #[cfg(test)]
 impl Shared {
-    /// A file of 1 MiB, as tests have it.
+    /// Creates the state of a 1 MiB file, for tests.
     pub(crate) fn of(file: File) -> Self {
         Self {
             file,
@@ -155,7 +156,7 @@ impl Shared {
     }
 }
 
-/// A share in the device, counted without atomics on its reactor: once per operation.
+/// A reactor-local reference to the device, so that the per-operation reference count needs no atomics.
 #[derive(Debug)]
 pub(crate) struct Target(Arc<Shared>);
 
@@ -173,7 +174,7 @@ impl Deref for Target {
     }
 }
 
-/// A file or block device, as one reactor uses it.
+/// One reactor's handle to a file or block device.
 #[derive(Clone)]
 pub(crate) struct KernelDisk {
     engine: Rc<Engine>,
@@ -194,7 +195,8 @@ impl KernelDisk {
         Run::new(Rc::clone(&self.engine), Op::new(Rc::clone(&self.shared), kind, start, held))
     }
 
-    /// Writes to a file in memory. Where it says no, the ring's way tells what is wrong.
+    /// Writes synchronously to a memory-backed file. On false, the caller retries through the ring, which
+    /// reports the error.
     fn write_now(&self, start: u64, data: &[u8]) -> bool {
         self.shared.is_memory && self.shared.file.write_all_at(data, start).is_ok()
     }
@@ -213,7 +215,8 @@ impl KernelDisk {
         }
         let disk = self.clone();
         Transfer::Copies(Box::pin(async move {
-            // Waiting here while holding `data` is safe: who holds one of these waits for the device alone.
+            // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
+            // device.
             let mut copy = disk.bounce.alloc(data.len()).await;
             copies::copy(CopyPath::Bounce, &mut copy, &data);
             drop(data);
@@ -221,7 +224,8 @@ impl KernelDisk {
         }))
     }
 
-    /// Applies `fallocate`; [`DiskError::Unsupported`] once and for ever where the device does not know `mode`.
+    /// Calls `fallocate`. If the device does not support `mode`, this and all later such calls return
+    /// [`DiskError::Unsupported`].
     async fn allocate(&self, mode: i32, lack: u8, range: ByteRange) -> Result<(), DiskError> {
         if self.shared.lacks.load(Ordering::Relaxed) & lack != 0 {
             return Err(DiskError::Unsupported);
@@ -242,7 +246,7 @@ impl KernelDisk {
         self.allocate(libc::FALLOC_FL_PUNCH_HOLE, NO_PUNCH, range).await
     }
 
-    /// Makes a range zeros by the cheapest way the device knows.
+    /// Zeroes a range by the cheapest method that the device supports.
     async fn zero(&self, range: ByteRange, free: bool) -> Result<(), DiskError> {
         if free {
             match self.punch(range).await {
@@ -270,7 +274,7 @@ impl KernelDisk {
     }
 }
 
-/// A file's runs as extents of a range. What nothing was found about has space, as far as is known.
+/// Converts a file's data and hole runs to extents. Without any runs, reports the whole range as allocated.
 fn extents(range: ByteRange, runs: &[(u64, u64, bool)]) -> Box<[DiskExtent]> {
     if runs.is_empty() {
         return Box::from([DiskExtent { range, allocated: true }]);
@@ -282,8 +286,8 @@ fn extents(range: ByteRange, runs: &[(u64, u64, bool)]) -> Box<[DiskExtent]> {
     runs.iter().map(extent).collect()
 }
 
-/// What a failure of a helper's system call means.
-fn refused(shared: &Shared, error: &std::io::Error) -> DiskError {
+/// Maps the error of a blocking system call to a [`DiskError`].
+fn disk_error(shared: &Shared, error: &std::io::Error) -> DiskError {
     match error.raw_os_error() {
         Some(libc::ENOSPC | libc::EDQUOT | libc::EFBIG) => DiskError::NoSpace,
         Some(libc::EROFS | libc::EPERM | libc::EACCES) => DiskError::ReadOnly,
@@ -292,14 +296,14 @@ fn refused(shared: &Shared, error: &std::io::Error) -> DiskError {
     }
 }
 
-/// A read or write that was begun by the call. It is small, as it moves with every future around it: an async block would have
-/// room for all that it begins with.
+/// The future of a read or write. Hand-written to be small, because it is moved with every enclosing future;
+/// an async block would reserve space for all its arguments.
 enum Transfer<T> {
-    /// There is nothing to wait for; `None` once that was told.
+    /// Completed synchronously; `None` once the result has been returned.
     Ended(Option<Result<T, DiskError>>),
-    /// What it gives is made of its buffer.
+    /// Submitted to the ring. The function converts the buffer into the output.
     Runs(Run<Op>, fn(Held) -> T),
-    /// It begins with a copy of the data.
+    /// A boxed multi-step operation, such as a bounce copy followed by a write.
     Copies(Pin<Box<dyn Future<Output = Result<T, DiskError>>>>),
 }
 
@@ -308,7 +312,9 @@ impl<T: Unpin> Future for Transfer<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
-            Self::Ended(result) => Poll::Ready(result.take().expect("a future is not polled after its end")),
+            Self::Ended(result) => {
+                Poll::Ready(result.take().expect("a future is not polled after completion"))
+            }
             Self::Runs(run, give) => {
                 let (held, result) = ready!(Pin::new(run).poll(cx));
                 Poll::Ready(result.map(|()| give(held)))
@@ -368,7 +374,7 @@ impl Disk for KernelDisk {
             if disk.shared.read_only {
                 return Ok(());
             }
-            // What completed on a device without a cache is durable; so says whoever opened it.
+            // Without a volatile cache, as determined at open, completed writes are already durable.
             if !disk.shared.volatile_cache {
                 return disk.shared.check_writable();
             }
@@ -390,7 +396,7 @@ impl Disk for KernelDisk {
             let shared = Arc::clone(&disk.shared.0);
             let done = helper::run(&disk.engine, move || {
                 sysdisk::block_discard(&shared.file, range.start, range.len)
-                    .map_err(|error| refused(&shared, &error))
+                    .map_err(|error| disk_error(&shared, &error))
             });
             done.await
         }
@@ -435,7 +441,7 @@ impl Disk for KernelDisk {
         // The kernel answers from memory for block devices and local file systems. A network file system may
         // hang, so it gets its own thread: on the shared helper thread it would delay other devices.
         let is_local = shared.is_block || shared.is_memory || shared.reserves_on_write;
-        let probe = move || shared.probe().map_err(|error| refused(&shared, &error));
+        let probe = move || shared.probe().map_err(|error| disk_error(&shared, &error));
         async move {
             if is_local {
                 return probe();
@@ -457,7 +463,7 @@ impl Disk for KernelDisk {
             }
             let found = helper::run(&disk.engine, move || {
                 sysdisk::runs(&shared.file, range.start, range.end(), EXTENTS_MAX)
-                    .map_err(|error| refused(&shared, &error))
+                    .map_err(|error| disk_error(&shared, &error))
             });
             Ok(extents(range, &found.await?))
         }
@@ -470,7 +476,7 @@ impl Disk for KernelDisk {
             check_range(0, size_bytes, disk.shared.block_bytes, u64::MAX)?;
             let shared = Arc::clone(&disk.shared.0);
             let done = helper::run(&disk.engine, move || {
-                let failed = |error: std::io::Error| refused(&shared, &error);
+                let failed = |error: std::io::Error| disk_error(&shared, &error);
                 if shared.is_block {
                     let there = super::block::size_bytes(&shared.file).map_err(failed)?;
                     if size_bytes > there {

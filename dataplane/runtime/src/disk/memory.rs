@@ -1,4 +1,4 @@
-//! Disks that are none: one in memory, and one that forgets everything.
+//! Synthetic disks: a RAM disk and a null disk.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, ready};
@@ -14,7 +14,7 @@ use crate::mapping::{PIECE_BYTES, Piece};
 
 const BLOCK_BYTES: u32 = 512;
 
-/// What memory is taken in and given back, in bytes.
+/// The unit in which memory is allocated and freed, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Chunks in one region.
@@ -23,18 +23,19 @@ const REGION_CHUNKS: usize = PIECE_BYTES / CHUNK_BYTES;
 /// Regions in one table: 256 MiB.
 const TABLE_REGIONS: usize = 128;
 
-/// How many chunks one question about allocation looks at: 4 GiB of them.
-const CHUNKS_LOOKED_AT: usize = 65536;
+/// Maximum number of chunks (4 GiB) examined by one allocation query.
+const ALLOCATION_CHUNKS_MAX: usize = 65536;
 
 const TABLE_BYTES: u64 = TABLE_REGIONS as u64 * PIECE_BYTES as u64;
 
 const _: () = assert!(REGION_CHUNKS == u32::BITS as usize);
 
-/// Chunks side by side. They may lie in one hugepage, which makes access at random twice as fast; so they do where the
-/// region is written from its beginning, as what is written in sequence is. Else one small write would take all of it.
+/// A run of contiguous chunks. A region whose first write is at its start, as with sequential writes, may be
+/// backed by one hugepage, which doubles the speed of random access. Other regions are not, because one small
+/// write would commit the whole hugepage.
 struct Region {
     piece: Piece,
-    /// Which chunks there are, a bit each.
+    /// Bitmap of allocated chunks.
     there: u32,
 }
 
@@ -48,7 +49,7 @@ impl Region {
     }
 }
 
-/// The chunks there are, in tables, so that what lies at the end of a large disk takes no large table.
+/// The allocated chunks, in a two-level table so that a write at the end of a large disk needs little memory.
 #[derive(Default)]
 struct Chunks {
     tables: Vec<Option<Box<[Option<Region>]>>>,
@@ -74,7 +75,7 @@ impl Chunks {
         Some(region.chunk_mut(at % REGION_CHUNKS))
     }
 
-    /// The chunk to write to from `offset` on; one of zeros where there was none.
+    /// Returns chunk `at` for a write at `offset`, allocating it zeroed if necessary.
     fn get_or_zeros(&mut self, at: usize, offset: usize) -> Result<&mut [u8], DiskError> {
         let (region, chunk) = (at / REGION_CHUNKS, at % REGION_CHUNKS);
         let table = region / TABLE_REGIONS;
@@ -88,7 +89,7 @@ impl Chunks {
             let piece = Piece::map(from_beginning).map_err(|error| DiskError::Medium(error.to_string()))?;
             *slot = Some(Region { piece, there: 0 });
         }
-        let region = slot.as_mut().expect("it was just made");
+        let region = slot.as_mut().expect("inserted above");
         region.there |= 1 << chunk;
         Ok(region.chunk_mut(chunk))
     }
@@ -112,13 +113,13 @@ impl Chunks {
         }
     }
 
-    /// Beyond this byte there is nothing.
+    /// Returns an offset beyond which no chunk is allocated.
     fn end_bytes(&self) -> u64 {
         self.tables.len() as u64 * TABLE_BYTES
     }
 }
 
-/// A disk in memory. It keeps nothing beyond the process, so a flush has nothing to add.
+/// A RAM disk. Its contents are lost when the process exits, so a flush does nothing.
 #[derive(Clone)]
 pub(crate) struct MemoryDisk {
     inner: Rc<Memory>,
@@ -126,11 +127,11 @@ pub(crate) struct MemoryDisk {
 
 struct Memory {
     size_bytes: Cell<u64>,
-    /// Those never written are zeros and take no memory.
+    /// Unwritten chunks read as zeros and take no memory.
     chunks: RefCell<Chunks>,
 }
 
-/// The parts of a run of bytes, chunk by chunk: chunk, offset in it, length.
+/// Splits a byte range into (chunk, offset in the chunk, length) triples.
 fn parts(start: u64, len: u64) -> impl Iterator<Item = (usize, usize, usize)> {
     let end = start + len;
     let mut at = start;
@@ -190,7 +191,7 @@ impl MemoryDisk {
         let end = (start + len).min(chunks.end_bytes());
         let mut at = start;
         while at < end {
-            // Where there is no table there is nothing to clear: on to the next.
+            // A missing table has nothing to clear: skip to the next.
             if chunks.tables[(at / TABLE_BYTES) as usize].is_none() {
                 at = (at / TABLE_BYTES + 1) * TABLE_BYTES;
                 continue;
@@ -221,7 +222,7 @@ impl MemoryDisk {
         self.check(range.start, range.len)?;
         let chunks = self.inner.chunks.borrow();
         let mut extents = Vec::<DiskExtent>::new();
-        for (chunk, offset, len) in parts(range.start, range.len).take(CHUNKS_LOOKED_AT) {
+        for (chunk, offset, len) in parts(range.start, range.len).take(ALLOCATION_CHUNKS_MAX) {
             let (allocated, len) = (chunks.get(chunk).is_some(), len as u64);
             if let Some(last) = extents.last_mut().filter(|last| last.allocated == allocated) {
                 last.range.len += len;
@@ -318,7 +319,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// A disk of zeros that forgets what is written.
+/// A disk that reads as zeros and discards writes.
 #[derive(Clone)]
 pub(crate) struct NullDisk {
     size_bytes: Rc<Cell<u64>>,
@@ -397,7 +398,7 @@ mod tests {
     const CHUNK: u64 = CHUNK_BYTES as u64;
 
     #[test]
-    fn memory_keeps_what_is_written_across_chunks_and_zeros_elsewhere() {
+    fn writes_span_chunks_and_the_rest_reads_as_zeros() {
         let disk = MemoryDisk::new(4 * CHUNK + 100);
         assert_eq!(disk.info().size_bytes, 4 * CHUNK);
         let data: Vec<u8> = (0..2048).map(|at| at as u8 | 1).collect();
@@ -411,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn freed_and_cut_space_reads_as_zeros_and_takes_no_memory() {
+    fn freed_and_truncated_space_reads_as_zeros_and_takes_no_memory() {
         let disk = MemoryDisk::new(4 * CHUNK);
         let ones = vec![1; 3 * CHUNK_BYTES];
         disk.store(0, &ones).unwrap();
@@ -441,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_has_space_and_the_rest_has_none() {
+    fn only_written_chunks_are_allocated() {
         let disk = MemoryDisk::new(8 * CHUNK);
         disk.store(2 * CHUNK, &[1; 512]).unwrap();
         let extent = |start, len, allocated| DiskExtent { range: ByteRange { start, len }, allocated };
@@ -476,7 +477,7 @@ mod tests {
         disk.zero(ByteRange { start: REGION, len: 2 * REGION }).unwrap();
         assert_eq!(regions(&disk), 1);
         disk.zero(ByteRange { start: REGION - CHUNK, len: CHUNK }).unwrap();
-        assert_eq!(regions(&disk), 0, "with its last chunk");
+        assert_eq!(regions(&disk), 0, "a region is freed with its last chunk");
         let mut got = vec![9; 3 * PIECE_BYTES];
         disk.fill(0, &mut got).unwrap();
         assert!(got.iter().all(|&byte| byte == 0));
@@ -489,7 +490,7 @@ mod tests {
         let mut got = [0; 1024];
         disk.fill((1 << 50) - 1024, &mut got).unwrap();
         assert_eq!((got[511], got[512]), (0, 1));
-        // Nor does it take long to clear it all.
+        // Clearing the whole disk is fast, too.
         disk.zero(ByteRange { start: 512, len: (1 << 50) - 1024 }).unwrap();
         disk.fill((1 << 50) - 1024, &mut got).unwrap();
         assert_eq!((got[511], got[512]), (0, 1));

@@ -1,5 +1,5 @@
-//! Devices: files and block devices through the reactor's ring, NVMe namespaces of the kernel by commands of ours, NVMe
-//! controllers of our own, memory, and nothing at all.
+//! Device backends: files and block devices through io_uring, kernel NVMe namespaces through io_uring
+//! passthrough, NVMe controllers through VFIO, RAM disks and null disks.
 
 pub(crate) mod block;
 mod bounce;
@@ -28,7 +28,7 @@ use nvme::NvmeDisk;
 use overlaid::OverlaidDisk;
 use passthrough::PassthroughDisk;
 
-/// A device of any kind, owned by one reactor. Cloning gives the same device.
+/// A device of any kind, owned by one reactor. Clones refer to the same device.
 #[derive(Clone)]
 pub struct Device(Kind);
 
@@ -43,15 +43,15 @@ enum Kind {
 }
 
 impl Device {
-    /// A disk in the memory of this process, of zeros; lost with the process. Memory is taken as it is written.
+    /// Creates a zeroed RAM disk, which is lost when the process exits. Memory is allocated on write.
     /// `size_bytes` is rounded down to whole blocks.
     #[must_use]
     pub fn memory(size_bytes: u64) -> Self {
         Self(Kind::Memory(MemoryDisk::new(size_bytes)))
     }
 
-    /// A disk that forgets what is written and reads as zeros: for measuring what lies above. `size_bytes` is
-    /// rounded down to whole blocks.
+    /// Creates a disk that discards writes and reads as zeros, for benchmarking the layers above.
+    /// `size_bytes` is rounded down to whole blocks.
     #[must_use]
     pub fn null(size_bytes: u64) -> Self {
         Self(Kind::Null(NullDisk::new(size_bytes)))
@@ -69,8 +69,8 @@ impl Device {
         Self(Kind::Nvme(disk))
     }
 
-    /// The same open file or block device for another reactor; a failure seen by one is latched for both.
-    /// `None` for a device that lives on this reactor alone.
+    /// Returns a handle that another reactor can attach. A failure seen by either is latched for both.
+    /// Returns `None` for devices that exist only on this reactor.
     #[must_use]
     pub fn share(&self) -> Option<open::OpenDevice> {
         match &self.0 {
@@ -82,7 +82,7 @@ impl Device {
     }
 }
 
-/// Passes an operation to the device of the kind at hand.
+/// Dispatches an operation to the device's backend.
 macro_rules! pass {
     ($device:expr, $disk:ident => $operation:expr) => {{
         let device = $device.clone();
@@ -91,7 +91,8 @@ macro_rules! pass {
                 Kind::Kernel($disk) => $operation.await,
                 Kind::Memory($disk) => $operation.await,
                 Kind::Null($disk) => $operation.await,
-                // Far larger than the others' futures, for which every command under way has room.
+                // Boxed, because these futures are far larger and every command in flight would reserve that
+                // space.
                 Kind::Nvme($disk) => Box::pin($operation).await,
                 Kind::Passthrough($disk) => Box::pin($operation).await,
                 Kind::Overlaid($disk) => Box::pin($operation).await,
@@ -100,7 +101,7 @@ macro_rules! pass {
     }};
 }
 
-/// A read or write of whichever device it is. It is small, as it moves with every future around it.
+/// The read or write future of any backend. Small, because it is moved with every enclosing future.
 enum Transfer<K, M, N, T> {
     Kernel(K),
     Memory(M),
@@ -126,7 +127,7 @@ where
     }
 }
 
-/// The same for reads and writes.
+/// Dispatches a read or write to the device's backend.
 macro_rules! transfer {
     ($device:expr, $disk:ident => $operation:expr) => {
         match &$device.0 {
@@ -241,7 +242,7 @@ impl Overlaid for Device {
     }
 }
 
-/// What is left to do once a write has ended: a device may forget the bit that asks for durability.
+/// Flushes after a completed FUA write if the device ignores the FUA bit.
 async fn make_durable(disk: &impl Disk, forgets_fua: bool, durability: Durability) -> Result<(), DiskError> {
     if forgets_fua && durability == Durability::Fua {
         return Box::pin(disk.flush()).await;

@@ -1,8 +1,8 @@
-//! Namespaces of NVMe controllers that this process drives (`crate::vfio`), as disks.
+//! Disks backed by namespaces of NVMe controllers that this process drives through VFIO (`crate::vfio`).
 //!
-//! An operation owns its buffer in a slot until all commands it was cut into have ended, also when its future is
-//! gone. Commands wait in one queue, first come, first served, while the controller takes none. The controller is told
-//! of new commands once in each turn of the reactor, and its completions are taken there.
+//! An operation's slot owns its buffer until all commands it was split into have completed, even if its
+//! future is dropped. Commands wait in one FIFO backlog while the controller accepts none. Once per reactor
+//! loop iteration, the doorbell is rung and completions are reaped.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -33,28 +33,28 @@ use crate::op::Held;
 use crate::vfio::controller::{Controller, Core};
 use crate::vfio::namespaces::Latch;
 
-/// How often a controller is asked for its health.
+/// The interval between health queries to a controller.
 const HEALTH_INTERVAL_NS: u64 = 60_000_000_000;
 
-/// How often is looked whether the kernel has it back.
+/// The interval at which to poll for the controller's return to the kernel.
 const RETURN_INTERVAL_NS: u64 = 1_000_000;
 
-/// How often it is told what its driver did.
+/// The interval at which the driver's counters are published.
 const COUNT_INTERVAL_NS: u64 = 1_000_000_000;
 
-/// A namespace of an open controller, before a reactor has it.
+/// A namespace of an open controller, not yet attached to a reactor.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenNamespace {
     controller: Arc<Controller>,
     nsid: u32,
     info: NamespaceInfo,
     read_only: bool,
-    /// Its own: what fails on one namespace says nothing of another.
+    /// Per namespace: a failure on one namespace says nothing about another.
     latch: Arc<Latch>,
 }
 
 impl OpenNamespace {
-    /// `None` where it is in use already.
+    /// Claims the namespace. Returns `None` if it is already in use.
     pub(crate) fn take(
         controller: Arc<Controller>,
         nsid: u32,
@@ -100,7 +100,7 @@ impl OpenNamespace {
         &self.controller
     }
 
-    /// The same, to be read only.
+    /// Makes this handle read-only.
     pub(crate) fn for_reading(self) -> Self {
         Self { read_only: true, ..self }
     }
@@ -116,9 +116,9 @@ impl OpenNamespace {
         if self.read_only { Err(DiskError::ReadOnly) } else { Ok(()) }
     }
 
-    /// What the end of an operation means to whoever asked. A flush that ended well after another one had failed has not made
-    /// durable what that one lost.
-    fn judge(&self, operation: Operation, start: u64, error: Option<&IoError>) -> Result<(), DiskError> {
+    /// Maps an operation's completion to the caller's result. A flush that succeeds after a failed one is
+    /// reported as failed, because it did not persist the data that the first lost.
+    fn result_of(&self, operation: Operation, start: u64, error: Option<&IoError>) -> Result<(), DiskError> {
         let Some(error) = error else {
             let only_reads = !operation.changes() && operation != Operation::Flush;
             return if only_reads { Ok(()) } else { self.check_writable() };
@@ -149,11 +149,12 @@ pub(crate) struct NvmeDevice {
     controller: Arc<Controller>,
     inner: RefCell<Inner>,
     bounce: Bounce,
-    /// When to ask for its health again.
-    ask_ns: Cell<u64>,
-    /// When to tell again what its driver did.
+    /// The time of the next health query.
+    next_health_ns: Cell<u64>,
+    /// The time at which to publish the driver's counters next.
     count_ns: Cell<u64>,
-    /// Gives it back to the kernel; an error where that was done at once, for want of a thread.
+    /// The thread that returns the controller to the kernel. An error if no thread could be started and the
+    /// controller was returned synchronously.
     returning: RefCell<Option<io::Result<JoinHandle<()>>>>,
 }
 
@@ -163,7 +164,7 @@ struct Inner {
     free: Vec<usize>,
     backlog: VecDeque<Part>,
     runs: Vec<Run>,
-    /// The controller may still reach buffers of operations that have ended.
+    /// True if the controller may still access buffers of completed operations.
     holds_memory: bool,
 }
 
@@ -175,13 +176,13 @@ struct Part {
     operation: Operation,
     lba: u64,
     blocks: u32,
-    /// Where its data are in the operation's buffer, and how many bytes.
+    /// The offset and length of the command's data in the operation's buffer, in bytes.
     offset: usize,
     len: usize,
 }
 
-/// What an operation is, for what its end means.
-struct Asked {
+/// The parameters needed to interpret an operation's completion.
+struct OpInfo {
     open: Rc<OpenNamespace>,
     operation: Operation,
     /// Its first byte.
@@ -195,18 +196,18 @@ enum Slot {
 }
 
 struct Op {
-    asked: Asked,
+    asked: OpInfo,
     held: Held,
-    /// Commands that have not ended.
+    /// The number of outstanding commands.
     left: usize,
     error: Option<IoError>,
-    /// The controller may still reach the buffer: its memory is never used again.
+    /// True if the controller may still access the buffer, whose memory must then never be reused.
     keep: bool,
     waker: Option<Waker>,
     abandoned: bool,
 }
 
-/// What is to be woken and dropped once nothing is borrowed any more.
+/// Wakers to call and buffers to drop after the borrow is released.
 #[derive(Default)]
 struct Ended {
     wakers: Vec<Waker>,
@@ -214,7 +215,7 @@ struct Ended {
 }
 
 impl NvmeDevice {
-    /// Takes a controller that nobody has.
+    /// Takes ownership of a controller that no reactor drives yet.
     pub(crate) fn new(controller: Arc<Controller>, memory: &BufferMemory) -> io::Result<Self> {
         let taken = controller.take();
         let core = taken.ok_or_else(|| {
@@ -223,7 +224,7 @@ impl NvmeDevice {
         Self::with(controller, core, memory)
     }
 
-    /// Takes a queue of a controller that another reactor has, to read by.
+    /// Takes a read queue of a controller that another reactor drives.
     pub(crate) fn reader(controller: Arc<Controller>, memory: &BufferMemory) -> io::Result<Self> {
         let taken = controller.take_branch();
         let core = taken.ok_or_else(|| {
@@ -232,14 +233,14 @@ impl NvmeDevice {
         Self::with(controller, core, memory)
     }
 
-    /// Lets the controller reach the reactor's buffers.
+    /// Maps the reactor's buffers for DMA by the controller.
     fn with(controller: Arc<Controller>, mut core: Core, memory: &BufferMemory) -> io::Result<Self> {
         let bounce = Bounce::take()?;
         let lent = core.lend(memory).and_then(|()| core.platform.lend(bounce.range, bounce.huge));
         if let Err(error) = lent {
-            // It was sent no command that has data.
+            // No command with data has been submitted yet.
             bounce.give_back();
-            // It stops while the reactor goes on.
+            // Stop the controller on another thread, so that the reactor is not blocked.
             let _ = std::thread::Builder::new().name("nvme-return".into()).spawn(move || drop(core));
             return Err(io::Error::other(format!("{}: {error}", controller.address)));
         }
@@ -256,19 +257,19 @@ impl NvmeDevice {
             controller,
             inner: inner.into(),
             bounce,
-            ask_ns: Cell::new(0),
+            next_health_ns: Cell::new(0),
             count_ns: Cell::new(0),
             returning: RefCell::default(),
         })
     }
 
-    /// Whether it is that controller, and in use.
+    /// Returns true if this device uses `controller` and it is not closing.
     pub(crate) fn is(&self, controller: &Arc<Controller>) -> bool {
         Arc::ptr_eq(&self.controller, controller) && !controller.is_closing.load(Ordering::Relaxed)
     }
 
-    /// Takes the next step to close it, once nobody uses it any more, and waits for none: what is under way ends, the controller
-    /// stops, the kernel has it back. `true` after the last: then it can be dropped at once.
+    /// Advances the shutdown of an unused device without blocking: drain I/O, stop the controller, return it
+    /// to the kernel. Returns true when finished; dropping the device then does not block.
     pub(crate) fn close(&self, now_ns: u64) -> bool {
         let mut returning = self.returning.borrow_mut();
         if let Some(thread) = &*returning {
@@ -297,12 +298,12 @@ impl NvmeDevice {
         false
     }
 
-    /// What its interrupt raises.
+    /// Returns the eventfd that the controller's interrupt signals.
     pub(crate) fn event(&self) -> RawFd {
         self.inner.borrow().core.platform.event().as_raw_fd()
     }
 
-    /// Looks at the controller once; `true` if there was anything.
+    /// Polls the controller once. Returns true if there was any work.
     pub(crate) fn turn(&self, now_ns: u64) -> bool {
         let mut ended = Ended::default();
         let worked = {
@@ -331,8 +332,8 @@ impl NvmeDevice {
                 self.count_ns.set(now_ns + COUNT_INTERVAL_NS);
                 self.controller.count(inner.core.counters());
             }
-            if now_ns >= self.ask_ns.get() {
-                self.ask_ns.set(now_ns + HEALTH_INTERVAL_NS);
+            if now_ns >= self.next_health_ns.get() {
+                self.next_health_ns.set(now_ns + HEALTH_INTERVAL_NS);
                 inner.core.ask_health();
             }
             worked
@@ -341,7 +342,7 @@ impl NvmeDevice {
         worked
     }
 
-    /// When to look again if it says nothing.
+    /// Returns the time at which to poll again if no interrupt arrives.
     pub(crate) fn next_ns(&self, now_ns: u64) -> u64 {
         if self.returning.borrow().is_some() {
             return now_ns + RETURN_INTERVAL_NS;
@@ -349,16 +350,16 @@ impl NvmeDevice {
         self.inner.borrow().core.next_turn(Instant(now_ns)).0
     }
 
-    /// Keeps what an event says for metrics, and tells of it.
+    /// Records an event in the metrics and logs it.
     fn note(&self, event: &Event, counters: Counters) {
         self.controller.count(counters);
         if let Event::Health(health) = event {
             *self.controller.health.lock().expect("no panic while held") = Some(**health);
         }
-        self.tell(event);
+        self.log(event);
     }
 
-    fn tell(&self, event: &Event) {
+    fn log(&self, event: &Event) {
         let pci = self.controller.address;
         match event {
             Event::Ready | Event::Asynchronous { .. } => tracing::debug!(%pci, ?event, "NVMe controller"),
@@ -376,8 +377,8 @@ impl NvmeDevice {
         }
     }
 
-    /// Begins an operation of these parts.
-    fn start(&self, now_ns: u64, asked: Asked, held: Held, parts: impl Iterator<Item = Part>) -> usize {
+    /// Starts an operation made of `parts` and returns its slot.
+    fn start(&self, now_ns: u64, asked: OpInfo, held: Held, parts: impl Iterator<Item = Part>) -> usize {
         let mut ended = Ended::default();
         let slot = {
             let mut inner = self.inner.borrow_mut();
@@ -418,7 +419,7 @@ impl NvmeDevice {
         }
     }
 
-    /// Nobody asks for the outcome any more.
+    /// Abandons an operation whose future was dropped.
     fn abandon(&self, slot: usize) {
         let mut inner = self.inner.borrow_mut();
         let dropped = match &mut inner.slots[slot] {
@@ -436,11 +437,11 @@ impl NvmeDevice {
         drop(dropped);
     }
 
-    /// Runs one operation to its end. It goes on when the future is dropped.
+    /// Runs one operation to completion. It continues if the future is dropped.
     async fn run(
         self: Rc<Self>,
         now_ns: u64,
-        asked: Asked,
+        asked: OpInfo,
         held: Held,
         parts: impl Iterator<Item = Part>,
     ) -> (Held, Result<(), DiskError>) {
@@ -461,8 +462,8 @@ impl NvmeDevice {
 }
 
 impl Drop for NvmeDevice {
-    /// Shuts the controller down, or ends what is read by a queue of its, and waits for that where the reactor has not: it ends.
-    /// Buffers that the controller may still reach are not given back.
+    /// Shuts the controller down, or drains this read queue. Blocks if the device was not closed first, which
+    /// happens when the reactor exits. Buffers that the controller may still access are leaked.
     fn drop(&mut self) {
         if let Some(Ok(thread)) = self.returning.take() {
             let _ = thread.join();
@@ -482,7 +483,7 @@ impl Drop for NvmeDevice {
 }
 
 impl Inner {
-    /// Submits what waits, while the controller takes commands.
+    /// Submits commands from the backlog while the controller accepts them.
     fn feed(&mut self, now_ns: u64, ended: &mut Ended) {
         while let Some(part) = self.backlog.front().copied() {
             match self.submit(part, now_ns) {
@@ -504,7 +505,7 @@ impl Inner {
     fn submit(&mut self, part: Part, now_ns: u64) -> Result<(), Refused> {
         self.core.check_room()?;
         let Slot::Running(op) = &self.slots[part.slot] else {
-            panic!("a part belongs to an operation under way")
+            panic!("a part belongs to an operation in flight")
         };
         let address = match &op.held {
             Held::Nothing => None,
@@ -522,7 +523,9 @@ impl Inner {
 
     fn end_part(&mut self, outcome: Outcome, ended: &mut Ended) {
         let slot = outcome.token as usize;
-        let Slot::Running(op) = &mut self.slots[slot] else { panic!("what ends was running") };
+        let Slot::Running(op) = &mut self.slots[slot] else {
+            panic!("a completed command belongs to a running operation")
+        };
         op.left -= 1;
         op.keep |= outcome.memory == Memory::Held;
         self.holds_memory |= op.keep;
@@ -533,14 +536,14 @@ impl Inner {
             return;
         }
         let Slot::Running(mut op) = std::mem::replace(&mut self.slots[slot], Slot::Free) else {
-            panic!("what ends was running");
+            panic!("a completed command belongs to a running operation");
         };
         if op.keep {
             op.held.write_off();
             ended.buffers.push(std::mem::replace(&mut op.held, Held::Nothing));
         }
-        // Also where nobody asks any more: a failed write says what later flushes are worth.
-        let result = op.asked.open.judge(op.asked.operation, op.asked.start, op.error.as_ref());
+        // Also for abandoned operations: a failed write must make later flushes fail.
+        let result = op.asked.open.result_of(op.asked.operation, op.asked.start, op.error.as_ref());
         if op.abandoned {
             self.free.push(slot);
             ended.buffers.push(op.held);
@@ -551,7 +554,7 @@ impl Inner {
     }
 }
 
-/// The status that a refusal of the driver stands for.
+/// Maps a request that the driver rejected to an NVMe status.
 fn refusal(refused: &Refused) -> ashlar_nvme::Status {
     match refused {
         Refused::NoNamespace => ashlar_nvme::Status::new(0, 0x0B),
@@ -561,7 +564,7 @@ fn refusal(refused: &Refused) -> ashlar_nvme::Status {
     }
 }
 
-/// A namespace of a controller, as its reactor uses it.
+/// One reactor's handle to a namespace.
 #[derive(Clone)]
 pub(crate) struct NvmeDisk {
     device: Rc<NvmeDevice>,
@@ -585,7 +588,7 @@ impl NvmeDisk {
         check_range(start, len, self.block_bytes(), self.open.size_bytes())
     }
 
-    /// The commands of a range.
+    /// Splits a range into commands.
     fn parts(&self, operation: Operation, start: u64, len: u64) -> impl Iterator<Item = Part> + use<> {
         let (nsid, shift) = (self.open.nsid, self.open.info.block_shift);
         let most = self.open.controller.info.blocks_max(operation, shift);
@@ -610,11 +613,11 @@ impl NvmeDisk {
         held: Held,
     ) -> (Held, Result<(), DiskError>) {
         let parts = self.parts(operation, start, len);
-        let asked = Asked { open: Rc::clone(&self.open), operation, start };
+        let asked = OpInfo { open: Rc::clone(&self.open), operation, start };
         Rc::clone(&self.device).run(crate::sys::monotonic_ns(), asked, held, parts).await
     }
 
-    /// Whether the controller reaches this memory, and at an address that it takes.
+    /// Returns true if the memory is mapped for DMA and aligned as the controller requires.
     fn reaches(&self, address: usize, len: usize) -> bool {
         let mut inner = self.device.inner.borrow_mut();
         let Inner { core, runs, .. } = &mut *inner;
@@ -634,7 +637,8 @@ impl NvmeDisk {
         let data = if self.reaches(data.as_ptr().addr(), data.len()) {
             data
         } else {
-            // Waiting here while holding `data` is safe: who holds one of these waits for the device alone.
+            // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
+            // device.
             let mut copy = self.device.bounce.pool.alloc(data.len()).await;
             copies::copy(CopyPath::Bounce, &mut copy, &data);
             copy.freeze()
@@ -643,8 +647,8 @@ impl NvmeDisk {
         self.run(operation, start, len, Held::Carries(data)).await.1
     }
 
-    /// Has the controller make zeros, which may free their space; [`DiskError::Unsupported`] once and for ever where it
-    /// does not do that.
+    /// Issues Write Zeroes, optionally with deallocation. If the controller does not support it, this and all
+    /// later calls return [`DiskError::Unsupported`].
     async fn make_zeroes(&self, range: ByteRange, free: bool, fua: bool) -> Result<(), DiskError> {
         let controller = &self.open.controller;
         if !controller.info.write_zeroes || controller.lacks_zeroes.load(Ordering::Relaxed) {
@@ -740,7 +744,7 @@ impl Disk for NvmeDisk {
                 offset: 0,
                 len: 0,
             };
-            let asked = Asked { open: Rc::clone(&disk.open), operation: Operation::Flush, start: 0 };
+            let asked = OpInfo { open: Rc::clone(&disk.open), operation: Operation::Flush, start: 0 };
             let device = Rc::clone(&disk.device);
             device.run(crate::sys::monotonic_ns(), asked, Held::Nothing, std::iter::once(flush)).await.1
         }
@@ -756,8 +760,9 @@ impl Disk for NvmeDisk {
                 return Ok(());
             }
             if info.discard_zeroes {
-                // Where it does not, whoever needs zeros writes them. A hint is not worth that. Durably, as nobody may flush for it: the
-                // controller would count as having data to lose, and be given up when it fails.
+                // If Write Zeroes is unsupported, callers that need zeros write them; a hint does not justify
+                // that. Use FUA because no flush may follow: the controller would count as having unflushed
+                // data, and be abandoned if it fails.
                 return disk.make_zeroes(range, true, true).await;
             }
             disk.run(Operation::Deallocate, range.start, range.len, Held::Nothing).await.1
@@ -783,7 +788,7 @@ impl Disk for NvmeDisk {
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        // A namespace has the size that it has.
+        // A namespace cannot be resized.
         let same = size_bytes == self.open.size_bytes();
         async move { if same { Ok(()) } else { Err(DiskError::Unsupported) } }
     }

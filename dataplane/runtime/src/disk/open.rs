@@ -1,4 +1,4 @@
-//! Opening files and block devices: what they are, whether they can be used as asked, and by nobody else.
+//! Opens files and block devices exclusively, and determines their properties and backend.
 
 use std::fs::{File, OpenOptions as FsOptions};
 use std::io::{self, ErrorKind};
@@ -21,24 +21,24 @@ use crate::sysdisk;
 use crate::vfio::controller::Controller;
 use crate::vfio::{OpenFailure, PciPath};
 
-/// The block of files whose data goes through the page cache, in bytes.
+/// The block size of files that use the page cache, in bytes.
 const CACHED_BLOCK_BYTES: u32 = 512;
 
-/// The largest block there is, in bytes.
+/// The largest supported block size, in bytes.
 const BLOCK_MAX_BYTES: u32 = 4096;
 
 /// How to open a file or block device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// Never write to it; then others may read it, too.
+    /// Open for reading only, with a lock that admits other readers.
     pub read_only: bool,
-    /// Go past the page cache where the device can (`O_DIRECT`).
+    /// Bypass the page cache if the device supports it (`O_DIRECT`).
     pub direct: bool,
-    /// The largest block its user can work with, in bytes: 512 or 4096. A file with larger ones is used through
-    /// the page cache; a block device with larger ones is refused.
+    /// The largest block size that the caller supports, in bytes: 512 or 4096. A file with larger blocks is
+    /// accessed through the page cache; a block device with larger blocks is rejected.
     pub block_bytes_max: u32,
-    /// Use an NVMe namespace of the kernel by commands of ours, past the block layer, where that works. So is one that is named
-    /// by its generic device (`/dev/ng0n1`).
+    /// Access a kernel NVMe namespace by io_uring passthrough if possible, bypassing the block layer. Implied
+    /// if the path names its generic device (`/dev/ng0n1`).
     pub passthrough: bool,
 }
 
@@ -48,7 +48,7 @@ impl Default for OpenOptions {
     }
 }
 
-/// Why a file or block device cannot be opened or made. Nothing was changed.
+/// Why a file or block device cannot be opened or created. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// there is no such file
@@ -63,7 +63,7 @@ pub enum OpenError {
         /// the path
         path: PathBuf,
     },
-    /// another process (or volume) has it
+    /// another process or volume is using it
     #[error("{path}: in use by another process, a mount or another volume; stop that first")]
     InUse {
         /// the path
@@ -74,7 +74,7 @@ pub enum OpenError {
     NotWritable {
         /// the path
         path: PathBuf,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
     /// no whole block fits
@@ -84,18 +84,18 @@ pub enum OpenError {
         path: PathBuf,
         /// its size
         size_bytes: u64,
-        /// the block
+        /// the block size
         block_bytes: u32,
     },
-    /// its blocks are larger than its user's
+    /// its block size exceeds [`OpenOptions::block_bytes_max`]
     #[error("{path}: has blocks of {block_bytes} bytes; use it with a block size no smaller than that")]
     BlockTooLarge {
         /// the path
         path: PathBuf,
-        /// the block
+        /// the block size
         block_bytes: u32,
     },
-    /// it is there already
+    /// the path already exists
     #[error("{path}: exists already; it was left as it is")]
     Exists {
         /// the path
@@ -106,15 +106,15 @@ pub enum OpenError {
     Controller {
         /// `pci:` and the address
         path: PathBuf,
-        /// why
+        /// the cause
         source: OpenFailure,
     },
-    /// anything else the kernel said
+    /// any other I/O error
     #[error("{path}: {source}")]
     Io {
         /// the path
         path: PathBuf,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
 }
@@ -130,7 +130,7 @@ impl OpenError {
 #[derive(Clone, Debug)]
 pub struct OpenDevice {
     opened: Opened,
-    /// Why no shorter road than the block device's is taken, where one was looked for.
+    /// The fallback reason, if a faster backend than the block device was considered.
     detour: Option<String>,
 }
 
@@ -142,8 +142,9 @@ enum Opened {
 }
 
 impl OpenDevice {
-    /// Opens the file or block device at `path`, the disk of a generic NVMe device (`/dev/ng0n1`), or the namespace of an NVMe
-    /// controller (`pci:ADDRESS[/NAMESPACE]`), and locks it against everybody else. Blocks: not for reactors.
+    /// Opens and locks the file or block device at `path`, the disk of a generic NVMe device (`/dev/ng0n1`),
+    /// or a namespace of an NVMe controller (`pci:ADDRESS[/NAMESPACE]`). Blocks, so do not call it on a
+    /// reactor.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -151,12 +152,12 @@ impl OpenDevice {
         if let Some(namespace) = path.to_str().and_then(|text| text.parse::<PciPath>().ok()) {
             return open_namespace(path, namespace, options);
         }
-        let metadata = std::fs::metadata(path).map_err(|source| refused(path, source))?;
+        let metadata = std::fs::metadata(path).map_err(|source| open_error(path, source))?;
         let kind = metadata.file_type();
         if let Some(disk) = passthrough::disk_of(&metadata) {
             Self::open(&disk, OpenOptions { passthrough: true, ..options })
         } else if kind.is_block_device() {
-            let (opened, detour) = shortest(path, block::open(path, options)?, options)?;
+            let (opened, detour) = select_backend(path, block::open(path, options)?, options)?;
             Ok(Self { opened, detour })
         } else if kind.is_file() {
             let file = open_file(path, options, 0)?;
@@ -166,17 +167,16 @@ impl OpenDevice {
         }
     }
 
-    /// Makes a file of `size_bytes` zeros that takes no space until it is written, durably, and opens it. Blocks.
+    /// Durably creates a sparse file of `size_bytes` and opens it. Blocks.
     ///
     /// # Errors
-    /// [`OpenError::Exists`] where something is at `path`, and others. A file that could not be finished is
-    /// removed.
+    /// [`OpenError::Exists`] if `path` exists, or any other [`OpenError`]. A partly created file is removed.
     pub fn create(path: &Path, size_bytes: u64, options: OpenOptions) -> Result<Self, OpenError> {
         let io = OpenError::io(path);
         let file = FsOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path).map_err(
             |source| match source.kind() {
                 ErrorKind::AlreadyExists => OpenError::Exists { path: path.to_owned() },
-                _ => refused(path, source),
+                _ => open_error(path, source),
             },
         )?;
         let finish = || {
@@ -211,7 +211,7 @@ impl OpenDevice {
         Self { opened: Opened::Namespace(namespace), detour: None }
     }
 
-    /// Which way I/O takes to it.
+    /// Returns the device's I/O backend.
     #[must_use]
     pub fn road(&self) -> Road {
         match &self.opened {
@@ -222,7 +222,7 @@ impl OpenDevice {
         }
     }
 
-    /// Why it is not a shorter road, for devices that may have one: a clause.
+    /// Returns a clause that explains why no faster backend is used, for devices that could have one.
     #[must_use]
     pub fn detour(&self) -> Option<&str> {
         match self.road() {
@@ -242,8 +242,8 @@ impl OpenDevice {
         }
     }
 
-    /// Uses no more than the first `size_bytes` of a block device of the kernel, as after a resize of the disk. Nothing on it is
-    /// changed. Others have the size that they have.
+    /// Restricts a kernel block device to its first `size_bytes`, for example after the disk has grown. Its
+    /// contents are not modified. Has no effect on other devices.
     pub fn narrow(&self, size_bytes: u64) {
         if let Opened::Generic(OpenGeneric { block: shared, .. }) | Opened::Kernel(shared) = &self.opened
             && shared.is_block
@@ -265,7 +265,7 @@ impl OpenDevice {
         }
     }
 
-    /// Whether it was taken out of the machine since it was opened.
+    /// Returns true if the device has been hot-removed since it was opened.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         match &self.opened {
@@ -274,7 +274,7 @@ impl OpenDevice {
         }
     }
 
-    /// What it is, as its reactor will find it.
+    /// Returns the properties that the device will have once attached.
     #[must_use]
     pub fn info(&self) -> DiskInfo {
         match &self.opened {
@@ -284,19 +284,19 @@ impl OpenDevice {
         }
     }
 
-    /// Gives the device to the reactor of `env`. Another reactor may be given a clone; then whatever must be
-    /// ordered between them is theirs to order.
+    /// Attaches the device to the reactor of `env`. A clone may be attached to another reactor; the callers
+    /// are then responsible for ordering their I/O.
     ///
     /// # Errors
-    /// Where the kernel refuses the reactor's ring, or another reactor has the controller.
+    /// The kernel refuses to create the reactor's ring, or another reactor owns the controller.
     pub fn attach(self, env: &ReactorEnv) -> io::Result<Device> {
         self.attach_as(env, true)
     }
 
-    /// Gives the device to the reactor of `env` as well, which only reads there, while another one has it.
+    /// Attaches the device to the reactor of `env` for reads, while another reactor owns it.
     ///
     /// # Errors
-    /// Where the kernel refuses the reactor's ring, or the controller has no I/O queue left for it.
+    /// The kernel refuses to create the reactor's ring, or the controller has no free I/O queue.
     pub fn attach_to_read(mut self, env: &ReactorEnv) -> io::Result<Device> {
         if let Opened::Namespace(namespace) = self.opened {
             self.opened = Opened::Namespace(namespace.for_reading());
@@ -304,7 +304,7 @@ impl OpenDevice {
         self.attach_as(env, false)
     }
 
-    /// `drives`: as the one reactor that drives its controller, where it is a namespace of one.
+    /// Attaches the device. For a VFIO namespace, `drives` makes this reactor the controller's owner.
     fn attach_as(self, env: &ReactorEnv, drives: bool) -> io::Result<Device> {
         let engine = env.engine();
         match self.opened {
@@ -329,8 +329,8 @@ impl OpenDevice {
     }
 }
 
-/// The shortest road to an open block device, and why it is not a shorter one.
-fn shortest(
+/// Selects the fastest usable backend for an open block device. Returns it with the fallback reason, if any.
+fn select_backend(
     path: &Path,
     block: Arc<Shared>,
     options: OpenOptions,
@@ -339,7 +339,7 @@ fn shortest(
         OpenOptions { passthrough: false, .. } => Err(Unfit::Because(
             "its [[device]] does not say `road = \"auto\"`, nor its name /dev/ng...".into(),
         )),
-        // Others may write to it, through the page cache.
+        // Other processes may write to it through the page cache.
         OpenOptions { read_only: true, .. } => Err(Unfit::Because("it is opened for reading only".into())),
         OpenOptions { direct: false, .. } => Err(Unfit::Because("its data go through the page cache".into())),
         _ => passthrough::find(&block),
@@ -379,19 +379,19 @@ fn open_namespace(path: &Path, namespace: PciPath, options: OpenOptions) -> Resu
     namespace.map(OpenDevice::namespace).ok_or_else(|| OpenError::InUse { path: path.to_owned() })
 }
 
-/// Opens for reading and, unless that is not asked for, writing; locks it.
+/// Opens and locks `path`, read-write unless `options.read_only` is set.
 pub(super) fn open_file(path: &Path, options: OpenOptions, flags: i32) -> Result<File, OpenError> {
     let file = FsOptions::new()
         .read(true)
         .write(!options.read_only)
         .custom_flags(flags)
         .open(path)
-        .map_err(|source| refused(path, source))?;
+        .map_err(|source| open_error(path, source))?;
     lock(path, &file, options)?;
     Ok(file)
 }
 
-fn refused(path: &Path, source: io::Error) -> OpenError {
+fn open_error(path: &Path, source: io::Error) -> OpenError {
     let path = path.to_owned();
     match source.raw_os_error() {
         Some(libc::ENOENT | libc::ENOTDIR) => OpenError::NotFound { path },
@@ -403,7 +403,7 @@ fn refused(path: &Path, source: io::Error) -> OpenError {
     }
 }
 
-/// Takes the advisory lock: alone for writing, with others for reading. It lasts until the file is closed.
+/// Takes the advisory lock, exclusive for writing and shared for reading. It lasts until the file is closed.
 fn lock(path: &Path, file: &File, options: OpenOptions) -> Result<(), OpenError> {
     let locked = if options.read_only { file.try_lock_shared() } else { file.try_lock() };
     locked.map_err(|error| match error {
@@ -412,7 +412,7 @@ fn lock(path: &Path, file: &File, options: OpenOptions) -> Result<(), OpenError>
     })
 }
 
-/// Finds out what a regular file can do.
+/// Probes the capabilities of a regular file.
 fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevice, OpenError> {
     let metadata = file.metadata().map_err(OpenError::io(path))?;
     let direct = if options.direct { direct_alignment(&file, &metadata) } else { None };
@@ -430,7 +430,7 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
         return Err(OpenError::TooSmall { path: path.to_owned(), size_bytes: metadata.len(), block_bytes });
     }
     let unit = u32::try_from(metadata.blksize()).unwrap_or(BLOCK_MAX_BYTES).clamp(block_bytes, 1 << 20);
-    // A hole beyond the end changes nothing, and tells whether there can be holes.
+    // Punching a hole beyond the end changes nothing and shows whether holes are supported.
     let is_memory = sysdisk::is_in_memory(&file);
     let reserves_on_write = sysdisk::reserves_on_write(&file);
     let frees = !options.read_only && sysdisk::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
@@ -443,7 +443,7 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
         block_bytes,
         memory_align_bytes,
         physical_block_bytes: unit.min(BLOCK_MAX_BYTES).max(block_bytes),
-        // The file system's own data about the file waits in memory for a flush, whatever the disk does.
+        // File system metadata stays in memory until a flush, whatever the disk's cache mode.
         volatile_cache: true,
         // A buffered write with `RWF_DSYNC` can fail for itself or for the writeback of earlier ones. A
         // separate flush tells the two apart, so that a full file system does not latch the device.
@@ -457,14 +457,14 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
     })))
 }
 
-/// What direct I/O demands.
+/// The alignment that direct I/O requires.
 #[derive(Clone, Copy, Debug)]
 struct Alignment {
     memory_bytes: u32,
     offset_bytes: u32,
 }
 
-/// What direct I/O on `file` demands; `None` where there is none that buffers and blocks of ours satisfy.
+/// Returns the direct I/O alignment of `file`, or `None` if Ashlar's buffers and blocks cannot satisfy it.
 fn direct_alignment(file: &File, metadata: &std::fs::Metadata) -> Option<Alignment> {
     let fits = |bytes: u32| bytes.is_power_of_two() && bytes <= BLOCK_MAX_BYTES;
     match sysdisk::direct_alignment(file) {
@@ -473,7 +473,7 @@ fn direct_alignment(file: &File, metadata: &std::fs::Metadata) -> Option<Alignme
             (memory_bytes > 0 && offset_bytes > 0 && fits(memory_bytes) && fits(offset_bytes))
                 .then_some(align)
         }
-        // Kernels before 6.1 do not tell; the file system's block is safe.
+        // Kernels before 6.1 do not report the alignment; the file system's block size is safe.
         Ok(None) | Err(_) => {
             let block = u32::try_from(metadata.blksize()).ok().filter(|&bytes| fits(bytes))?;
             Some(Alignment { memory_bytes: block, offset_bytes: block.max(CACHED_BLOCK_BYTES) })

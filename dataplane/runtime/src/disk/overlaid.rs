@@ -1,4 +1,4 @@
-//! A device that stays as it is, whatever is written.
+//! A device under a copy-on-write overlay, which leaves it unmodified.
 
 use std::future::{Future, ready};
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use ashlar_env::units::ByteRange;
 
 use super::Device;
 
-/// A device under an overlay. Cloning gives the same.
+/// A device under an overlay. Clones refer to the same disk.
 #[derive(Clone)]
 pub(crate) struct OverlaidDisk(Rc<Inner>);
 
@@ -33,7 +33,7 @@ impl Disk for OverlaidDisk {
     }
 
     fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        // Of no type of its own: a device's future has room for this one's.
+        // Boxed to avoid a recursive type: a `Device` future contains this one.
         let read: Pin<Box<dyn Future<Output = Result<BufMut, DiskError>>>> =
             Box::pin(self.0.below.read(start, buf));
         let inner = Rc::clone(&self.0);

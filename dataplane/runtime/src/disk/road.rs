@@ -1,15 +1,15 @@
-//! Which way I/O takes to a device.
+//! Device I/O backends.
 
 use std::fmt;
 
-/// The way that I/O takes to a device, from the longest to the shortest.
+/// A device's I/O backend, ordered from the longest I/O path to the shortest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Road {
-    /// io_uring, and a file system.
+    /// io_uring on a file in a file system.
     File,
-    /// io_uring, and the kernel's block layer.
+    /// io_uring through the kernel's block layer.
     Block,
-    /// io_uring, and the kernel's NVMe driver, which passes commands of ours through.
+    /// io_uring passthrough to the kernel's NVMe driver.
     Passthrough,
     /// An NVMe controller that this process drives itself.
     Vfio,

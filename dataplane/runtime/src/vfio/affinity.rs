@@ -1,7 +1,7 @@
-//! Interrupts of a controller come to the core of the reactor that sleeps with them.
+//! Pins a controller's interrupts to the core of the reactor that waits for them.
 //!
-//! The kernel spreads interrupts over the cores as it likes: one that is taken elsewhere disturbs the reactor there, and then has to
-//! wake its own on another core.
+//! By default the kernel spreads interrupts over all cores. One handled elsewhere disturbs the reactor on
+//! that core, and then needs a cross-core wakeup.
 
 use std::{fs, io};
 
@@ -11,11 +11,11 @@ use crate::sys;
 /// Where the kernel lists its interrupts.
 const INTERRUPTS: &str = "/proc/interrupts";
 
-/// Has a function's `vector` (MSI-X) come to the cores that the calling thread may use: a reactor has one. The cores, as
-/// the kernel was told.
+/// Sets the affinity of a function's MSI-X `vector` to that of the calling thread, which is one core for a
+/// reactor. Returns the core list that was written.
 ///
 /// # Errors
-/// Where the kernel lists no such interrupt, or lets nobody move it.
+/// The kernel lists no such interrupt, or refuses to move it.
 pub(super) fn follow_thread(address: PciAddress, vector: u16) -> io::Result<String> {
     let number = number(&fs::read_to_string(INTERRUPTS)?, address, vector);
     let number = number.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
@@ -24,7 +24,7 @@ pub(super) fn follow_thread(address: PciAddress, vector: u16) -> io::Result<Stri
     Ok(cores)
 }
 
-/// The kernel's number for a vector of a function, by its list of `interrupts`.
+/// Finds the IRQ number of a function's vector in the text of `/proc/interrupts`.
 fn number(interrupts: &str, address: PciAddress, vector: u16) -> Option<u32> {
     let name = format!("vfio-msix[{vector}]({address})");
     let line = interrupts.lines().find(|line| line.split_whitespace().next_back() == Some(&name))?;

@@ -1,7 +1,7 @@
-//! Taking an NVMe controller from the kernel's driver and giving it back, through sysfs.
+//! Binds an NVMe controller to vfio-pci and back to the kernel's driver, through sysfs.
 //!
-//! Each step leaves a state from which both directions go on: `driver_override` says whose the device is to be, and is
-//! written first, so a crash after any step is mended by the same command again.
+//! Either direction can resume after any step. `driver_override` names the intended driver and is written
+//! first, so rerunning the same command recovers from a crash at any step.
 
 use std::fs;
 use std::io;
@@ -15,13 +15,15 @@ const NVME_CLASS: &str = "0x010802";
 
 const VFIO: &str = "vfio-pci";
 
-/// Whether VFIO takes devices without an IOMMU. Kernels that are built without the mode do not have the file.
+/// The parameter that lets VFIO accept devices without an IOMMU. Absent if the kernel was built without that
+/// mode.
 const MODE: &str = "/sys/module/vfio/parameters/enable_unsafe_noiommu_mode";
 
-/// How long a node may take to close a controller that was removed from it: controllers say up to some seconds, and take far less.
+/// How long to wait for a node to close a controller that was removed from it. Controllers advertise up to a
+/// few seconds, but take far less.
 const RETURN_MAX: Duration = Duration::from_secs(5);
 
-/// Why a controller is not bound or unbound. Nothing was changed, unless it says so.
+/// Why a controller could not be bound or unbound. Nothing was changed unless the variant says so.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// no such function
@@ -30,40 +32,40 @@ pub enum BindError {
     /// another kind of device
     #[error("{0} is no NVMe controller (its class is {1})")]
     NotNvme(PciAddress, String),
-    /// somebody uses a disk of it
+    /// one of its disks is in use
     #[error("{disk} is in use: {by}")]
     InUse {
         /// the disk or partition
         disk: String,
-        /// what uses it
+        /// a description of the user
         by: String,
     },
-    /// its disks cannot be looked at
+    /// one of its disks could not be checked
     #[error("cannot find out whether {disk} is in use: {source}")]
     Unseen {
         /// the disk or partition
         disk: String,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
     /// the kernel has no vfio-pci
     #[error("the kernel's module vfio-pci is not loaded: modprobe vfio-pci")]
     NoVfio,
-    /// no IOMMU, and nobody told the kernel that this is accepted
+    /// there is no IOMMU, and no-IOMMU mode is not enabled
     #[error(
         "{0} has no IOMMU that would protect memory from it: turn it on in the firmware and the kernel (intel_iommu=on); \
          where it is accepted that there is none, write Y to {MODE}, if the kernel has that"
     )]
     NoIommu(PciAddress),
-    /// the step was done, and the device is with another driver
+    /// all steps succeeded, but the device has the wrong driver
     #[error("{0} is with {1} after all steps; the kernel log says why")]
     NoEffect(PciAddress, String),
-    /// the kernel refused a step; those before it were done, and the same command again goes on
+    /// the kernel rejected a step; earlier steps were applied, and rerunning the command resumes
     #[error("cannot {step}: {source}")]
     Step {
-        /// what was tried
+        /// the step that failed
         step: String,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
 }
@@ -73,11 +75,11 @@ pub enum BindError {
 pub struct BindStep {
     /// The file.
     pub file: PathBuf,
-    /// What is written.
+    /// The text to write.
     pub text: String,
 }
 
-/// The kernel's view of the machine below a root directory, which is `/` but in tests.
+/// The machine's sysfs and procfs below a root directory, which is `/` except in tests.
 #[derive(Clone, Debug)]
 pub struct Machine {
     root: PathBuf,
@@ -104,17 +106,17 @@ impl Machine {
         self.path(&format!("/sys/bus/pci/devices/{address}"))
     }
 
-    /// The driver that has the device.
+    /// Returns the driver that the device is bound to.
     #[must_use]
     pub fn driver(&self, address: PciAddress) -> Option<String> {
         let link = fs::read_link(self.device(address).join("driver")).ok()?;
         Some(link.file_name()?.to_str()?.to_owned())
     }
 
-    /// The steps that give the controller to vfio-pci; none where it has it.
+    /// Returns the steps that bind the controller to vfio-pci; empty if it is already bound.
     ///
     /// # Errors
-    /// [`BindError`]: above all where one of its disks is in use.
+    /// [`BindError`], most commonly because one of its disks is in use.
     pub fn bind_steps(&self, address: PciAddress) -> Result<Vec<BindStep>, BindError> {
         self.check_device(address)?;
         let driver = self.driver(address);
@@ -129,8 +131,8 @@ impl Machine {
         Ok(self.steps(address, VFIO, driver))
     }
 
-    /// The steps that give the controller back to the kernel's driver; none where it has it. Waits a little for a process that
-    /// drives it, which may be about to close it.
+    /// Returns the steps that bind the controller back to the kernel's driver; empty if it is already bound.
+    /// Waits briefly for a process that has it open and may be about to close it.
     ///
     /// # Errors
     /// [`BindError`].
@@ -141,7 +143,7 @@ impl Machine {
         if !ours && driver.is_some() {
             return Ok(Vec::new());
         }
-        // The kernel would wait, in the middle of it, for whoever drives it.
+        // The kernel's unbind would block until the process that has the device closes it.
         let until = Instant::now() + RETURN_MAX;
         while driver.as_deref() == Some(VFIO) && self.is_driven(address) {
             if Instant::now() >= until {
@@ -152,7 +154,7 @@ impl Machine {
         Ok(self.steps(address, "\n", driver.filter(|driver| driver == VFIO)))
     }
 
-    /// Does the steps, one after the other, and looks whether the controller is then where it is to be.
+    /// Executes the steps in order and verifies that the controller has the intended driver.
     ///
     /// # Errors
     /// [`BindError::Step`], [`BindError::NoEffect`].
@@ -173,7 +175,8 @@ impl Machine {
         }
     }
 
-    /// Says whose the device is to be; takes it from who has it; has the kernel look for its driver.
+    /// Returns the steps that set the driver override, unbind the current driver, and make the kernel probe
+    /// again.
     fn steps(&self, address: PciAddress, whose: &str, driver: Option<String>) -> Vec<BindStep> {
         let device = self.device(address);
         let mut steps = vec![BindStep { file: device.join("driver_override"), text: whose.to_owned() }];
@@ -195,7 +198,7 @@ impl Machine {
         })
     }
 
-    /// The driver that the device is kept for.
+    /// Returns the device's driver override, if set.
     fn overridden(&self, address: PciAddress) -> Option<String> {
         let text = fs::read_to_string(self.device(address).join("driver_override")).ok()?;
         Some(text.trim().to_owned()).filter(|text| !text.is_empty() && text != "(null)")
@@ -207,7 +210,7 @@ impl Machine {
         if class == NVME_CLASS { Ok(()) } else { Err(BindError::NotNvme(address, class)) }
     }
 
-    /// Refuses what vfio-pci would refuse once the kernel's driver has let go of it.
+    /// Fails early for a device that vfio-pci would reject after the kernel's driver has been unbound.
     fn check_iommu(&self, address: PciAddress) -> Result<(), BindError> {
         let accepted = || fs::read_to_string(self.path(MODE)).is_ok_and(|mode| mode.trim() == "Y");
         let protected = self.device(address).join("iommu_group").exists();
@@ -240,7 +243,7 @@ impl Machine {
     }
 }
 
-/// What lies in a folder; nothing where there is none.
+/// Lists a directory, sorted; empty if it does not exist.
 pub(super) fn entries(folder: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
     let mut paths: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
@@ -262,7 +265,7 @@ mod tests {
     }
 
     impl Fake {
-        /// A machine with an NVMe controller that the kernel's driver has.
+        /// Creates a machine with an NVMe controller bound to the kernel's driver.
         fn new() -> Self {
             let fake =
                 Self { folder: tempfile::tempdir().unwrap(), address: "0000:01:00.0".parse().unwrap() };
@@ -290,7 +293,7 @@ mod tests {
             fs::write(path, text).unwrap();
         }
 
-        /// What the kernel does: the device is with that driver.
+        /// Simulates the kernel binding the device to `driver`.
         fn drive(&self, driver: Option<&str>) {
             let link = self.folder.path().join("sys/bus/pci/devices/0000:01:00.0/driver");
             let _ = fs::remove_file(&link);
@@ -316,7 +319,7 @@ mod tests {
     const ADDRESS: &str = "0000:01:00.0";
 
     #[test]
-    fn a_controller_goes_to_vfio_and_back_and_a_second_time_nothing_is_done() {
+    fn bind_and_unbind_are_idempotent() {
         let fake = Fake::new();
         let machine = fake.machine();
         let steps = machine.bind_steps(fake.address).unwrap();
@@ -336,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_crash_at_any_step_both_directions_go_on() {
+    fn both_directions_resume_after_a_crash_at_any_step() {
         let fake = Fake::new();
         let machine = fake.machine();
         // After the first step.
@@ -344,7 +347,7 @@ mod tests {
         assert_eq!(machine.bind_steps(fake.address).unwrap().len(), 3);
         let back = machine.unbind_steps(fake.address).unwrap();
         assert_eq!(Fake::texts(&back), words(&[("driver_override", "\n"), ("drivers_probe", ADDRESS)]));
-        // After the second: nobody has it.
+        // After the second step: no driver is bound.
         fake.drive(None);
         let on = machine.bind_steps(fake.address).unwrap();
         assert_eq!(Fake::texts(&on), words(&[("driver_override", "vfio-pci"), ("drivers_probe", ADDRESS)]));
@@ -353,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_use_is_refused() {
+    fn a_controller_in_use_is_refused() {
         let refused = |prepare: &dyn Fn(&Fake)| {
             let fake = Fake::new();
             prepare(&fake);
@@ -401,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_iommu_a_controller_stays_where_it_is_unless_the_kernel_was_told() {
+    fn binding_without_an_iommu_requires_noiommu_mode() {
         let fake = Fake::new();
         fs::remove_dir_all(fake.folder.path().join("sys/bus/pci/devices/0000:01:00.0/iommu_group")).unwrap();
         let refused = |fake: &Fake| fake.machine().bind_steps(fake.address).unwrap_err().to_string();

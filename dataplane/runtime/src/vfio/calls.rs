@@ -1,7 +1,7 @@
 //! VFIO's system calls, as thin safe functions.
 //!
-//! The few ioctls that are needed are made by hand: the crate `vfio-ioctls` has no mode without an IOMMU, and brings a
-//! virtual machine monitor's memory model along.
+//! The few required ioctls are hand-written, because the `vfio-ioctls` crate has no no-IOMMU mode and pulls
+//! in a virtual machine monitor's memory model.
 
 use std::fs::File;
 use std::io;
@@ -79,13 +79,13 @@ struct DmaUnmap {
     size: u64,
 }
 
-/// Whether the container speaks the version known here.
+/// Returns true if the container uses the supported API version.
 pub(super) fn version_fits(container: &File) -> io::Result<bool> {
     // SAFETY: no pointers are passed.
     check(unsafe { libc::ioctl(container.as_raw_fd(), GET_API_VERSION) }).map(|version| version == 0)
 }
 
-/// Whether the container knows that model of IOMMU.
+/// Returns true if the container supports the IOMMU `model`.
 pub(super) fn has_extension(container: &File, model: u32) -> bool {
     // SAFETY: no pointers are passed.
     unsafe { libc::ioctl(container.as_raw_fd(), CHECK_EXTENSION, libc::c_ulong::from(model)) > 0 }
@@ -97,7 +97,7 @@ pub(super) fn set_iommu(container: &File, model: u32) -> io::Result<()> {
     check(unsafe { libc::ioctl(container.as_raw_fd(), SET_IOMMU, libc::c_ulong::from(model)) }).map(drop)
 }
 
-/// Whether all devices of the group are with VFIO or with no driver.
+/// Returns true if every device in the group is bound to VFIO or to no driver.
 pub(super) fn is_viable(group: &File) -> io::Result<bool> {
     let mut status = GroupStatus { argsz: size_of::<GroupStatus>() as u32, flags: 0 };
     // SAFETY: `status` is valid for the size that it names.
@@ -115,14 +115,14 @@ pub(super) fn set_container(group: &File, container: &File) -> io::Result<()> {
 /// The device of that name in the group.
 pub(super) fn device(group: &File, name: &str) -> io::Result<File> {
     let name = std::ffi::CString::new(name)?;
-    // SAFETY: `name` ends with a zero byte; a success is a descriptor that nobody else knows.
+    // SAFETY: `name` is NUL-terminated; on success the result is a new descriptor with no other owner.
     unsafe {
         let fd = check(libc::ioctl(group.as_raw_fd(), GROUP_GET_DEVICE_FD, name.as_ptr()))?;
         Ok(File::from(OwnedFd::from_raw_fd(fd)))
     }
 }
 
-/// Where a region of the device is.
+/// Returns the offset and size of a device region.
 pub(super) fn region(device: &File, index: u32) -> io::Result<Region> {
     let mut region = Region { argsz: size_of::<Region>() as u32, index, ..Region::default() };
     // SAFETY: `region` is valid for the size that it names.
@@ -130,7 +130,7 @@ pub(super) fn region(device: &File, index: u32) -> io::Result<Region> {
     Ok(region)
 }
 
-/// What can raise events: the vectors of MSI-X, and the kernel when it wants the device back, as when it is being removed.
+/// An interrupt type: MSI-X vectors, or the kernel's request to release the device, for example on removal.
 #[derive(Clone, Copy)]
 pub(super) enum Interrupt {
     Message = 2,
@@ -146,7 +146,7 @@ pub(super) fn interrupts(device: &File, interrupt: Interrupt) -> io::Result<u32>
     Ok(info.count)
 }
 
-/// Has the first interrupts raise `events`, one each.
+/// Connects the first interrupts of this type to the eventfds in `events`, one each.
 pub(super) fn set_interrupts(
     device: &File,
     interrupt: Interrupt,
@@ -154,23 +154,23 @@ pub(super) fn set_interrupts(
 ) -> io::Result<()> {
     const EVENTFD: u32 = 1 << 2;
     const TRIGGER: u32 = 1 << 5;
-    // Its own length, flags, index, the first and how many, and then a descriptor for each.
+    // `struct vfio_irq_set`: argsz, flags, index, start, count, then one descriptor per interrupt.
     let mut set = vec![0, EVENTFD | TRIGGER, interrupt as u32, 0, events.len() as u32];
     set.extend(events.iter().map(|event| event.as_raw_fd() as u32));
     set[0] = size_of_val(&*set) as u32;
-    // SAFETY: `set` is valid for the size that it names, with as many descriptors behind its head as it says.
+    // SAFETY: `set` is valid for its `argsz`, and `count` descriptors follow its header.
     check(unsafe { libc::ioctl(device.as_raw_fd(), DEVICE_SET_IRQS, set.as_ptr()) }).map(drop)
 }
 
-/// Resets the function, where it can be.
+/// Resets the function, if it supports that.
 pub(super) fn reset(device: &File) -> io::Result<()> {
     // SAFETY: no pointers are passed.
     check(unsafe { libc::ioctl(device.as_raw_fd(), DEVICE_RESET) }).map(drop)
 }
 
-/// Lets devices of the container read and write memory of this process under the bus address `iova`.
+/// Maps process memory for DMA by the container's devices at the bus address `iova`.
 ///
-/// The memory must stay mapped until [`unmap`]: all that is mapped here lives as long as the process.
+/// The memory must stay mapped until [`unmap`]. All memory passed here lives as long as the process.
 pub(super) fn map(container: &File, address: usize, iova: u64, bytes: usize) -> io::Result<()> {
     let (size, address) = (bytes as u64, address as u64);
     let map = DmaMap { argsz: size_of::<DmaMap>() as u32, flags: 3, address, iova, size };
@@ -178,7 +178,7 @@ pub(super) fn map(container: &File, address: usize, iova: u64, bytes: usize) -> 
     check(unsafe { libc::ioctl(container.as_raw_fd(), MAP_DMA, &raw const map) }).map(drop)
 }
 
-/// Takes that away again.
+/// Removes a DMA mapping.
 pub(super) fn unmap(container: &File, iova: u64, bytes: usize) -> io::Result<()> {
     let mut unmap = DmaUnmap { argsz: size_of::<DmaUnmap>() as u32, flags: 0, iova, size: bytes as u64 };
     // SAFETY: `unmap` is valid for the size that it names.
@@ -228,15 +228,15 @@ impl Registers {
     }
 
     pub(super) fn write(&self, at: u32, value: u32) {
-        // SAFETY: the register lies in the mapping, which lasts as long as `self`. What the device does then it does to
-        // memory that it was given.
+        // SAFETY: the register lies in the mapping, which lasts as long as `self`. Any DMA that the write
+        // triggers accesses only memory that was mapped for the device.
         unsafe { self.at(at).write_volatile(value.to_le()) };
     }
 }
 
 impl Drop for Registers {
     fn drop(&mut self) {
-        // SAFETY: the mapping was made by `map` and is used by nobody else.
+        // SAFETY: the mapping was made by `map` and has no other user.
         unsafe { libc::munmap(ptr::with_exposed_provenance_mut(self.address), self.bytes) };
     }
 }

@@ -1,5 +1,5 @@
-//! A controller from its opening to its end: brought up on the thread that opens it, then driven by one reactor, and read by others through
-//! I/O queues of their own.
+//! A controller's life cycle. It is initialized on the thread that opens it and then driven by one reactor.
+//! Other reactors read through their own I/O queues.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -18,20 +18,21 @@ use super::{NO_IOMMU_VARIABLE, OpenFailure, PciAddress};
 use crate::memory::BufferMemory;
 use crate::sys;
 
-/// Commands in an I/O queue at most, plus one.
+/// The size of an I/O queue, which holds one command less than this.
 const QUEUE_DEPTH: u16 = 256;
 
-/// How long the bring-up may take: a controller's own time-out is up to 127 s.
+/// The initialization timeout. A controller's own timeout can be up to 127 s.
 const BRING_UP_MAX: Duration = Duration::from_secs(150);
 
-/// How long the reads of a branch may take to end where a thread waits for them. The driver has bounds of its own for that, and for
-/// a controller that is to stop: CAP.TO.
+/// How long a blocking close waits for the reads of a read queue. The driver has its own timeouts for those,
+/// and CAP.TO for a shutdown.
 const READS_END_MAX: Duration = Duration::from_secs(2);
 
-/// The controllers that this process has open: two namespaces of one share it.
+/// The controllers that this process has open. Namespaces of the same controller share an entry.
 static OPEN: Mutex<Vec<(PciAddress, Weak<Controller>)>> = Mutex::new(Vec::new());
 
-/// Held by who opens a controller, so that two who ask for one share it. That may take minutes, for which nobody else waits.
+/// Serializes opens, so that concurrent callers share one controller. Separate from `OPEN`, because an open
+/// may take minutes and must not block other users.
 static OPENING: Mutex<()> = Mutex::new(());
 
 /// A controller that this process drives, for metrics.
@@ -39,11 +40,11 @@ static OPENING: Mutex<()> = Mutex::new(());
 pub struct ControllerReport {
     /// Its PCI address.
     pub address: String,
-    /// Its SMART log, at most some minutes old.
+    /// Its SMART log, at most a few minutes old.
     pub health: Option<Health>,
-    /// What its driver did.
+    /// The driver's counters.
     pub counters: Counters,
-    /// Whether a namespace of its is latched: no more writes go there.
+    /// Whether one of its namespaces is latched as failed and rejects writes.
     pub failed: bool,
 }
 
@@ -57,20 +58,20 @@ pub fn controllers() -> Vec<ControllerReport> {
     reports
 }
 
-/// What a reactor has of a controller.
+/// A reactor's role for a controller.
 #[derive(Debug)]
 enum Role {
     Driver(Box<Driver>),
-    /// A queue to read by.
+    /// A read-only I/O queue.
     Branch(Box<ReadQueue>),
 }
 
-/// A controller as one reactor uses it.
+/// One reactor's state for a controller.
 #[derive(Debug)]
 pub(crate) struct Core {
     role: Role,
     pub(crate) platform: VfioPlatform,
-    /// How long a thread that ends waits for a branch.
+    /// The deadline for draining a read queue in a blocking close.
     reads_until: Option<StdInstant>,
 }
 
@@ -79,7 +80,7 @@ impl Core {
         Self { role, platform, reads_until: None }
     }
 
-    /// Lets the controller reach the I/O buffers: hosts' at once, the node's own as they are used.
+    /// Maps the I/O buffers for DMA: host buffers immediately, internal buffers on first use.
     pub(crate) fn lend(&mut self, memory: &BufferMemory) -> Result<(), OpenFailure> {
         memory.own.iter().for_each(|&(range, huge)| self.platform.offer(range, huge));
         memory.hosts.iter().try_for_each(|&(range, huge)| self.platform.lend(range, huge))
@@ -90,7 +91,7 @@ impl Core {
         matches!(self.role, Role::Driver(_))
     }
 
-    /// Looks at everything once; `true` if there was anything.
+    /// Polls the driver or read queue once. Returns true if there was any work.
     pub(crate) fn turn(&mut self, now: Instant) -> bool {
         match &mut self.role {
             Role::Driver(driver) => {
@@ -103,7 +104,7 @@ impl Core {
             Role::Branch(branch) => {
                 let worked = branch.turn(&mut self.platform, now);
                 if branch.ended() {
-                    // The kernel waits for it where the controller is being removed.
+                    // A hot-removal blocks in the kernel until the device is released.
                     self.platform.let_go();
                 }
                 worked
@@ -111,7 +112,7 @@ impl Core {
         }
     }
 
-    /// Tells the controller of new commands.
+    /// Rings the doorbell for new commands.
     pub(crate) fn ring(&mut self) {
         match &mut self.role {
             Role::Driver(driver) => driver.ring(&mut self.platform),
@@ -119,7 +120,7 @@ impl Core {
         }
     }
 
-    /// Whether commands were taken that the controller was not told of.
+    /// Returns true if commands were queued since the doorbell was last rung.
     pub(crate) fn has_unrung(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.has_unrung(),
@@ -127,8 +128,9 @@ impl Core {
         }
     }
 
-    /// Whether a command can be submitted now; [`Refused::Full`] where it can wait. No read waits for a queue that is made anew: it can
-    /// be asked for where the driver is.
+    /// Checks whether a command can be submitted now. [`Refused::Full`] means that it should wait. A read
+    /// never waits for a read queue that is being recreated, because the driving reactor can serve it
+    /// instead.
     pub(crate) fn check_room(&self) -> Result<(), Refused> {
         let has_room = match &self.role {
             Role::Driver(driver) => driver.ended().is_some() || driver.has_room(0),
@@ -152,7 +154,7 @@ impl Core {
         }
     }
 
-    /// The next event; they are all told where the driver is.
+    /// Returns the next event. Only the driving reactor receives events.
     pub(crate) fn pop_event(&mut self) -> Option<Event> {
         match &mut self.role {
             Role::Driver(driver) => driver.pop_event(),
@@ -160,7 +162,7 @@ impl Core {
         }
     }
 
-    /// Has the controller's health looked up.
+    /// Requests the controller's health log.
     pub(crate) fn ask_health(&mut self) {
         if let Role::Driver(driver) = &mut self.role {
             driver.ask_health();
@@ -174,7 +176,7 @@ impl Core {
         }
     }
 
-    /// What was done through it.
+    /// Returns the counters of this driver or read queue.
     pub(crate) fn counters(&self) -> Counters {
         match &self.role {
             Role::Driver(driver) => driver.counters(),
@@ -182,7 +184,7 @@ impl Core {
         }
     }
 
-    /// Commands under way.
+    /// Returns the number of commands in flight.
     pub(crate) fn in_use(&self) -> usize {
         match &self.role {
             Role::Driver(driver) => driver.in_use(),
@@ -190,15 +192,16 @@ impl Core {
         }
     }
 
-    /// Has the controller write back its cache and stop, where this reactor drives it; [`Self::is_over`] once it has, or its own
-    /// time-out has passed and it was cut off.
+    /// Starts a shutdown, which flushes the controller's cache, if this reactor drives it. [`Self::is_over`]
+    /// becomes true when it completes, or when it times out and DMA has been disabled.
     pub(crate) fn shut_down(&mut self, now: Instant) {
         if let Role::Driver(driver) = &mut self.role {
             driver.shut_down(&mut self.platform, now);
         }
     }
 
-    /// The same, or the end of a branch's reads; blocks for that long. Whether the controller cannot reach their memory any more.
+    /// Shuts the controller down or drains the read queue, and blocks until done. Returns true if the
+    /// controller can no longer access the commands' memory.
     pub(crate) fn close(&mut self) -> bool {
         self.shut_down(Instant(sys::monotonic_ns()));
         let until = *self.reads_until.get_or_insert_with(|| StdInstant::now() + READS_END_MAX);
@@ -212,7 +215,7 @@ impl Core {
         }
     }
 
-    /// Whether nothing is to be waited for any more.
+    /// Returns true if the shutdown or drain has finished.
     pub(crate) fn is_over(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some(),
@@ -229,35 +232,35 @@ impl Drop for Core {
     }
 }
 
-/// An open controller, as all who use it share it.
+/// The state of an open controller, shared by all its users.
 #[derive(Debug)]
 pub(crate) struct Controller {
     pub(crate) address: PciAddress,
     pub(crate) info: ControllerInfo,
     pub(crate) volatile_cache: bool,
-    /// Whether writes that are to be durable are so only after a flush.
+    /// True if FUA writes need a flush to be durable.
     pub(crate) forgets_fua: bool,
     pub(crate) namespaces: Namespaces,
-    /// Until a reactor takes it.
+    /// The driver, until a reactor takes it.
     core: Mutex<Option<Core>>,
-    /// Queues to read by, until other reactors take them.
+    /// The read queues that no reactor has taken yet.
     branches: Mutex<Vec<Core>>,
-    /// What was last heard of it.
+    /// The most recent health log.
     pub(crate) health: Mutex<Option<Health>>,
-    /// What was done through it, as far as each reactor has told.
+    /// The counters last published by each reactor.
     pub(crate) counters: Mutex<Vec<(ThreadId, Counters)>>,
-    /// It was found not to do Write Zeroes, though it says that it knows it.
+    /// Set if Write Zeroes is advertised but turned out to be unsupported.
     pub(crate) lacks_zeroes: AtomicBool,
     /// Which namespaces are in use.
     pub(crate) in_use: InUse,
-    /// Its reactor has it stopped, for nobody uses it any more.
+    /// Set while its reactor shuts it down because it has no users left.
     pub(crate) is_closing: AtomicBool,
-    /// It was taken out of the machine, or given back to the kernel: the next who wants it opens it anew.
+    /// Set once it is hot-removed or returned to the kernel. The next open starts afresh.
     pub(crate) gone: AtomicBool,
 }
 
 impl Controller {
-    /// Opens the controller and brings it up, or shares the one that is open. Blocks.
+    /// Opens and initializes the controller, or returns it if it is already open. Blocks.
     pub(crate) fn open(address: PciAddress) -> Result<Arc<Self>, OpenFailure> {
         Self::open_by(address, Self::bring_up)
     }
@@ -279,7 +282,7 @@ impl Controller {
         }
     }
 
-    /// The one at this address, if it is open. Forgets those that are gone.
+    /// Returns the open controller at `address`, if any, and prunes those that are gone.
     fn known(address: PciAddress) -> Option<Arc<Self>> {
         let mut open = OPEN.lock().expect("no panic while held");
         open.retain(|(_, controller)| {
@@ -289,7 +292,7 @@ impl Controller {
     }
 
     fn bring_up(address: PciAddress) -> Result<Self, OpenFailure> {
-        // One for each reactor there may be: that of the driver, and others that read.
+        // One queue per possible reactor: the driver's, and read queues for the others.
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let queues = Layout::new(threads.min(usize::from(u16::MAX)) as u16, QUEUE_DEPTH);
         let allow_no_iommu = std::env::var(NO_IOMMU_VARIABLE).is_ok_and(|value| value == "allow");
@@ -301,7 +304,7 @@ impl Controller {
         let branches = ready.and_then(|()| branches(&mut driver, &platform, layout));
         let (info, volatile_cache) = (driver.info().cloned(), driver.volatile_cache());
         let namespaces = Namespaces::of(&driver);
-        // Shut down again where it cannot be used.
+        // Create the core first, so that an error below shuts the controller down.
         let core = Core::new(Role::Driver(Box::new(driver)), platform);
         let branches = branches?;
         let info = info.expect("a controller that is ready was identified");
@@ -328,39 +331,39 @@ impl Controller {
 
     fn report(&self) -> ControllerReport {
         let health = *self.health.lock().expect("no panic while held");
-        let told = self.counters.lock().expect("no panic while held");
-        let counters = told.iter().fold(Counters::default(), |sum, (_, counters)| sum.plus(counters));
+        let published = self.counters.lock().expect("no panic while held");
+        let counters = published.iter().fold(Counters::default(), |sum, (_, counters)| sum.plus(counters));
         let failed = self.in_use.has_failed();
         ControllerReport { address: self.address.to_string(), health, counters, failed }
     }
 
-    /// Takes the driver, once, for the reactor that will have it.
+    /// Takes the driver for the reactor that will own it. Returns `None` if it is already taken.
     pub(crate) fn take(&self) -> Option<Core> {
         self.core.lock().expect("no panic while held").take()
     }
 
-    /// Takes a queue for another reactor to read by, if one is left.
+    /// Takes a read queue for another reactor, if one is left.
     pub(crate) fn take_branch(&self) -> Option<Core> {
         self.branches.lock().expect("no panic while held").pop()
     }
 
-    /// Lets go of the queues that nobody took: the kernel, and who opens the controller next, wait for that.
+    /// Drops the unclaimed read queues. The kernel and the next open wait for their release.
     pub(crate) fn drop_branches(&self) {
         self.branches.lock().expect("no panic while held").clear();
     }
 
-    /// Notes what the calling thread has done through it.
+    /// Publishes the calling thread's counters.
     pub(crate) fn count(&self, counters: Counters) {
         let thread = std::thread::current().id();
-        let mut told = self.counters.lock().expect("no panic while held");
-        match told.iter_mut().find(|(of, _)| *of == thread) {
+        let mut published = self.counters.lock().expect("no panic while held");
+        match published.iter_mut().find(|(of, _)| *of == thread) {
             Some((_, known)) => *known = counters,
-            None => told.push((thread, counters)),
+            None => published.push((thread, counters)),
         }
     }
 }
 
-/// Brings a controller up; blocks for that long.
+/// Initializes a controller and blocks until it is ready.
 fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<(), OpenFailure> {
     let until = StdInstant::now() + BRING_UP_MAX;
     while !driver.is_ready() {
@@ -376,7 +379,7 @@ fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<
     Ok(())
 }
 
-/// All I/O queues but the first, for others to read by: fewer where the controller has granted fewer.
+/// Creates read queues from all I/O queues but the first, as far as the controller has granted them.
 fn branches(driver: &mut Driver, platform: &VfioPlatform, layout: Layout) -> Result<Vec<Core>, OpenFailure> {
     let mut branches = Vec::new();
     for queue in 1..layout.queues() {
@@ -398,9 +401,9 @@ mod tests {
     fn a_controller_that_is_slow_to_open_holds_up_no_report() {
         let mut reports = None;
         let opened = Controller::open_by("0000:01:00.0".parse().unwrap(), |_| {
-            let (tell, told) = mpsc::channel();
+            let (tell, published) = mpsc::channel();
             std::thread::spawn(move || tell.send(controllers().len()));
-            reports = told.recv_timeout(Duration::from_secs(10)).ok();
+            reports = published.recv_timeout(Duration::from_secs(10)).ok();
             Err(OpenFailure::NotBound)
         });
         assert!(matches!(opened, Err(OpenFailure::NotBound)));

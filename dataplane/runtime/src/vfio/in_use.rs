@@ -1,11 +1,12 @@
-//! Whether disks of the kernel's are in use, and by what.
+//! Determines whether the kernel's disks are in use, and by what.
 //!
-//! Who needs a disk for himself alone has the kernel claim it: file systems, also those that only a container sees, swap, ZFS,
-//! RAID, device mapper, nodes of ours. Trying the same finds all of them; what else is looked at says who it is. Programs that have
-//! a disk open without a claim, as QEMU has those of virtual machines, are found among the open files of all processes.
+//! Exclusive users hold a kernel claim on the disk: file systems (including those visible only in a
+//! container), swap, ZFS, RAID, device mapper and Ashlar nodes. An exclusive open detects all of them; the
+//! other checks only identify the user. Programs that open a disk without a claim, such as QEMU, are found by
+//! scanning the open files of all processes.
 //!
-//! What is left cannot be seen: loop devices and the kernel's own targets (nvmet) over a disk, programs that have its generic
-//! device (`/dev/ng0n1`), and for who runs in a container the processes outside.
+//! Not detected: loop devices and kernel targets (nvmet) on top of a disk, programs that use its generic
+//! device (`/dev/ng0n1`), and, from within a container, processes outside it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use super::bind::{BindError, Machine, entries};
 
-/// How long a program may have a disk open that only looks at it, as udev does when it is new.
-const GLANCE_MAX: Duration = Duration::from_secs(1);
+/// How long to tolerate a brief open, such as udev's probe of a new disk.
+const BRIEF_OPEN_MAX: Duration = Duration::from_secs(1);
 
 /// A disk or partition.
-struct Place {
+struct SysfsDisk {
     /// Its folder of sysfs.
     folder: PathBuf,
     /// `/dev/nvme0n1`.
@@ -27,7 +28,7 @@ struct Place {
     number: String,
 }
 
-impl Place {
+impl SysfsDisk {
     fn of(folder: PathBuf) -> Self {
         let name = folder.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let number = fs::read_to_string(folder.join("dev")).unwrap_or_default().trim().to_owned();
@@ -41,24 +42,25 @@ impl Place {
 }
 
 impl Machine {
-    /// Refuses disks and partitions, as folders of sysfs, of which one is mounted, swapped to, part of something, or open.
+    /// Fails if any of the disks and partitions, given as sysfs directories, is mounted, used as swap, a
+    /// member of another device, or open.
     pub(super) fn check_free(&self, folders: Vec<PathBuf>) -> Result<(), BindError> {
-        let places: Vec<Place> = folders.into_iter().map(Place::of).collect();
-        let until = Instant::now() + GLANCE_MAX;
+        let places: Vec<SysfsDisk> = folders.into_iter().map(SysfsDisk::of).collect();
+        let until = Instant::now() + BRIEF_OPEN_MAX;
         loop {
             let opener = self.opener(&places);
-            // Each time: who had it open may have been about to mount it.
+            // Check on every pass: the process that had it open may have been about to mount it.
             self.check_claims(&places)?;
             match opener {
                 None => return Ok(()),
                 Some((disk, by)) if Instant::now() >= until => return Err(BindError::InUse { disk, by }),
-                Some(_) => std::thread::sleep(GLANCE_MAX / 20),
+                Some(_) => std::thread::sleep(BRIEF_OPEN_MAX / 20),
             }
         }
     }
 
-    /// Refuses those that somebody has for himself alone.
-    fn check_claims(&self, places: &[Place]) -> Result<(), BindError> {
+    /// Fails if any of them is claimed exclusively.
+    fn check_claims(&self, places: &[SysfsDisk]) -> Result<(), BindError> {
         for place in places {
             let by = place.holder().or_else(|| self.mount("self", place)).or_else(|| self.swap(place));
             let by = match by {
@@ -72,8 +74,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Where a process (or `self`) sees it mounted.
-    fn mount(&self, process: &str, place: &Place) -> Option<String> {
+    /// Describes the disk's mount as seen by `process` (a pid or `self`), if any.
+    fn mount(&self, process: &str, place: &SysfsDisk) -> Option<String> {
         let mounts = fs::read_to_string(self.path(&format!("/proc/{process}/mountinfo"))).ok()?;
         let mount = mounts.lines().find_map(|line| {
             let words: Vec<&str> = line.split(' ').collect();
@@ -88,16 +90,17 @@ impl Machine {
         })
     }
 
-    fn swap(&self, place: &Place) -> Option<String> {
+    fn swap(&self, place: &SysfsDisk) -> Option<String> {
         let swaps = fs::read_to_string(self.path("/proc/swaps")).unwrap_or_default();
         let used = swaps.lines().any(|line| line.split_whitespace().next() == Some(&place.device));
         used.then(|| "the machine swaps to it".into())
     }
 
-    /// Whether somebody has it for himself alone. A disk that is there and does not answer serves nobody.
-    fn is_claimed(&self, place: &Place) -> Result<bool, BindError> {
-        let alone = libc::O_EXCL | libc::O_NONBLOCK;
-        match File::options().read(true).custom_flags(alone).open(self.path(&place.device)) {
+    /// Returns true if the disk is claimed exclusively. A disk that exists but cannot be accessed counts as
+    /// unused.
+    fn is_claimed(&self, place: &SysfsDisk) -> Result<bool, BindError> {
+        let exclusive = libc::O_EXCL | libc::O_NONBLOCK;
+        match File::options().read(true).custom_flags(exclusive).open(self.path(&place.device)) {
             Ok(_) => Ok(false),
             Err(error) => match error.raw_os_error() {
                 Some(libc::EBUSY) => Ok(true),
@@ -107,8 +110,8 @@ impl Machine {
         }
     }
 
-    /// Who has claimed it, where nothing else tells.
-    fn claimant(&self, place: &Place) -> String {
+    /// Describes the holder of a claim that the other checks did not identify.
+    fn claimant(&self, place: &SysfsDisk) -> String {
         let mount = self.processes().find_map(|process| {
             Some(format!(
                 "{} in the mount namespace of {}",
@@ -121,8 +124,8 @@ impl Machine {
         })
     }
 
-    /// One of these that a process has open, and which process.
-    fn opener(&self, places: &[Place]) -> Option<(String, String)> {
+    /// Finds one of these disks that a process has open. Returns the disk and a description of the process.
+    fn opener(&self, places: &[SysfsDisk]) -> Option<(String, String)> {
         self.processes().find_map(|process| {
             let files = entries(&self.path(&format!("/proc/{process}/fd")));
             let open = files.iter().find_map(|file| {

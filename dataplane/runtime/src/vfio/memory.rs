@@ -1,4 +1,4 @@
-//! Memory that a device and this process share, and what of it the device knows under which bus address.
+//! DMA memory, and its mapping from virtual to bus addresses.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -15,21 +15,21 @@ use crate::ring::SlabRange;
 /// The size of a hugepage in bytes.
 pub(super) const HUGE_BYTES: usize = 2 << 20;
 
-/// Control memory that an ended driver gave back, for the next.
+/// Control memory released by stopped drivers, saved for reuse.
 static SPARE: Mutex<Vec<(SlabRange, bool)>> = Mutex::new(Vec::new());
 
-/// Memory that the process and a device both use, and both may change at any time: it is never borrowed, only copied
-/// from and to.
+/// Memory that both the process and a device may modify at any time. It is never borrowed, only copied to and
+/// from.
 #[derive(Debug)]
 pub(super) struct SharedMemory {
     range: SlabRange,
     huge: bool,
-    /// No device reaches it any more.
+    /// Set once no device can access it.
     is_free: AtomicBool,
 }
 
 impl SharedMemory {
-    /// `bytes` of zeros, in hugepages where there are enough.
+    /// Allocates `bytes` zeroed bytes, in hugepages if there are enough.
     pub(super) fn new(bytes: usize) -> io::Result<Self> {
         let mut spare = SPARE.lock().expect("no panic while held");
         let known = spare.iter().position(|(range, _)| range.bytes >= bytes);
@@ -46,7 +46,7 @@ impl SharedMemory {
         Ok(shared)
     }
 
-    /// No device reaches it any more: who needs some next gets it, once nobody here uses it either.
+    /// Marks the memory as no longer accessible to any device, so that it is saved for reuse when dropped.
     pub(super) fn give_back(&self) {
         self.is_free.store(true, Ordering::Release);
     }
@@ -99,15 +99,15 @@ impl Drop for SharedMemory {
     }
 }
 
-/// A span of this process's memory that the device reaches, or may.
+/// A range of process memory that is mapped for DMA, or may be mapped on demand.
 #[derive(Clone, Debug)]
 struct Span {
     range: SlabRange,
-    /// The bus address of each page; none where the device does not reach it yet.
+    /// The bus address of each page; `None` if not mapped yet.
     pages: Vec<Option<u64>>,
-    /// The size of a hugepage; or all of it, which is one run then.
+    /// The hugepage size, or the whole length if the span is one contiguous mapping.
     page_bytes: usize,
-    /// The device is let reach no more of it.
+    /// Set after a mapping failed: no further pages are mapped.
     is_closed: bool,
 }
 
@@ -118,10 +118,10 @@ impl Span {
     }
 }
 
-/// What the device reaches.
+/// A device's DMA mappings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reach {
-    /// By their addresses.
+    /// Sorted by address.
     spans: Vec<Span>,
 }
 
@@ -131,20 +131,20 @@ impl Reach {
         self.spans.insert(at, Span { range, pages, page_bytes, is_closed: false });
     }
 
-    /// All of `range` under addresses from `bus`.
+    /// Adds `range`, mapped contiguously at bus address `bus`.
     pub(super) fn add_mapped(&mut self, range: SlabRange, bus: u64) {
         self.add(range, vec![Some(bus)], range.bytes);
     }
 
-    /// Nothing of `range` yet, but each page from [`Self::settle`] on.
+    /// Adds `range` unmapped. [`Self::settle`] records each page once it is mapped.
     pub(super) fn add_offered(&mut self, range: SlabRange) {
         self.add(range, vec![None; range.bytes.div_ceil(HUGE_BYTES)], HUGE_BYTES);
     }
 
-    /// All of `range`, hugepage by hugepage, where the machine has it.
+    /// Adds `range` with the physical address of each hugepage.
     ///
     /// # Errors
-    /// Where that cannot be found out.
+    /// The physical addresses cannot be determined.
     pub(super) fn add_physical(&mut self, range: SlabRange) -> io::Result<()> {
         let count = range.bytes.div_ceil(HUGE_BYTES);
         let pages = (0..count).map(|page| physical(range.address + page * HUGE_BYTES).map(Some));
@@ -152,13 +152,13 @@ impl Reach {
         Ok(())
     }
 
-    /// The span that has these bytes.
+    /// Returns the index of the span that contains the range.
     fn find(&self, address: usize, len: usize) -> Option<usize> {
         let at = self.spans.partition_point(|span| span.range.address <= address).checked_sub(1)?;
         self.spans[at].has(address, len).then_some(at)
     }
 
-    /// The first page of these bytes that was offered, and that the device does not reach yet.
+    /// Returns the first page of the range that can be mapped on demand and is not mapped yet.
     pub(super) fn missing(&self, address: usize, len: usize) -> Option<SlabRange> {
         let span = self.find(address, len).map(|at| &self.spans[at]).filter(|span| !span.is_closed)?;
         let from = address - span.range.address;
@@ -168,8 +168,8 @@ impl Reach {
         Some(SlabRange { address: span.range.address + start, bytes })
     }
 
-    /// The device reaches this page under an address from now on; without one it is let reach no more of what was offered with
-    /// the page.
+    /// Records the bus address of `page`. `None` means that mapping failed, and stops on-demand mapping for
+    /// its span.
     pub(super) fn settle(&mut self, page: SlabRange, bus: Option<u64>) {
         let at = self.find(page.address, page.bytes).expect("the page was offered");
         let span = &mut self.spans[at];
@@ -177,7 +177,8 @@ impl Reach {
         span.is_closed = bus.is_none();
     }
 
-    /// The runs of `len` bytes at `address`; `None` where the device does not reach all of them.
+    /// Translates `len` bytes at `address` into contiguous bus address runs. Returns `None` if any part is
+    /// unmapped.
     pub(super) fn runs(&self, address: usize, len: usize, runs: &mut Vec<Run>) -> Option<()> {
         runs.clear();
         let span = &self.spans[self.find(address, len)?];
@@ -203,9 +204,9 @@ impl Reach {
     }
 }
 
-/// Where a page of this process lies in the machine's memory. Hugepages stay there.
+/// Returns the physical address of `address`. It is stable for hugepages.
 pub(super) fn physical(address: usize) -> io::Result<u64> {
-    // Touched, so that it is there.
+    // Touch the page so that it is resident.
     // SAFETY: the caller's memory is mapped for as long as the process lives, and holds bytes of any value.
     let _ = unsafe { ptr::with_exposed_provenance::<u8>(address).read_volatile() };
     let mut pagemap = File::open("/proc/self/pagemap")?;
@@ -237,11 +238,11 @@ mod tests {
         drop(shared);
         let again = SharedMemory::new(ALIGN_BYTES).unwrap();
         assert_eq!(again.range().address, address);
-        assert_eq!(again.load_u32(4092), 0, "it holds nothing of before");
+        assert_eq!(again.load_u32(4092), 0, "reused memory is zeroed");
     }
 
     #[test]
-    fn runs_break_where_the_machine_has_the_pages_elsewhere() {
+    fn runs_split_at_discontiguous_pages() {
         let mut reach = Reach::default();
         let range = SlabRange { address: 0x1000_0000, bytes: 3 * HUGE_BYTES };
         let pages = [0x40_0000, 0x60_0000, 0x20_0000].map(Some).to_vec();
@@ -257,12 +258,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_offered_is_reached_page_by_page_until_one_is_refused() {
+    fn pages_are_mapped_on_demand_until_one_fails() {
         let mut reach = Reach::default();
         let (start, bytes) = (0x1000_0000, 3 * HUGE_BYTES + ALIGN_BYTES);
         reach.add_offered(SlabRange { address: start, bytes });
         let mut runs = Vec::new();
-        // Bytes on both sides of a boundary take two pages, wherever these are.
+        // A range that crosses a page boundary needs both pages, which need not be adjacent on the bus.
         let across = start + HUGE_BYTES - 8192;
         for (nth, bus) in [(0, 0x20_0000), (1, 0x80_0000)] {
             assert!(reach.runs(across, 65536, &mut runs).is_none());
@@ -276,8 +277,8 @@ mod tests {
         let last = reach.missing(start + 3 * HUGE_BYTES, 1).unwrap();
         assert_eq!((last.address, last.bytes), (start + 3 * HUGE_BYTES, ALIGN_BYTES));
         reach.settle(last, None);
-        assert!(reach.missing(start + 2 * HUGE_BYTES, 1).is_none(), "no other is asked for, either");
-        assert!(reach.runs(start, 1, &mut runs).is_some(), "what it reached it still does");
+        assert!(reach.missing(start + 2 * HUGE_BYTES, 1).is_none(), "no further page is mapped");
+        assert!(reach.runs(start, 1, &mut runs).is_some(), "existing mappings remain");
         assert!(reach.missing(start - 1, 1).is_none() && reach.missing(start + bytes, 1).is_none());
     }
 }

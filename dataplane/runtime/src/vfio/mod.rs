@@ -1,8 +1,8 @@
 //! NVMe controllers driven by this process over VFIO.
 //!
-//! `ashlar-nvme` decides; here are the system calls, the memory and the interrupt. A controller is opened and brought
-//! up on the thread that asks for it, and handed to one reactor, which then looks at its completion queue in each turn
-//! and sleeps with its interrupt.
+//! `ashlar-nvme` contains the driver logic; this module provides the system calls, memory and interrupts. A
+//! controller is initialized on the thread that opens it and handed to one reactor, which polls its
+//! completion queue in every loop iteration and is woken from sleep by its interrupt.
 
 mod affinity;
 pub(crate) mod bind;
@@ -18,7 +18,7 @@ use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// What a path of a device begins with that names a PCI function.
+/// The prefix of a device path that names a PCI function.
 pub const PCI_PREFIX: &str = "pci:";
 
 /// Allows devices without an IOMMU when it is set to `allow`.
@@ -45,7 +45,7 @@ impl fmt::Debug for PciAddress {
     }
 }
 
-/// The text is no PCI address.
+/// The text is not a PCI address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a PCI address, such as 0000:3b:00.0")]
 pub struct NoPciAddress;
@@ -72,7 +72,7 @@ impl FromStr for PciAddress {
             device: hex(device, 2)? as u8,
             function: hex(function, 1)? as u8,
         };
-        // The dot and the colons stand where they belong.
+        // Check that the dot and the colons are in the right positions.
         let well_formed = address.to_string().ends_with(&text.to_ascii_lowercase()) || text.len() > 12;
         if address.device < 32 && address.function < 8 && well_formed {
             Ok(address)
@@ -83,7 +83,7 @@ impl FromStr for PciAddress {
 }
 
 impl PciAddress {
-    /// Where sysfs describes it.
+    /// Returns the function's sysfs directory.
     fn sysfs(self) -> PathBuf {
         PathBuf::from(format!("/sys/bus/pci/devices/{self}"))
     }
@@ -95,8 +95,8 @@ impl PciAddress {
     }
 }
 
-/// A namespace of a controller as the path of a device: `pci:0000:3b:00.0`, or with the namespace's number behind a
-/// slash; without one it is the first.
+/// The device path of a namespace: `pci:0000:3b:00.0`, optionally followed by a slash and the namespace id.
+/// The default is the first namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PciPath {
     /// The controller.
@@ -131,13 +131,13 @@ impl fmt::Display for PciPath {
 /// Why a controller cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenFailure {
-    /// it is not with vfio-pci
+    /// it is not bound to vfio-pci
     #[error("it is not bound to vfio-pci; ashlar device bind does that")]
     NotBound,
-    /// somebody has its group open
+    /// another process has its IOMMU group open
     #[error("another process has it")]
     InUse,
-    /// there is no IOMMU, and nobody said that this is accepted
+    /// there is no IOMMU, and `ASHLAR_NO_IOMMU=allow` is not set
     #[error(
         "this machine protects no memory from it (no IOMMU); set ASHLAR_NO_IOMMU=allow in the environment of the node \
          to use it all the same"
@@ -146,12 +146,12 @@ pub enum OpenFailure {
     /// a system call failed
     #[error("cannot {action}: {source}")]
     Io {
-        /// what was tried
+        /// the action that failed
         action: &'static str,
-        /// what the kernel said
+        /// the kernel's error
         source: io::Error,
     },
-    /// something about it does not fit
+    /// the controller or its environment is unsuitable
     #[error("{0}")]
     Unusable(String),
 }
@@ -161,7 +161,7 @@ impl OpenFailure {
         move |source| Self::Io { action, source }
     }
 
-    /// A group that cannot be opened: in use, missing (`missing`), or something else.
+    /// Maps the error from opening an IOMMU group. `missing` is returned if the group does not exist.
     fn of_group(error: io::Error, missing: Self) -> Self {
         match error.raw_os_error() {
             Some(libc::EBUSY) => Self::InUse,

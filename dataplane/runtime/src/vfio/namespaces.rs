@@ -19,10 +19,10 @@ impl Namespaces {
         }
     }
 
-    /// The namespace of that number, or the first.
+    /// Returns the namespace with id `number`, or the first usable one.
     ///
     /// # Errors
-    /// A sentence for people.
+    /// A message for the operator.
     pub(crate) fn find(&self, number: Option<u32>) -> Result<(u32, NamespaceInfo), String> {
         let is_wanted = |nsid: u32| number.is_none_or(|number| number == nsid);
         match self.fit.iter().find(|(nsid, _)| is_wanted(*nsid)) {
@@ -45,7 +45,7 @@ impl Namespaces {
     }
 }
 
-/// The first failure to write or flush of a namespace, once there was one: no more writes go to it.
+/// A namespace's first write or flush failure. Once it is set, the namespace rejects writes.
 pub(crate) type Latch = OnceLock<String>;
 
 /// The namespaces of a controller that are in use, each by one device.
@@ -53,7 +53,7 @@ pub(crate) type Latch = OnceLock<String>;
 pub(crate) struct InUse(Mutex<Vec<(u32, Weak<Latch>)>>);
 
 impl InUse {
-    /// Takes a namespace for as long as the latch lives; `None` while somebody has it.
+    /// Claims a namespace until the returned latch is dropped. Returns `None` if it is already claimed.
     pub(crate) fn take(&self, nsid: u32) -> Option<Arc<Latch>> {
         let mut taken = self.0.lock().expect("no panic while held");
         taken.retain(|(_, latch)| latch.strong_count() > 0);
@@ -65,7 +65,7 @@ impl InUse {
         Some(latch)
     }
 
-    /// Whether one of them failed.
+    /// Returns true if any claimed namespace has failed.
     pub(super) fn has_failed(&self) -> bool {
         let taken = self.0.lock().expect("no panic while held");
         taken.iter().filter_map(|(_, latch)| latch.upgrade()).any(|latch| latch.get().is_some())
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_one_devices_and_fails_alone() {
+    fn a_namespace_is_exclusive_and_fails_independently() {
         let in_use = InUse::default();
         let (first, second) = (in_use.take(1).unwrap(), in_use.take(2).unwrap());
         assert!(in_use.take(1).is_none());
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_a_namespace_that_cannot_be_used_is_told_why() {
+    fn an_unusable_namespace_reports_the_reason() {
         let metadata = IdentifyError::Metadata { metadata_bytes: 8, better: Some(2) };
         let some = Namespaces {
             fit: vec![(2, info()), (5, info())],

@@ -17,10 +17,11 @@ use super::{OpenFailure, PciAddress, affinity};
 use crate::ring::SlabRange;
 use crate::sys;
 
-/// The first bus address that is given out: above what machines use for other things (MSI at FEE0_0000h).
+/// The first bus address to allocate, above the ranges that machines reserve (MSI at FEE0_0000h).
 const FIRST_BUS: u64 = 1 << 32;
 
-/// How long is waited for the kernel to have a function back: longer where it is gone, and then nobody opens it.
+/// How long to wait for a function's return to the kernel. That takes longer if the function is gone, but
+/// then it will not be reopened.
 const RETURN_MAX: Duration = Duration::from_secs(2);
 
 /// PCI command register: memory space, bus master.
@@ -28,10 +29,10 @@ const COMMAND_AT: u64 = 4;
 const MEMORY_SPACE: u16 = 1 << 1;
 const BUS_MASTER: u16 = 1 << 2;
 
-/// An open function and the memory it reaches, as one thread uses them.
+/// One thread's handle to an open PCI function and its DMA mappings.
 #[derive(Debug)]
 pub(crate) struct VfioPlatform {
-    /// Nothing once it was let go.
+    /// `None` after the function has been released.
     open: Option<Open>,
     returning: Returning,
     control: Arc<SharedMemory>,
@@ -39,23 +40,23 @@ pub(crate) struct VfioPlatform {
     mappings: Arc<Mutex<Mappings>>,
     iommu: bool,
     address: PciAddress,
-    /// Which interrupt is this thread's own.
+    /// This thread's interrupt vector.
     vector: u16,
-    /// What the interrupts raise: the first is this thread's own, the others are those of its branches.
+    /// The interrupts' eventfds. The first is this thread's; the others belong to the read queues.
     events: Vec<OwnedFd>,
-    /// Raised when the kernel wants the function back, and whether it was.
+    /// The eventfd that signals the kernel's request to release the function, and whether it has fired.
     wanted_back: (OwnedFd, bool),
 }
 
-/// What the function reaches through an IOMMU, whichever thread lent it.
+/// The function's IOMMU mappings, shared by all threads.
 #[derive(Debug)]
 struct Mappings {
-    /// Bus address and length, to be taken away; `None` once they were.
+    /// The bus address and length of each mapping; `None` after they have been removed.
     mapped: Option<Vec<(u64, usize)>>,
     next_bus: u64,
 }
 
-/// What the kernel has open of it, in the order in which it is to be closed.
+/// The function's kernel resources, in the order in which they must be closed.
 #[derive(Debug)]
 struct Open {
     registers: Arc<Registers>,
@@ -65,7 +66,8 @@ struct Open {
     container: File,
 }
 
-/// The thread that gives a function back. Who drops this waits for it: until then nobody can open the function again.
+/// The thread that returns a function to the kernel. Dropping this waits for it, because the function cannot
+/// be reopened before.
 #[derive(Debug)]
 struct Returning(Option<JoinHandle<()>>);
 
@@ -79,7 +81,8 @@ impl Drop for Returning {
 }
 
 impl VfioPlatform {
-    /// Opens the function, which must be with vfio-pci, with `control_bytes` of control memory and `interrupts` at most.
+    /// Opens a function bound to vfio-pci, with `control_bytes` of control memory and at most `interrupts`
+    /// vectors.
     pub(super) fn open(
         address: PciAddress,
         control_bytes: usize,
@@ -125,8 +128,8 @@ impl VfioPlatform {
     }
 
     fn set_interrupts(&self) -> io::Result<()> {
-        let device = &self.kept()?.device;
-        // An old kernel waits until it is given back without a word.
+        let device = &self.resources()?.device;
+        // Old kernels lack this notification and just wait for the release.
         let _ = calls::set_interrupts(device, Interrupt::WantedBack, &[self.wanted_back.0.as_fd()]);
         let events: Vec<_> = self.events.iter().map(AsFd::as_fd).collect();
         calls::set_interrupts(device, Interrupt::Message, &events)
@@ -137,9 +140,9 @@ impl VfioPlatform {
         self.events.len() as u16
     }
 
-    /// The same function for another thread, with the `nth` interrupt.
+    /// Creates a handle to the same function for another thread, using interrupt vector `nth`.
     pub(super) fn branch(&self, nth: u16) -> io::Result<Self> {
-        let Open { registers, config_at, device, _group: group, container } = self.kept()?;
+        let Open { registers, config_at, device, _group: group, container } = self.resources()?;
         let open = Open {
             registers: Arc::clone(registers),
             config_at: *config_at,
@@ -161,32 +164,33 @@ impl VfioPlatform {
         })
     }
 
-    /// Has the threads of all branches look at their queues.
+    /// Wakes the threads of all read queues.
     pub(super) fn wake_branches(&self) {
         self.events.iter().skip(1).for_each(|event| sys::raise_eventfd(event.as_fd()));
     }
 
-    /// What is open; an error once it was let go.
-    fn kept(&self) -> io::Result<&Open> {
+    /// Returns the open kernel resources, or an error after they have been released.
+    fn resources(&self) -> io::Result<&Open> {
         self.open.as_ref().ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected))
     }
 
-    /// Gives a function back to the kernel that is gone, or that the kernel wants: its removal waits for that. The kernel resets the function
-    /// then, and waits a minute for one that does not answer; so a thread does it.
+    /// Releases a function that is gone or that the kernel has requested; its removal waits for this. The
+    /// kernel then resets the function and waits 1 minute if it is unresponsive, so a separate thread does
+    /// it.
     pub(crate) fn let_go(&mut self) {
         if let Some(open) = self.open.take() {
-            // Without a thread it is dropped here.
+            // If no thread can be started, it is dropped here.
             let thread = std::thread::Builder::new().name("nvme-return".into()).spawn(move || drop(open));
             self.returning = Returning(thread.ok());
         }
     }
 
-    /// What gives the function back to the kernel when it is dropped. The kernel then resets it, which takes a while.
+    /// Returns a value that releases the function when dropped. The kernel then resets it, which is slow.
     pub(crate) fn hand_over(&mut self) -> impl Send + use<> {
         (self.open.take(), std::mem::replace(&mut self.returning, Returning(None)))
     }
 
-    /// Lets the device reach `range`, which stays mapped as long as the process lives.
+    /// Maps `range` for DMA. The memory must stay mapped for the lifetime of the process.
     pub(crate) fn lend(&mut self, range: SlabRange, huge: bool) -> Result<(), OpenFailure> {
         if self.iommu {
             let bus = self.map(range)?;
@@ -200,7 +204,7 @@ impl VfioPlatform {
         self.reach.add_physical(range).map_err(OpenFailure::io("find out where memory lies"))
     }
 
-    /// Maps `range` in the IOMMU; gives its bus address.
+    /// Maps `range` in the IOMMU and returns its bus address.
     fn map(&self, range: SlabRange) -> Result<u64, OpenFailure> {
         let mut mappings = self.mappings.lock().expect("no panic while held");
         let Mappings { mapped: Some(mapped), next_bus } = &mut *mappings else {
@@ -208,25 +212,25 @@ impl VfioPlatform {
         };
         let bus = *next_bus;
         let done =
-            (self.kept()).and_then(|open| calls::map(&open.container, range.address, bus, range.bytes));
+            (self.resources()).and_then(|open| calls::map(&open.container, range.address, bus, range.bytes));
         done.map_err(OpenFailure::io("map memory for it (ulimit -l, or fewer buffers)"))?;
         mapped.push((bus, range.bytes));
         *next_bus = bus + range.bytes.next_multiple_of(memory::HUGE_BYTES) as u64;
         Ok(bus)
     }
 
-    /// Lets the device reach what is used of `range`, from when it is first used on.
+    /// Registers `range` for on-demand DMA mapping.
     pub(super) fn offer(&mut self, range: SlabRange, huge: bool) {
         if self.iommu || huge {
             self.reach.add_offered(range);
         }
     }
 
-    /// Lets the device reach these bytes, as far as they were offered to it, with their neighbours: one system call or two, once for
-    /// 2 MiB, that take as long as the kernel needs to have that memory there.
+    /// Maps the on-demand pages that cover the range. Each 2 MiB page is mapped once, with 1 or 2 system
+    /// calls that block while the kernel commits the memory.
     ///
     /// # Errors
-    /// Where that cannot be: it is not tried again.
+    /// A page cannot be mapped. It is not retried.
     pub(crate) fn take_up(&mut self, address: usize, len: usize) -> Result<(), OpenFailure> {
         while let Some(page) = self.reach.missing(address, len) {
             let bus = if self.iommu {
@@ -240,12 +244,12 @@ impl VfioPlatform {
         Ok(())
     }
 
-    /// The runs of memory at `address` as the device sees them.
+    /// Translates a memory range into bus address runs. Returns `None` if any part is unmapped.
     pub(crate) fn runs(&self, address: usize, len: usize, runs: &mut Vec<Run>) -> Option<()> {
         self.reach.runs(address, len, runs)
     }
 
-    /// Has this thread's interrupt come to its own core, where the kernel lets it.
+    /// Pins this thread's interrupt to its core, if the kernel allows it.
     pub(crate) fn draw_interrupt(&self) {
         let (pci, vector) = (self.address, self.vector);
         match affinity::follow_thread(pci, vector) {
@@ -256,19 +260,19 @@ impl VfioPlatform {
         }
     }
 
-    /// What this thread's interrupt raises.
+    /// Returns the eventfd of this thread's interrupt.
     pub(crate) fn event(&self) -> BorrowedFd<'_> {
         self.events[0].as_fd()
     }
 
-    /// Control memory may be used for something else, once the device does not reach it.
+    /// Releases the control memory for reuse. The device must no longer be able to access it.
     pub(super) fn give_back(&self) {
         self.control.give_back();
     }
 
-    /// Sets and clears bits of the PCI command register; returns what it then is.
+    /// Sets and clears bits of the PCI command register, and returns its new value.
     fn set_command(&self, set: u16, clear: u16) -> io::Result<u16> {
-        let Open { device, config_at, .. } = self.kept()?;
+        let Open { device, config_at, .. } = self.resources()?;
         let mut bytes = [0; 2];
         device.read_exact_at(&mut bytes, config_at + COMMAND_AT)?;
         let value = (u16::from_le_bytes(bytes) | set) & !clear;
@@ -278,7 +282,8 @@ impl VfioPlatform {
     }
 }
 
-/// Opens the function's IOMMU group in a container of its own; whether there is an IOMMU.
+/// Opens the function's IOMMU group in a new container. Returns the container, the group, and whether there
+/// is an IOMMU.
 fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, bool), OpenFailure> {
     let number = address.iommu_group().ok_or(OpenFailure::NotBound)?;
     let open = |path: &str| File::options().read(true).write(true).open(path);
@@ -312,7 +317,8 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
 }
 
 impl Platform for VfioPlatform {
-    /// All ones, as of a function that is gone, also once the kernel wants it back: then it is about to go.
+    /// Reads a register. Once the kernel has requested the function, it is about to be removed, so reads
+    /// return all ones as for a missing device.
     fn register(&mut self, at: u32) -> u32 {
         let (event, wanted) = &mut self.wanted_back;
         *wanted |= sys::was_raised(event.as_fd());
@@ -339,7 +345,7 @@ impl Platform for VfioPlatform {
     }
 
     fn control_bus(&self, at: usize) -> u64 {
-        self.reach.bus(self.control.range().address + at).expect("control memory is lent first")
+        self.reach.bus(self.control.range().address + at).expect("control memory is mapped at open")
     }
 
     fn load(&mut self, at: usize, out: &mut [u8]) {
@@ -358,14 +364,14 @@ impl Platform for VfioPlatform {
         fence(Ordering::SeqCst);
     }
 
-    /// With an IOMMU the mappings go: whatever the device does then, the IOMMU stops it. Without one its bus
-    /// mastering is turned off, which it can only confirm while it is there.
+    /// With an IOMMU, removes the mappings, which blocks all further DMA. Without one, turns off bus
+    /// mastering, which only a device that is still present can confirm.
     fn disable_dma(&mut self) -> bool {
         let command = self.set_command(0, BUS_MASTER);
         if self.iommu {
             let mapped = self.mappings.lock().expect("no panic while held").mapped.take();
-            // Nothing is mapped any more in a container that was closed.
-            let Ok(Open { container, .. }) = self.kept() else { return true };
+            // A closed container has no mappings.
+            let Ok(Open { container, .. }) = self.resources() else { return true };
             return mapped.iter().flatten().all(|&(bus, bytes)| calls::unmap(container, bus, bytes).is_ok());
         }
         matches!(command, Ok(command) if command != u16::MAX && command & BUS_MASTER == 0)

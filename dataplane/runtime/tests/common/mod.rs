@@ -1,10 +1,10 @@
-//! What the tests share.
+//! Shared test helpers.
 
 use std::time::Duration;
 
 use ashlar_runtime::{Runtime, RuntimeConfig, Spin, usable_cores};
 
-/// A runtime of `reactors` reactors, spread over the cores there are.
+/// Starts a runtime of `reactors` reactors, spread over the available cores.
 pub fn runtime<M: Send + 'static>(reactors: usize, spin: Spin) -> Runtime<M> {
     let cores = usable_cores();
     let config = RuntimeConfig {

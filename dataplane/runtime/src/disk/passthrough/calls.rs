@@ -1,4 +1,4 @@
-//! What is asked of the kernel's NVMe driver by system calls, which block: before a reactor has the device.
+//! Blocking system calls to the kernel's NVMe driver, used before the device is attached to a reactor.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +15,8 @@ const NVME_IOCTL_ID: libc::Ioctl = 0x4E40;
 const NVME_IOCTL_ADMIN_CMD: libc::Ioctl = 0xC048_4E41_u32 as libc::Ioctl;
 const NVME_URING_CMD_IO: u32 = 0xC048_4E80;
 
-/// The entry for a command. `slab`: that of its memory, where it is registered with the ring.
+/// Builds the submission queue entry for a command. `slab` is the index of its buffer, if registered with the
+/// ring.
 pub(super) fn entry(
     generic: &File,
     command: PassthroughCommand,
@@ -29,13 +30,13 @@ pub(super) fn entry(
     opcode::UringCmd80::new(fd, NVME_URING_CMD_IO).cmd(bytes).buf_index(slab).build().user_data(user_data)
 }
 
-/// The number of the namespace that a block or generic device is.
+/// Returns the namespace id of a block or generic device.
 pub(super) fn nsid(device: &File) -> io::Result<u32> {
     // SAFETY: the request takes no argument.
     check(unsafe { libc::ioctl(device.as_raw_fd(), NVME_IOCTL_ID) }).map(|nsid| nsid as u32)
 }
 
-/// A page of memory, and its address.
+/// Allocates a zeroed page and returns it with its address.
 fn page() -> (BufMut, u64) {
     let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
     let mut page = pool.try_zeroed(4096).expect("a new pool has a page");
@@ -43,7 +44,7 @@ fn page() -> (BufMut, u64) {
     (page, address)
 }
 
-/// Runs an admin command whose data are a page.
+/// Runs an admin command that transfers one page, and returns the page.
 pub(super) fn admin(generic: &File, command: PassthroughCommand) -> io::Result<BufMut> {
     let (page, address) = page();
     let mut bytes = command.with_data(address, page.len() as u32).bytes();
@@ -51,16 +52,16 @@ pub(super) fn admin(generic: &File, command: PassthroughCommand) -> io::Result<B
     // call returns. The kernel has ended the command by then.
     let result =
         check(unsafe { libc::ioctl(generic.as_raw_fd(), NVME_IOCTL_ADMIN_CMD, bytes.as_mut_ptr()) })?;
-    answered(result)?;
+    check_result(result)?;
     Ok(page)
 }
 
-/// Reads into a page by a ring of its own, as disks will.
+/// Issues a test read through a temporary ring, in the same way as later I/O.
 pub(super) fn try_read(generic: &File, command: PassthroughCommand, len: u32) -> io::Result<()> {
     let mut ring = IoUring::<squeue::Entry128, cqueue::Entry32>::builder().build(1)?;
     let (page, address) = page();
     let entry = entry(generic, command.with_data(address, len), None, 0);
-    // SAFETY: the page is given back only when the command has ended.
+    // SAFETY: the page is freed only after the command has completed.
     unsafe { ring.submission().push(&entry) }.expect("an empty ring has room");
     loop {
         match ring.submit_and_wait(1) {
@@ -71,15 +72,15 @@ pub(super) fn try_read(generic: &File, command: PassthroughCommand, len: u32) ->
             }
             Ok(_) => {
                 if let Some(completion) = ring.completion().next() {
-                    return answered(completion.result());
+                    return check_result(completion.result());
                 }
             }
         }
     }
 }
 
-/// What a command's result means: the kernel's error, or the controller's status.
-fn answered(result: i32) -> io::Result<()> {
+/// Converts a command's result: negative is a kernel error, positive an NVMe status.
+fn check_result(result: i32) -> io::Result<()> {
     match result {
         0 => Ok(()),
         1.. => Err(io::Error::other(Status::from_bits(result as u16).to_string())),

@@ -1,4 +1,4 @@
-//! One operation as NVMe commands, one after the other: how each is put to the kernel, and what its result means.
+//! Splits an operation into sequential NVMe passthrough commands and interprets their results.
 
 use std::rc::Rc;
 
@@ -12,21 +12,21 @@ use crate::engine::Engine;
 use crate::op::{Held, Step};
 use crate::ring::{Ring, Work};
 
-/// How long to wait before a command is sent again, each time longer. The kernel does it at once for its own, but a
-/// controller may need a while after a reset, and one that is taken out is known to be gone only after some seconds.
+/// The backoff before each retry. The kernel retries its own commands immediately, but a controller may need
+/// time after a reset, and a hot-removal is detected only after some seconds.
 const WAITS_MS: [u64; 6] = [10, 40, 160, 640, 2560, 5120];
 
-/// How often a command is sent again after an error of the medium.
+/// Maximum number of retries after a medium error.
 const MEDIUM_TRIES: usize = 3;
 
-/// The page in which memory lies together, in bytes.
+/// The size of a physically contiguous page, in bytes.
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// Why an operation ended before its end.
+/// Why an operation did not complete.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// It may succeed in a while.
-    Passing {
+    /// A transient failure; retry after the delay.
+    Transient {
         wait_ns: u64,
     },
     Final(DiskError),
@@ -38,13 +38,13 @@ pub(crate) struct Command {
     target: Rc<Target>,
     operation: Operation,
     range: ByteRange,
-    /// How many bytes of it are done.
+    /// Bytes completed so far.
     done: u64,
-    /// How many the command under way has.
-    under_way: u64,
-    /// Whether that one names a registered buffer.
+    /// Bytes in the command in flight.
+    in_flight_bytes: u64,
+    /// True if the command in flight uses a registered buffer.
     fixed: bool,
-    /// How often the operation was begun before.
+    /// The number of earlier attempts.
     attempt: usize,
     held: Held,
 }
@@ -57,12 +57,12 @@ impl Command {
         held: Held,
         attempt: usize,
     ) -> Self {
-        Self { target, operation, range, done: 0, under_way: 0, fixed: false, attempt, held }
+        Self { target, operation, range, done: 0, in_flight_bytes: 0, fixed: false, attempt, held }
     }
 
-    /// The memory of what is still to do: its address, length, and slab.
+    /// Returns the address, length and slab of the remaining data.
     fn memory(&mut self) -> Option<(usize, usize, Option<u16>)> {
-        // A deallocation's data are the table of its range.
+        // The payload of a deallocation is its range table.
         let done = if self.operation.has_data() { self.done as usize } else { 0 };
         match &mut self.held {
             Held::Nothing => None,
@@ -78,7 +78,7 @@ impl Command {
         }
     }
 
-    /// The most blocks of the next command, whose data begin at `address`.
+    /// Returns the maximum number of blocks for the next command, whose data starts at `address`.
     fn blocks_max(&self, address: usize) -> u32 {
         let (limits, shift) = (&self.target.open.limits, self.target.open.info.block_shift);
         match self.operation {
@@ -91,28 +91,29 @@ impl Command {
         }
     }
 
-    /// A flush that ends well after another one has failed has not made durable what that one lost.
+    /// Fails a successful write or flush if the device is latched: a flush does not persist the data that an
+    /// earlier failed one lost.
     fn succeeded(&self) -> Result<(), Failure> {
         let promises = self.operation.changes() || self.operation == Operation::Flush;
         if promises { self.target.open.block.check_writable().map_err(Failure::Final) } else { Ok(()) }
     }
 
-    /// What the controller's refusal means to whoever asked. What a failed change or flush leaves behind is unknown.
+    /// Classifies an NVMe error status. After a failed write or flush, the device's contents are unknown.
     fn refused(&self, status: Status) -> Failure {
-        // A medium error may pass as well, where the controller does not say otherwise: the kernel's own driver tries again, too.
-        // Not a flush: the next one would succeed without what this one lost.
-        let may_pass = status.class() == Class::Medium
+        // Retry medium errors unless the controller sets Do Not Retry, as the kernel's driver does. Never
+        // retry a flush: it would succeed without the data that this one lost.
+        let is_transient = status.class() == Class::Medium
             && !status.do_not_retry()
             && self.attempt < MEDIUM_TRIES
             && self.operation != Operation::Flush;
-        if (self.operation.may_retry(status) || may_pass)
+        if (self.operation.may_retry(status) || is_transient)
             && let Some(wait_ms) = WAITS_MS.get(self.attempt)
         {
             let asked = usize::from(status.retry_delay()).checked_sub(1);
             let asked = asked.map_or(0, |at| u64::from(self.target.open.limits.retry_delays_ms[at]));
-            return Failure::Passing { wait_ns: asked.max(*wait_ms) * 1_000_000 };
+            return Failure::Transient { wait_ns: asked.max(*wait_ms) * 1_000_000 };
         }
-        // Type 3: it did not get to the controller, or not back.
+        // Status code type 3 is a path error: the command or its completion was lost in transit.
         if status.kind() == 3 {
             return Failure::Final(self.unreached(&status.to_string()));
         }
@@ -120,17 +121,18 @@ impl Command {
             Class::NoSpace if self.operation.changes() => DiskError::NoSpace,
             Class::ReadOnly if self.operation != Operation::Flush => DiskError::ReadOnly,
             Class::Unsupported if self.operation != Operation::Flush => DiskError::Unsupported,
-            // Limits and attributes of these differ from what controllers announce. Nothing was done.
+            // Actual limits for these commands may differ from those advertised. The command had no effect.
             Class::Invalid if self.operation.is_optional() => DiskError::Unsupported,
             _ => self.failed(&status.to_string()),
         })
     }
 
-    /// What an error of the kernel means; `None`: try again at once.
+    /// Classifies a kernel error. `None` means retry immediately.
     fn broken(&self, errno: i32) -> Option<Failure> {
         match errno {
             libc::EAGAIN => None,
-            // Some kernels take no registered buffer in a command, others not every one. Nothing was sent.
+            // Some kernels reject all registered buffers in commands, others only some. Nothing was
+            // submitted.
             libc::EINVAL if self.fixed => {
                 if self.target.fixed.replace(false) {
                     let device = &self.target.open.block.name;
@@ -138,11 +140,11 @@ impl Command {
                 }
                 None
             }
-            // The driver gave the command up (EINTR), as for a reset of the controller, or could not hand it over (EIO), or did not
-            // get at the memory of one that it had put off meanwhile (EFAULT, seen on Linux 6.12). What the controller itself
-            // says is no error of the kernel.
+            // The driver cancelled the command (EINTR), for example for a controller reset, or could not
+            // submit it (EIO), or could not access the memory of a deferred command (EFAULT, seen on Linux
+            // 6.12). The controller's own errors arrive as a status, not as an errno.
             libc::EINTR | libc::EIO | libc::ENOMEM | libc::EFAULT if self.attempt < WAITS_MS.len() => {
-                Some(Failure::Passing { wait_ns: WAITS_MS[self.attempt] * 1_000_000 })
+                Some(Failure::Transient { wait_ns: WAITS_MS[self.attempt] * 1_000_000 })
             }
             libc::ECANCELED | libc::EBADF | libc::ENODEV | libc::ENXIO => {
                 Some(Failure::Final(DiskError::Gone))
@@ -155,8 +157,8 @@ impl Command {
         }
     }
 
-    /// The controller cannot be reached, and could not for a while: it is being taken out, or hangs. That says nothing
-    /// against what it holds, unless a flush was asked for.
+    /// Handles a controller that has stayed unreachable because it is being removed or hangs. The stored data
+    /// is still trusted, unless the failed command was a flush.
     fn unreached(&self, why: &str) -> DiskError {
         if self.operation == Operation::Flush {
             return self.failed(why);
@@ -187,14 +189,14 @@ impl Work for Command {
         let (lba, left) = ((self.range.start + self.done) >> shift, (self.range.len - self.done) >> shift);
         let boundary = if self.operation.has_data() { info.boundary_blocks } else { 0 };
         let blocks = pieces(lba, left, most, boundary).next().map_or(0, |piece| piece.blocks);
-        self.under_way = u64::from(blocks) << shift;
+        self.in_flight_bytes = u64::from(blocks) << shift;
         let command = PassthroughCommand::new(info, open.nsid, self.operation, lba, blocks);
         let Some((address, len, slab)) = memory else {
             self.fixed = false;
             return calls::entry(&open.generic, command, None, slot);
         };
-        let len = if self.operation.has_data() { self.under_way as usize } else { len };
-        // What lies at an odd address the kernel copies, unless it is registered.
+        let len = if self.operation.has_data() { self.in_flight_bytes as usize } else { len };
+        // The kernel copies data at a misaligned address, unless the buffer is registered.
         let known = |slab: &u16| *slab < registered && address.is_multiple_of(4) && self.target.fixed.get();
         let slab = slab.filter(known);
         self.fixed = slab.is_some();
@@ -207,7 +209,7 @@ impl Work for Command {
 
     fn advance(&mut self, result: i32) -> Step<Failure> {
         if result == 0 {
-            self.done += self.under_way;
+            self.done += self.in_flight_bytes;
             return if self.done < self.range.len { Step::Again } else { Step::Ended(self.succeeded()) };
         }
         let failure = match u16::try_from(result) {
@@ -284,12 +286,12 @@ mod tests {
         Command::new(Rc::clone(target), operation, ByteRange { start: 8 * BLOCK, len }, held, attempt)
     }
 
-    /// The sizes of the commands of an operation that succeeds, in blocks.
-    fn cut(mut command: Command) -> Vec<u64> {
+    /// Runs an operation to success and returns the size of each command, in blocks.
+    fn command_sizes(mut command: Command) -> Vec<u64> {
         let mut sizes = Vec::new();
         loop {
             let _ = command.entry(0, 0);
-            sizes.push(command.under_way / BLOCK);
+            sizes.push(command.in_flight_bytes / BLOCK);
             match command.advance(0) {
                 Step::Again => {}
                 Step::Ended(result) => {
@@ -301,16 +303,16 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_cut_to_what_a_command_may_have() {
+    fn operations_are_split_at_the_command_limits() {
         let target = target();
-        assert_eq!(cut(command(&target, Operation::Read, 300 << 10, 0)), [256, 256, 88]);
+        assert_eq!(command_sizes(command(&target, Operation::Read, 300 << 10, 0)), [256, 256, 88]);
         let zeroes = Operation::WriteZeroes { fua: false, deallocate: true };
-        assert_eq!(cut(command(&target, zeroes, 250 * BLOCK, 0)), [100, 100, 50]);
-        assert_eq!(cut(command(&target, Operation::Deallocate, 1 << 20, 0)), [2048]);
-        assert_eq!(cut(command(&target, Operation::Flush, 0, 0)), [0]);
+        assert_eq!(command_sizes(command(&target, zeroes, 250 * BLOCK, 0)), [100, 100, 50]);
+        assert_eq!(command_sizes(command(&target, Operation::Deallocate, 1 << 20, 0)), [2048]);
+        assert_eq!(command_sizes(command(&target, Operation::Flush, 0, 0)), [0]);
     }
 
-    /// 17 pages of memory that lie apart hold 16 where the first begins in its middle.
+    /// 17 segments hold less than 17 pages of data if the buffer starts within a page.
     #[test]
     fn memory_that_begins_within_a_page_counts_it() {
         let target = with_segments(17);
@@ -318,29 +320,29 @@ mod tests {
         assert_eq!(write.blocks_max(4096), 17 * 8);
         assert_eq!(write.blocks_max(4096 + 512), 17 * 8 - 1);
         let _ = write.entry(0, 7);
-        assert_eq!(write.under_way, 17 * 4096);
+        assert_eq!(write.in_flight_bytes, 17 * 4096);
     }
 
     fn end(mut command: Command, result: i32) -> Failure {
         let _ = command.entry(0, 0);
         match command.advance(result) {
             Step::Ended(Err(failure)) => failure,
-            _ => panic!("it goes on"),
+            _ => panic!("the operation did not fail"),
         }
     }
 
     #[test]
-    fn what_may_pass_is_tried_again_and_then_is_a_failure() {
+    fn transient_errors_are_retried_and_then_fail() {
         let target = target();
         let write = |attempt| command(&target, Operation::Write { fua: false }, BLOCK, attempt);
         let wait = |failure| match failure {
-            Failure::Passing { wait_ns } => wait_ns / 1_000_000,
+            Failure::Transient { wait_ns } => wait_ns / 1_000_000,
             Failure::Final(error) => panic!("{error}"),
         };
-        // Not ready; the same, with the controller's own delay; given up by the driver.
+        // Namespace not ready; not ready with a retry delay from the controller; cancelled by the driver.
         assert_eq!(wait(end(write(0), 0x82)), 10);
         assert_eq!(wait(end(write(1), 0x82 | 2 << 11)), 200);
-        // A write fault that the controller does not call final.
+        // A write fault without Do Not Retry.
         assert_eq!(wait(end(write(0), 0x280)), 10);
         assert_eq!(wait(end(write(4), -libc::EINTR)), 2560);
         assert_eq!(wait(end(write(5), -libc::EIO)), 5120);
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_out_of_reach_has_not_failed_unless_a_flush_was_lost() {
+    fn an_unreachable_controller_has_not_failed_unless_a_flush_was_lost() {
         for result in [0x370, -libc::EINTR, -libc::EIO] {
             let target = target();
             let write = command(&target, Operation::Write { fua: true }, BLOCK, WAITS_MS.len());
@@ -384,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_flush_that_the_controller_failed_is_not_sent_again() {
-        // A write fault, an internal error, a namespace that is write protected: none of them is called final.
+        // Write fault, internal error, namespace write protected: all without Do Not Retry.
         for result in [0x280, 0x06, 0x20] {
             let target = target();
             let flush = end(command(&target, Operation::Flush, 0, 0), result);
@@ -394,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flush_that_ends_well_after_a_failed_one_is_not_believed() {
+    fn a_successful_flush_after_a_failed_one_fails() {
         let target = target();
         let mut later = command(&target, Operation::Flush, 0, 0);
         let _ = end(command(&target, Operation::Flush, 0, 0), 0x280);

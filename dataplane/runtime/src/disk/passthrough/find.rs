@@ -1,4 +1,4 @@
-//! Whether an open block device can be used by NVMe commands of ours, and why not.
+//! Determines whether an open block device supports io_uring NVMe passthrough, and if not, why.
 
 use std::fs::{File, Metadata, OpenOptions, TryLockError};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -19,18 +19,18 @@ const NAMESPACE: u8 = 0;
 const CONTROLLER: u8 = 1;
 const LIMITS: u8 = 6;
 
-/// Set by tests, whose guests have few commands under way.
+/// Skips the kernel version check. Set by tests, whose guests have few commands in flight.
 const ANY_KERNEL: &str = "ASHLAR_TEST_PASSTHROUGH";
 
-/// How long commands of a process that has ended may take until they have, too.
+/// How long to wait for the outstanding commands of an exited process.
 const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
 
-/// Why a block device is not used by commands.
+/// Why passthrough cannot be used for a block device.
 #[derive(Debug)]
 pub(in crate::disk) enum Unfit {
-    /// A clause; it can be used by its block device.
+    /// The reason, as a clause. The block device itself is usable.
     Because(String),
-    /// Commands of another process may still come to it, whoever has the block device.
+    /// Another process's commands may still reach the disk, even though the block device is locked.
     InUse,
 }
 
@@ -40,16 +40,16 @@ impl From<String> for Unfit {
     }
 }
 
-/// Where the kernel describes a namespace.
+/// A namespace's location in sysfs.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct SysfsNamespace {
     /// The folder of its disk.
     disk: PathBuf,
     /// The name of its generic device: `ng0n1`.
     generic: String,
 }
 
-/// The disk whose generic device that is: `/dev/nvme0n1` of `/dev/ng0n1`.
+/// Returns the block device of a generic device: `/dev/nvme0n1` for `/dev/ng0n1`.
 pub(in crate::disk) fn disk_of(generic: &Metadata) -> Option<PathBuf> {
     if !generic.file_type().is_char_device() {
         return None;
@@ -58,16 +58,16 @@ pub(in crate::disk) fn disk_of(generic: &Metadata) -> Option<PathBuf> {
     disk_named(&std::fs::canonicalize(Path::new("/sys/dev/char").join(number)).ok()?)
 }
 
-/// The same, by where the kernel describes the generic device.
+/// Returns the block device of the generic device whose sysfs directory is `generic`.
 fn disk_named(generic: &Path) -> Option<PathBuf> {
     let number = generic.file_name()?.to_str()?.strip_prefix("ng")?;
     Some(Path::new("/dev").join(format!("nvme{number}")))
 }
 
-/// The namespace that the open block device is, by its generic device; else why not. Blocks.
+/// Opens the generic device of the namespace behind `block`, or returns why passthrough is unusable. Blocks.
 pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
     let release = text("/proc/sys/kernel/osrelease".into()).unwrap_or_default();
-    if confuses_commands(&release) && std::env::var_os(ANY_KERNEL).is_none() {
+    if has_command_reuse_bug(&release) && std::env::var_os(ANY_KERNEL).is_none() {
         return Err(Unfit::Because(format!(
             "Linux {release} may carry out one command in place of another; 6.14 and later do not"
         )));
@@ -75,7 +75,7 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
     let metadata = block.file.metadata().map_err(|error| error.to_string())?;
     let number = |rdev: u64| format!("{}:{}", libc::major(rdev), libc::minor(rdev));
     let folder = Path::new("/sys/dev/block").join(number(metadata.rdev()));
-    let place = Place::of(&std::fs::canonicalize(folder).map_err(|error| error.to_string())?)?;
+    let place = SysfsNamespace::of(&std::fs::canonicalize(folder).map_err(|error| error.to_string())?)?;
     let path = Path::new("/dev").join(&place.generic);
     let named = |error: std::io::Error| format!("{}: {error}", path.display());
     let generic = OpenOptions::new().read(true).write(true).open(&path).map_err(named)?;
@@ -94,7 +94,7 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
         return Err(Unfit::Because("the kernel and the controller tell different sizes of it".into()));
     }
     let limits = place.limits(&info, &controller)?;
-    // What was written through the page cache would otherwise overwrite later commands.
+    // Otherwise, writeback of dirty pages could overwrite later passthrough writes.
     block.file.sync_data().map_err(|error| error.to_string())?;
     let read = PassthroughCommand::new(&info, nsid, Operation::Read, 0, 1);
     let read = calls::try_read(&generic, read, block.block_bytes);
@@ -102,10 +102,11 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
     Ok(OpenGeneric { block: Arc::clone(block), generic: Arc::new(generic), nsid, info, limits })
 }
 
-/// Keeps others from the generic device. A command under way holds it open, and so the lock, also when its process is gone: it could
-/// otherwise overwrite what the next process writes. The lock on the block device does not tell of it.
-fn lock(generic: &File, patience: Duration) -> Result<(), Unfit> {
-    let until = Instant::now() + patience;
+/// Locks the generic device. A command in flight holds the device open, and thus the lock, even after its
+/// process has exited; without waiting for it, it could overwrite the next process's writes. The lock on the
+/// block device does not cover such commands.
+fn lock(generic: &File, timeout: Duration) -> Result<(), Unfit> {
+    let until = Instant::now() + timeout;
     while let Err(error) = generic.try_lock() {
         match error {
             TryLockError::WouldBlock if Instant::now() < until => {
@@ -118,17 +119,17 @@ fn lock(generic: &File, patience: Duration) -> Result<(), Unfit> {
     Ok(())
 }
 
-/// Whether a release of Linux reads a command again from the ring when the driver has no room for it at first, though another may be
-/// there by then (CVE-2025-21837): those from 6.10 on, before 6.14. Some later point releases are mended, which their numbers do
-/// not tell everywhere.
-fn confuses_commands(release: &str) -> bool {
+/// Returns true if this Linux release may re-read a deferred command from a ring entry that has since been
+/// reused (CVE-2025-21837): 6.10 up to but excluding 6.14. Some point releases are fixed, but the version
+/// number does not show that reliably.
+fn has_command_reuse_bug(release: &str) -> bool {
     let mut numbers =
         release.split(|it: char| !it.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     ((6, 10)..(6, 14)).contains(&version)
 }
 
-/// What the controller says of the namespace and of itself.
+/// Identifies the namespace and its controller.
 fn identify(generic: &File, nsid: u32) -> Result<(NamespaceInfo, ControllerInfo), String> {
     let ask = |nsid, cns| {
         calls::admin(generic, PassthroughCommand::identify(nsid, cns)).map_err(|error| error.to_string())
@@ -152,8 +153,8 @@ fn text(path: PathBuf) -> Option<String> {
     std::fs::read_to_string(path).ok().map(|text| text.trim().to_owned())
 }
 
-impl Place {
-    /// What the kernel's folder of a block device says.
+impl SysfsNamespace {
+    /// Reads a block device's sysfs directory and checks that it qualifies for passthrough.
     fn of(disk: &Path) -> Result<Self, String> {
         if disk.join("partition").exists() {
             return Err("it is a partition, and a command could reach beyond it".into());
@@ -164,7 +165,7 @@ impl Place {
         let transport = text(device.join("transport"));
         match transport.as_deref() {
             Some("pcie") => {}
-            // Only the block device waits for a path, or takes another one.
+            // Only the block device waits for a path to recover, or fails over.
             Some(other) => {
                 return Err(format!("it is reached over {other}, which the block device waits for"));
             }
@@ -191,11 +192,11 @@ impl Place {
             return Err("the kernel does not tell how large a command may be".into());
         };
         let kib: usize = kib;
-        // 0 also where the kernel knows that the controller does it wrong.
+        // Also 0 if the kernel knows that the controller's Write Zeroes is broken.
         let zeroes_bytes: usize = queue("write_zeroes_max_bytes").unwrap_or(0);
         let zeroes_blocks = u32::try_from(zeroes_bytes >> info.block_shift).unwrap_or(u32::MAX);
         let transfer_bytes = controller.transfer_max_bytes.min(kib.saturating_mul(1024));
-        // Memory that begins within a page takes one more.
+        // A buffer that starts within a page needs one more segment.
         let whole_bytes = transfer_bytes.min((segments.max(1) - 1).saturating_mul(PAGE_BYTES));
         Ok(Limits {
             transfer_bytes,
@@ -235,12 +236,12 @@ mod tests {
     }
 
     #[test]
-    fn releases_that_confuse_commands_are_known() {
+    fn releases_with_the_command_reuse_bug_are_recognised() {
         for release in ["6.10.0", "6.12.43+deb13-cloud-amd64", "6.13.2-arch1"] {
-            assert!(confuses_commands(release), "{release}");
+            assert!(has_command_reuse_bug(release), "{release}");
         }
         for release in ["5.19", "6.1.0-40-amd64", "6.9.12", "6.14.0-rc3", "7.0", ""] {
-            assert!(!confuses_commands(release), "{release}");
+            assert!(!has_command_reuse_bug(release), "{release}");
         }
     }
 
@@ -257,15 +258,16 @@ mod tests {
     fn only_a_whole_namespace_of_one_local_controller_is_used() {
         let local = ("nvme0n1/device/transport", "pcie\n");
         let generic = ("nvme0n1/device/ng0n1/dev", "244:1\n");
-        let why = |files: &[(&str, &str)]| Place::of(&folder(files).path().join("nvme0n1")).unwrap_err();
+        let why =
+            |files: &[(&str, &str)]| SysfsNamespace::of(&folder(files).path().join("nvme0n1")).unwrap_err();
         assert!(why(&[local, generic, ("nvme0n1/partition", "1")]).contains("partition"));
         assert!(why(&[local]).contains("no generic device"));
         assert!(why(&[generic, ("nvme0n1/device/transport", "tcp\n")]).contains("over tcp"));
         assert!(why(&[generic]).contains("paths"));
         assert!(why(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zones"));
-        assert!(Place::of(Path::new("/sys/block/sda")).unwrap_err().contains("no NVMe"));
+        assert!(SysfsNamespace::of(Path::new("/sys/block/sda")).unwrap_err().contains("no NVMe"));
         let root = folder(&[local, generic, ("nvme0n1/queue/zoned", "none\n")]);
-        let place = Place::of(&root.path().join("nvme0n1")).unwrap();
+        let place = SysfsNamespace::of(&root.path().join("nvme0n1")).unwrap();
         assert_eq!((place.generic.as_str(), place.generic_number().as_deref()), ("ng0n1", Some("244:1")));
     }
 }

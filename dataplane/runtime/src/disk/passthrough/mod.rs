@@ -1,9 +1,9 @@
-//! NVMe namespaces that the kernel drives, by commands of ours: io_uring hands them to its NVMe driver as they are, past
-//! the block layer.
+//! io_uring NVMe passthrough: submits commands directly to the kernel's NVMe driver, bypassing the block
+//! layer.
 //!
-//! The block device stays open, alone and locked, so that nobody mounts it meanwhile; it also tells the size. What its
-//! driver does for the block layer is done here: commands are cut to what the controller takes, and those that may
-//! succeed later are sent again.
+//! The block device stays open exclusively and locked, so that it cannot be mounted; it also provides the
+//! size. This module takes over two jobs of the block layer: splitting commands at the controller's limits,
+//! and retrying transient failures.
 
 mod calls;
 mod command;
@@ -31,7 +31,7 @@ use crate::ring::Run;
 pub(crate) use command::Command;
 pub(super) use find::{Unfit, disk_of, find};
 
-/// An open namespace, before a reactor has it.
+/// An open namespace, not yet attached to a reactor.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenGeneric {
     /// Its block device.
@@ -57,36 +57,37 @@ impl OpenGeneric {
     }
 }
 
-/// What the controller and the kernel take in one command.
+/// The per-command limits of the controller and the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Limits {
     transfer_bytes: usize,
-    /// Pieces of memory that lie apart.
+    /// Maximum number of scatter-gather segments.
     segments: usize,
-    /// Bytes that are written whole or not at all; 0 where only a block is.
+    /// The atomic write size in bytes; 0 if only single blocks are atomic.
     atomic_bytes: u32,
-    /// Blocks of a Write Zeroes; 0 where it is not known, or does not work.
+    /// Maximum blocks per Write Zeroes; 0 if the command is unsupported or broken.
     zeroes_blocks: u32,
-    /// Blocks of a deallocation.
+    /// Maximum blocks per deallocation.
     deallocate_blocks: u32,
-    /// How long to wait before a command is sent again, in milliseconds, for each delay that the controller may ask for.
+    /// The controller's 3 command retry delays, in milliseconds.
     retry_delays_ms: [u32; 3],
 }
 
-/// A namespace as its reactor has it.
+/// A reactor's state for one namespace.
 #[derive(Debug)]
 pub(crate) struct Target {
     open: OpenGeneric,
-    /// Whether the kernel takes buffers registered with the ring in such commands: from Linux 6.1 on, and not every one.
+    /// Whether the kernel accepts registered buffers in passthrough commands. Requires Linux 6.1, and not
+    /// every buffer is accepted.
     fixed: Cell<bool>,
 }
 
-/// A namespace, as one reactor uses it.
+/// One reactor's handle to a namespace.
 #[derive(Clone)]
 pub(crate) struct PassthroughDisk {
     engine: Rc<Engine>,
     target: Rc<Target>,
-    /// For what is no command.
+    /// Handles the operations that are not NVMe commands.
     block: KernelDisk,
 }
 
@@ -104,7 +105,7 @@ impl PassthroughDisk {
         &self.target.open.block
     }
 
-    /// Runs an operation to its end, and again where it may succeed later.
+    /// Runs an operation to completion, retrying transient failures.
     async fn run(&self, operation: Operation, range: ByteRange, held: Held) -> (Held, Result<(), DiskError>) {
         let (mut held, mut attempt) = (held, 0);
         loop {
@@ -113,7 +114,7 @@ impl PassthroughDisk {
             match result {
                 Ok(()) => return (back, Ok(())),
                 Err(command::Failure::Final(error)) => return (back, Err(error)),
-                Err(command::Failure::Passing { wait_ns }) => {
+                Err(command::Failure::Transient { wait_ns }) => {
                     held = back;
                     attempt += 1;
                     env::sleep_until(&self.engine, crate::sys::monotonic_ns() + wait_ns).await;
@@ -122,7 +123,7 @@ impl PassthroughDisk {
         }
     }
 
-    /// Makes a range zeros by the cheapest way the controller knows.
+    /// Zeroes a range by the cheapest method that the controller supports.
     async fn zero(&self, range: ByteRange, free: bool, durability: Durability) -> Result<(), DiskError> {
         let fua = durability == Durability::Fua;
         if self.target.open.limits.zeroes_blocks > 0 {
@@ -198,7 +199,7 @@ impl Disk for PassthroughDisk {
         let disk = self.clone();
         async move {
             disk.shared().check_writable()?;
-            // What completed on a device without a cache is durable.
+            // Without a volatile cache, completed writes are already durable.
             if !disk.shared().volatile_cache {
                 return Ok(());
             }
