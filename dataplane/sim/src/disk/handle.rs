@@ -1,4 +1,4 @@
-//! An open disk: operations with their time.
+//! An open simulated disk, whose operations take simulated time.
 
 use std::cell::RefCell;
 use std::future::{Future, ready};
@@ -19,19 +19,19 @@ use crate::node::SimEnv;
 use crate::rng::{Rate, digest};
 use crate::world::World;
 
-/// A disk opened by a node. Cloning gives the same handle.
+/// A disk opened by a node. Clones refer to the same handle.
 #[derive(Clone)]
 pub struct SimDisk {
     env: SimEnv,
     id: DiskId,
     epoch: u32,
-    /// Why the handle takes no more writes and flushes.
+    /// The failure that makes the handle reject writes and flushes.
     latched: Rc<RefCell<Option<String>>>,
-    /// What takes the writes in its place.
+    /// If set, receives the writes instead of the medium.
     overlay: Option<Rc<Overlay>>,
 }
 
-/// Where an operation leaves its result.
+/// Holds an operation's result until its future is polled.
 struct Slot<T> {
     result: Option<Result<T, DiskError>>,
     waker: Option<Waker>,
@@ -54,10 +54,10 @@ impl<T> Future for Operation<T> {
     }
 }
 
-/// How an operation will go: drawn when it is issued.
-struct Course {
+/// An operation's timing, chosen randomly when it is issued.
+struct Timing {
     operation: u64,
-    /// From its issue until it takes effect, and from then until it completes, in nanoseconds.
+    /// Nanoseconds from issue to effect, and from effect to completion.
     effect_ns: u64,
     rest_ns: u64,
 }
@@ -84,12 +84,12 @@ impl SimDisk {
         self.env.world()
     }
 
-    /// What this disk does beside what it is told.
+    /// Returns this disk's fault profile.
     fn faults(&self) -> DiskFaults {
         self.world().disks.borrow_mut().media(self.id).faults.unwrap_or(self.world().profile.disk)
     }
 
-    /// The failure of an operation that can be told at its issue.
+    /// Checks for errors that are known when a write is issued.
     fn refuse_write(&self, start: u64, len: u64) -> Result<(), DiskError> {
         let mut disks = self.world().disks.borrow_mut();
         let media = disks.media(self.id);
@@ -103,7 +103,7 @@ impl SimDisk {
         }
     }
 
-    fn course(&self) -> Course {
+    fn timing(&self) -> Timing {
         let faults = self.faults();
         let mut disks = self.world().disks.borrow_mut();
         let media = disks.media(self.id);
@@ -112,36 +112,36 @@ impl SimDisk {
             total = total.saturating_add(media.rng.below(faults.slow_max.as_nanos() as u64));
         }
         let effect_ns = media.rng.between(0, total);
-        Course { operation: media.fresh_operation(), effect_ns, rest_ns: total - effect_ns }
+        Timing { operation: media.fresh_operation(), effect_ns, rest_ns: total - effect_ns }
     }
 
     fn log(&self, kind: Kind, operation: u64, what: u64) {
         self.world().log(kind, u64::from(self.id.0), operation, what);
     }
 
-    /// Runs `effect` when the operation takes effect and hands its result over when it completes; `complete` is
-    /// run just before. Neither happens after a crash.
+    /// Runs `effect` when the operation takes effect. At completion, runs `complete` and then delivers the
+    /// result. Neither runs after a crash.
     fn run<T: 'static>(
         &self,
-        course: Course,
+        timing: Timing,
         effect: impl FnOnce(&Self) -> Result<T, DiskError> + 'static,
         complete: impl FnOnce(&Self) + 'static,
     ) -> Operation<T> {
         let slot: Shared<T> = Rc::new(RefCell::new(Slot { result: None, waker: None }));
         let (disk, shared) = (self.clone(), Rc::clone(&slot));
-        self.world().after(course.effect_ns, move |world| {
+        self.world().after(timing.effect_ns, move |world| {
             if disk.is_void() {
                 return;
             }
             let result = effect(&disk);
-            world.after(course.rest_ns, move |_| {
+            world.after(timing.rest_ns, move |_| {
                 if disk.is_void() {
                     return;
                 }
                 if result.is_ok() {
                     complete(&disk);
                 }
-                disk.log(Kind::DiskComplete, course.operation, u64::from(result.is_err()));
+                disk.log(Kind::DiskComplete, timing.operation, u64::from(result.is_err()));
                 let waker = {
                     let mut slot = shared.borrow_mut();
                     slot.result = Some(result);
@@ -155,10 +155,10 @@ impl SimDisk {
         Operation(slot)
     }
 
-    /// An operation that does no more than end so.
+    /// Returns an operation that completes with `result` and has no effect.
     fn end<T: 'static>(&self, result: Result<T, DiskError>) -> Operation<T> {
-        let course = self.course();
-        self.run(course, move |_| result, |_| ())
+        let timing = self.timing();
+        self.run(timing, move |_| result, |_| ())
     }
 
     fn fail<T: 'static>(&self, error: DiskError) -> Operation<T> {
@@ -181,8 +181,8 @@ impl SimDisk {
     fn change(&self, change: Change) -> Operation<()> {
         let world = Rc::clone(self.world());
         let faults = self.faults();
-        let course = self.course();
-        let operation = course.operation;
+        let timing = self.timing();
+        let operation = timing.operation;
         let (first, count) = (change.first, change.contents.len() as u64);
         let planted = world.planted;
         let (fails, mischief, cut) = {
@@ -203,20 +203,20 @@ impl SimDisk {
         };
         self.log(Kind::DiskIssue, operation, first);
         if let Some(cut) = cut {
-            self.land_part_early(operation, cut, course.effect_ns);
+            self.land_part_early(operation, cut, timing.effect_ns);
         }
         if planted.disk_repeats_write {
-            self.repeat_later(&change, &course);
+            self.repeat_later(&change, &timing);
         }
-        let sum = change.digest;
+        let digest = change.digest;
         self.run(
-            course,
-            move |disk| disk.land(operation, sum, fails, mischief),
+            timing,
+            move |disk| disk.land(operation, digest, fails, mischief),
             move |disk| disk.world().disks.borrow_mut().media(disk.id).complete(operation, first, count),
         )
     }
 
-    /// Lets a front part of a write take effect before the rest.
+    /// Makes a prefix of a write take effect before the rest.
     fn land_part_early(&self, operation: u64, count: usize, before_ns: u64) {
         let disk = self.clone();
         let wait = self.world().disks.borrow_mut().media(self.id).rng.between(0, before_ns);
@@ -228,7 +228,7 @@ impl SimDisk {
         });
     }
 
-    fn land(&self, operation: u64, sum: u64, fails: bool, mischief: Mischief) -> Result<(), DiskError> {
+    fn land(&self, operation: u64, digest: u64, fails: bool, mischief: Mischief) -> Result<(), DiskError> {
         let world = self.world();
         let mut disks = world.disks.borrow_mut();
         let media = disks.media(self.id);
@@ -244,19 +244,19 @@ impl SimDisk {
         }
         media.land(operation, mischief);
         drop(disks);
-        self.log(Kind::DiskLand, operation, sum);
+        self.log(Kind::DiskLand, operation, digest);
         Ok(())
     }
 
-    /// The planted bug: the same write once more, long after its completion.
-    fn repeat_later(&self, change: &Change, course: &Course) {
+    /// Planted bug: repeats the write long after its completion.
+    fn repeat_later(&self, change: &Change, timing: &Timing) {
         let mut disks = self.world().disks.borrow_mut();
         let media = disks.media(self.id);
         if !media.rng.hits(Rate(5000)) {
             return;
         }
         let again = media.fresh_operation();
-        let wait = course.effect_ns + course.rest_ns + media.rng.between(1_000_000, 50_000_000);
+        let wait = timing.effect_ns + timing.rest_ns + media.rng.between(1_000_000, 50_000_000);
         let write = InFlight { first: change.first, contents: change.contents.clone(), fua: change.fua };
         drop(disks);
         let disk = self.clone();
@@ -276,15 +276,15 @@ impl SimDisk {
 
     /// Fails a write for lack of space. Any of its sectors may have been written.
     fn run_out_of_space(&self, change: Change) -> Operation<()> {
-        let course = self.course();
-        let operation = course.operation;
+        let timing = self.timing();
+        let operation = timing.operation;
         let write = InFlight { first: change.first, contents: change.contents, fua: change.fua };
         self.world().disks.borrow_mut().media(self.id).take_off(operation, write);
         let land = move |disk: &Self| {
             disk.world().disks.borrow_mut().media(disk.id).land_some(operation);
             Err(DiskError::NoSpace)
         };
-        self.run(course, land, |_| ())
+        self.run(timing, land, |_| ())
     }
 
     fn sectors(&self, start: u64, len: u64) -> (u64, u64) {
@@ -307,8 +307,8 @@ impl Disk for SimDisk {
         if let Err(error) = fits {
             return self.fail(error);
         }
-        let course = self.course();
-        self.log(Kind::DiskIssue, course.operation, start);
+        let timing = self.timing();
+        self.log(Kind::DiskIssue, timing.operation, start);
         let faults = self.faults();
         let read = move |disk: &Self| {
             let world = disk.world();
@@ -327,7 +327,7 @@ impl Disk for SimDisk {
             }
             Ok(buf)
         };
-        self.run(course, read, |_| ())
+        self.run(timing, read, |_| ())
     }
 
     fn write(
@@ -361,7 +361,7 @@ impl Disk for SimDisk {
             let done = if error == DiskError::ReadOnly { Ok(()) } else { Err(error) };
             return self.end(done);
         }
-        let course = self.course();
+        let timing = self.timing();
         let faults = self.faults();
         let (mark, fails, lies) = {
             let mut disks = self.world().disks.borrow_mut();
@@ -369,7 +369,7 @@ impl Disk for SimDisk {
             (media.completions(), media.rng.hits(faults.flush_error), media.rng.hits(faults.lying_flush))
         };
         let lies = lies || self.world().planted.flush_does_nothing;
-        self.log(Kind::DiskIssue, course.operation, u64::MAX);
+        self.log(Kind::DiskIssue, timing.operation, u64::MAX);
         let flush = move |disk: &Self| {
             if fails {
                 disk.world().marks.hit("disk: flush error");
@@ -380,7 +380,7 @@ impl Disk for SimDisk {
             }
             Ok(())
         };
-        self.run(course, flush, |_| ())
+        self.run(timing, flush, |_| ())
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
@@ -442,18 +442,18 @@ impl Disk for SimDisk {
         if !size_bytes.is_multiple_of(block) {
             return self.fail(DiskError::OutOfRange);
         }
-        let course = self.course();
+        let timing = self.timing();
         let resize = move |disk: &Self| {
             disk.world().disks.borrow_mut().media(disk.id).resize(size_bytes);
             Ok(())
         };
-        self.run(course, resize, |_| ())
+        self.run(timing, resize, |_| ())
     }
 }
 
 impl Overlaid for SimDisk {
     fn overlaid(&self) -> Self {
-        assert!(self.overlay.is_none(), "one is enough for what is tested");
+        assert!(self.overlay.is_none(), "nested overlays are not supported");
         Self { overlay: Some(Rc::new(Overlay::new(self.info()))), ..self.clone() }
     }
 }

@@ -1,4 +1,4 @@
-//! What a medium holds, and how it may come to hold something else.
+//! The contents of a simulated medium, and the faults that corrupt them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -15,29 +15,29 @@ use crate::rng::{Prng, Rate};
 /// A sector's content; `None` is all zeros.
 pub(crate) type Content = Option<Rc<[u8]>>;
 
-/// A state of a sector that has landed and is not durable.
+/// A version of a sector that has landed but is not durable.
 struct Version {
     content: Content,
     operation: u64,
-    /// When its operation completed, in the count of completions; `None` until then.
+    /// The completion sequence number of its operation; `None` until it completes.
     completed: Option<u64>,
 }
 
-/// A write on its way: contents for sectors from `first`.
+/// A write in flight: the contents of the sectors from `first`.
 pub(crate) struct InFlight {
     pub first: u64,
     pub contents: Vec<Content>,
     pub fua: bool,
 }
 
-/// What a read finds in place of the right content.
+/// A fault that a read sees instead of the correct content.
 enum Overlay {
     Unreadable,
     Shows(Content),
     Rotten { byte: usize, flip: u8 },
 }
 
-/// Faults of a write that the device does not admit.
+/// The silent faults of a write, which the device does not report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mischief {
     pub lost: bool,
@@ -51,9 +51,9 @@ pub(crate) struct Media {
     pub(super) rng: Prng,
     /// The node that opened it last.
     pub holder: Option<NodeId>,
-    /// Its faults, where they are not those of the profile.
+    /// Overrides the profile's faults for this disk.
     pub faults: Option<DiskFaults>,
-    /// Raised by every crash: what was on its way before is void.
+    /// Incremented by every crash, which cancels all earlier operations in flight.
     pub epoch: u32,
     durable: BTreeMap<u64, Rc<[u8]>>,
     pending: BTreeMap<u64, Vec<Version>>,
@@ -61,7 +61,7 @@ pub(crate) struct Media {
     in_flight: BTreeMap<u64, InFlight>,
     completions: u64,
     next_operation: u64,
-    /// Why the medium takes no more writes.
+    /// The failure that makes the medium reject writes.
     pub broken: Option<String>,
     limit_sectors: Option<u64>,
     /// The file system that holds it, if it is a sparse file.
@@ -131,7 +131,7 @@ impl Media {
         }
     }
 
-    /// Reads into `buf` from `start`, as the overlay has it.
+    /// Reads into `buf` from `start`, with injected faults applied.
     pub fn read(&self, start: u64, buf: &mut [u8]) -> Result<(), DiskError> {
         let size = self.geometry.sector_bytes as usize;
         for (index, chunk) in buf.chunks_mut(size).enumerate() {
@@ -156,7 +156,7 @@ impl Media {
         Ok(())
     }
 
-    /// Draws whether a read of `len` bytes from `start` finds that a sector has become unreadable.
+    /// With probability `rate`, makes one sector in the `len` bytes at `start` unreadable.
     pub fn decay(&mut self, start: u64, len: u64, rate: Rate) -> bool {
         let sectors = len / self.sector_bytes();
         let hit = self.rng.hits(rate);
@@ -167,7 +167,8 @@ impl Media {
         hit
     }
 
-    /// Where a read of `len` bytes from `start` begins in truth. Draws only where that may be elsewhere.
+    /// Returns the offset that a read of `len` bytes at `start` actually accesses. Consumes no random numbers
+    /// if `rate` is zero.
     pub fn misdirect(&mut self, start: u64, len: u64, rate: Rate) -> u64 {
         if rate == Rate::NEVER || !self.rng.hits(rate) {
             return start;
@@ -176,7 +177,7 @@ impl Media {
         self.rng.below((self.geometry.size_bytes - len) / block + 1) * block
     }
 
-    /// Another disk takes its place, on which nothing was ever written.
+    /// Replaces the medium with a blank one.
     pub fn replace(&mut self) {
         self.epoch += 1;
         self.durable.clear();
@@ -185,12 +186,12 @@ impl Media {
         self.heal();
     }
 
-    /// Cuts `data` into the contents of sectors.
+    /// Splits `data` into sectors.
     pub fn contents(&self, data: &[u8]) -> Vec<Content> {
         data.chunks(self.geometry.sector_bytes as usize).map(|chunk| Some(Rc::from(chunk))).collect()
     }
 
-    /// Takes the space that these sectors need anew.
+    /// Charges the not yet allocated sectors of the range against the space limit.
     pub fn reserve(&mut self, first: u64, count: u64) -> Result<(), DiskError> {
         let Some(limit) = self.limit_sectors else { return Ok(()) };
         let new = (first..first + count)
@@ -214,7 +215,7 @@ impl Media {
         self.in_flight.insert(operation, InFlight { first, contents: rest, fua });
     }
 
-    /// Lands what is left of a write in flight.
+    /// Lands the rest of a write in flight.
     pub fn land(&mut self, operation: u64, mischief: Mischief) {
         let Some(write) = self.in_flight.remove(&operation) else { return };
         let (first, count) = (write.first, write.contents.len());
@@ -240,7 +241,7 @@ impl Media {
         }
     }
 
-    /// A write that fails: each sector of it may have landed.
+    /// Lands a random subset of a failing write's sectors.
     pub fn land_some(&mut self, operation: u64) {
         let Some(write) = self.in_flight.remove(&operation) else { return };
         for (index, content) in write.contents.into_iter().enumerate() {
@@ -270,7 +271,7 @@ impl Media {
         };
     }
 
-    /// Notes that `operation` completed: from now on a flush covers it.
+    /// Records that `operation` completed, so that later flushes cover it.
     pub fn complete(&mut self, operation: u64, first: u64, count: u64) {
         self.completions += 1;
         for (_, versions) in self.pending.range_mut(first..first + count) {
@@ -280,12 +281,12 @@ impl Media {
         }
     }
 
-    /// How many operations have completed: what a flush issued now covers.
+    /// Returns the number of completed operations, which a flush issued now covers.
     pub fn completions(&self) -> u64 {
         self.completions
     }
 
-    /// Makes durable what had completed at `mark`, and what lies below it.
+    /// Makes durable, for each sector, the newest version that had completed at `mark`, and drops older ones.
     pub fn flush(&mut self, mark: u64) {
         let sectors: Vec<u64> = self.pending.keys().copied().collect();
         for sector in sectors {
@@ -301,7 +302,7 @@ impl Media {
         }
     }
 
-    /// What the sectors read as after a discard that promises nothing.
+    /// Returns the sectors' contents after a discard: arbitrary unless the disk guarantees zeros.
     pub fn discarded(&mut self, first: u64, count: u64) -> Vec<Content> {
         if self.geometry.discard_zeroes {
             return vec![None; count as usize];
@@ -333,7 +334,7 @@ impl Media {
         while !flying.is_empty() {
             let (operation, write) = flying.swap_remove(self.rng.index(flying.len()));
             let total = write.contents.len();
-            // Where only the process dies it rests in the cache: nobody was told that it is durable.
+            // If only the process dies, the write stays in the cache: it was never acknowledged as durable.
             let forced = write.fua && how == Crash::Power;
             let mut landed = 0;
             for (index, content) in write.contents.into_iter().enumerate() {
@@ -350,7 +351,7 @@ impl Media {
             marks.hit(name);
         }
         if how == Crash::Process {
-            // The device goes on by itself: the next flush covers all that has landed.
+            // The device keeps running, so the next flush covers everything that has landed.
             self.completions += 1;
             for version in self.pending.values_mut().flatten() {
                 version.completed.get_or_insert(self.completions);
@@ -401,7 +402,7 @@ impl Media {
         self.limit_sectors = bytes.map(|bytes| bytes / self.sector_bytes());
     }
 
-    /// Draws the faults that a write will have without telling.
+    /// Randomly chooses the silent faults of a write.
     pub(super) fn mischief(&mut self, faults: &DiskFaults) -> Mischief {
         Mischief {
             lost: self.rng.hits(faults.lost_write),

@@ -1,26 +1,26 @@
 //! A model of a disk.
 //!
-//! **What is where.** The *medium* holds sectors: the pieces that the device writes all or nothing. A write is
-//! *in flight* from its issue until it lands, at any time before its completion, whole or in two parts. What
-//! has landed is visible to reads. With a volatile cache it is *pending* until it is durable; without one it is
-//! durable at once. A FUA write is durable when it lands. A flush makes durable what had completed when the
-//! flush was issued, and whatever lies below it on the same sector.
+//! **States.** The *medium* holds sectors, the units that the device writes atomically. A write is *in
+//! flight* from its issue until it *lands*, whole or in two parts, at any time before its completion. Landed
+//! data is visible to reads. With a volatile cache it is *pending* until it is durable; without one it is
+//! durable immediately. A FUA write is durable when it lands. A flush makes durable all writes that had
+//! completed when it was issued, and older writes to the same sectors.
 //!
-//! **Crash.** Of the writes in flight each sector has landed or has not, each for itself, the writes in any
-//! order. At a power failure each pending sector then falls back to any of its states since the last flush,
-//! or is kept. So a write larger than a sector may be torn, in any pattern. The death of a process loses
-//! nothing that has landed; what lands of its writes in flight rests in the cache, FUA or not.
+//! **Crash.** Each sector of each write in flight independently lands or not, and the writes land in any
+//! order. On a power failure, each pending sector then keeps its contents or reverts to any version since the
+//! last flush. A write larger than a sector may therefore be torn in any pattern. A process crash loses
+//! nothing that has landed; the parts of its writes in flight that land stay in the cache, even with FUA.
 //!
-//! **Dropped futures.** The operation owns the buffer and goes on without its future, as in the kernel.
+//! **Dropped futures.** The operation owns the buffer and continues without its future, as in the kernel.
 //!
-//! **Errors the device admits.** Unreadable sectors, until written again. A failing write, of which any part
-//! may have happened, or a failing flush: the handle latches, and so does the medium, where the profile says
-//! that it stays. A full disk. A full file system below the disk ([`Allocator`]): any part of the refused write
-//! may have happened, and nothing latches. Slow operations.
+//! **Reported errors.** Sectors that are unreadable until rewritten. A failed write, of which any part may
+//! have landed, or a failed flush: the handle latches, and so does the medium if the profile makes the error
+//! permanent. A full disk. A full file system below the disk ([`Allocator`]): any part of the rejected write
+//! may have landed, and nothing latches. Slow operations.
 //!
-//! **Errors it does not admit.** Lost, misdirected and rotten writes lie over the right data as an overlay, so
-//! that a test can heal them. A misdirected read gives what lies elsewhere, once. A lying flush moves nothing. None of these is part of `Profile::swarm`: they are
-//! for code that has checksums.
+//! **Silent errors.** Lost, misdirected and corrupted writes are an overlay on the correct data, so that a
+//! test can heal them. A misdirected read returns data from another offset, once. A lying flush makes nothing
+//! durable. `Profile::swarm` includes none of these: they are for code that has checksums.
 //!
 //! **Discard** of a device that does not promise zeros leaves old data, zeros or garbage, sector by sector.
 
@@ -45,14 +45,14 @@ use media::Media;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DiskId(pub u16);
 
-/// What a disk is.
+/// The properties of a simulated disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskGeometry {
     /// Size in bytes, a multiple of `block_bytes`.
     pub size_bytes: u64,
     /// Granule of every transfer, in bytes.
     pub block_bytes: u32,
-    /// What is written all or nothing, in bytes; divides `block_bytes`.
+    /// The atomic write unit in bytes; divides `block_bytes`.
     pub sector_bytes: u32,
     /// Whether completed writes may be lost on power failure until a flush.
     pub volatile_cache: bool,
@@ -80,7 +80,7 @@ impl DiskGeometry {
     }
 }
 
-/// What a medium holds: its sectors, without those that are all zero.
+/// A snapshot of a medium's contents. Missing sectors read as zeros.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskImage {
     /// Size in bytes.
@@ -162,7 +162,7 @@ impl Disks {
     }
 }
 
-/// What a node's crash does to the disks it had open.
+/// Applies a node's crash to the disks that it had open.
 pub(crate) fn crash(world: &World, node: NodeId, how: Crash) {
     for media in &mut world.disks.borrow_mut().all {
         if media.holder == Some(node) {
