@@ -8,7 +8,6 @@
 //! **Architecture invariant:** this crate depends on nothing of ours, makes no system call and holds no
 //! `unsafe`.
 
-pub mod accord;
 pub mod buf;
 pub mod clock;
 pub mod copies;
@@ -27,9 +26,9 @@ pub mod stripes;
 pub mod turns;
 pub mod units;
 pub mod volume;
+pub mod vote;
 pub mod watch;
 
-pub use accord::Accord;
 pub use buf::{Buf, BufMut, BufPool};
 pub use clock::{Clock, Instant};
 pub use disk::{Disk, DiskError, DiskInfo};
@@ -40,6 +39,7 @@ pub use slots::{SlotId, Slots};
 pub use spawn::Spawn;
 pub use stripes::Stripes;
 pub use volume::{Volume, VolumeError};
+pub use vote::CommitVote;
 
 /// The environment handed to a reactor's tasks. Combines the traits of this crate.
 ///

@@ -142,7 +142,7 @@ pub enum ReservationAction {
         /// persist through power loss: `None` leaves it as it is
         persist: Option<bool>,
     },
-    /// Replace the registered `key` by `new_key` (registering anew where `ignore_key` is set).
+    /// Replace the registered `key` by `new_key` (registering the host if `ignore_key` is set).
     Replace {
         /// the key registered
         key: u64,

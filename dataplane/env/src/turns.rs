@@ -14,9 +14,9 @@ use crate::clock::Instant;
 /// The default slice. Replies are sent in batches, so that the host works in parallel and buffers are reused
 /// while still in the CPU cache. For 4 KiB reads from memory over loopback at queue depth 128, this is 1.2x
 /// as fast as sending all replies at once.
-const LONG: Length = Length { bytes: 512 << 10, batch_bytes: 96 << 10, receive_bytes: usize::MAX };
+const LONG: SliceLimits = SliceLimits { bytes: 512 << 10, batch_bytes: 96 << 10, receive_bytes: usize::MAX };
 /// The slice while another connection has a low queue depth: about 20 us of 4 KiB I/O.
-const SHORT: Length = Length { bytes: 32 << 10, batch_bytes: 32 << 10, receive_bytes: 32 << 10 };
+const SHORT: SliceLimits = SliceLimits { bytes: 32 << 10, batch_bytes: 32 << 10, receive_bytes: 32 << 10 };
 /// Minimum cost of one step, in bytes.
 const COST_BYTES_MIN: usize = 4096;
 /// A slice with at most this many commands indicates a low queue depth.
@@ -27,7 +27,7 @@ const LOW_DEPTH_SLICES_MIN: u32 = 16;
 const RECENT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy)]
-struct Length {
+struct SliceLimits {
     /// Budget of bytes received, sent and copied into place.
     bytes: usize,
     /// Pending reply bytes above which replies are sent before more is received.
@@ -81,7 +81,7 @@ impl Seat {
     pub fn begin(&self, now: Instant) -> Turn {
         let is_other = |(number, until): &(u32, Instant)| *number != self.number && now < *until;
         let length = if self.turns.0.steady.get().iter().any(is_other) { SHORT } else { LONG };
-        let Length { bytes, batch_bytes, receive_bytes } = length;
+        let SliceLimits { bytes, batch_bytes, receive_bytes } = length;
         Turn { batch_bytes, receive_bytes, left: bytes, commands: 0 }
     }
 

@@ -6,11 +6,11 @@
 
 use std::future::Future;
 
-use crate::accord::Accord;
 use crate::buf::{Buf, Holder};
 use crate::disk::{DiskError, Durability};
 use crate::reservation::{Access, HostId, NexusAction, Notice, ReservationAction, ReservationReport};
 use crate::units::{BlockRange, BlockSize, Lba, VolumeId};
+use crate::vote::CommitVote;
 
 /// The origin of an operation. Reservations are checked against its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -52,7 +52,7 @@ impl Issuer {
     /// Creates an issuer that has no host rate limit and whose buffers are charged to the node.
     #[must_use]
     pub const fn new(host: HostId, session: u64) -> Self {
-        Self { host, session, queue: 0, initiator: InitiatorKey::NOBODY, holder: Holder::NODE }
+        Self { host, session, queue: 0, initiator: InitiatorKey::NODE, holder: Holder::NODE }
     }
 }
 
@@ -63,7 +63,7 @@ pub struct InitiatorKey(u64);
 
 impl InitiatorKey {
     /// No host at all: the node itself.
-    pub const NOBODY: Self = Self(0);
+    pub const NODE: Self = Self(0);
 
     /// Returns the key for an NQN or a lower-case iSCSI name. A hash collision only makes two hosts share a
     /// limit, which an attacker could also achieve by claiming the other's name.
@@ -166,7 +166,7 @@ pub enum Operation {
         /// durable before completion or by the next flush
         durability: Durability,
         /// this part's handle in the commit vote
-        others: Accord,
+        others: CommitVote,
     },
     /// Read without transferring data, to detect medium errors.
     Verify {
@@ -214,7 +214,7 @@ pub enum Operation {
 impl Operation {
     /// Returns true if the operation may modify blocks.
     #[must_use]
-    pub const fn is_change(&self) -> bool {
+    pub const fn is_write(&self) -> bool {
         matches!(
             self,
             Self::Write { .. }
@@ -363,39 +363,39 @@ pub trait Volume: Clone + 'static {
     /// [`Issuer::ANY_QUEUE`]), such as throttled writes and later steps of a long command. Applies to all
     /// volumes of the reactor. Used when a host is unresponsive: it may have retried those writes on another
     /// path and overwritten the blocks since.
-    fn hold(&self, _issuer: Issuer, _fate: Unbegun) {}
+    fn hold(&self, _issuer: Issuer, _policy: WritePolicy) {}
 }
 
 /// How to treat writes that have not started; see [`Volume::hold`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unbegun {
+pub enum WritePolicy {
     /// They start normally.
-    Begin,
+    Run,
     /// They are paused until the next call of [`Volume::hold`].
-    Wait,
+    Pause,
     /// They fail with [`VolumeError::Aborted`].
-    End,
+    Abort,
 }
 
 /// A guard that pauses an issuer's writes ([`Volume::hold`]) until it is dropped.
-pub struct Hold(Box<dyn Fn(Unbegun)>);
+pub struct Hold(Box<dyn Fn(WritePolicy)>);
 
 impl Hold {
     /// Pauses the writes of `issuer` on `volume` and all other volumes of the reactor.
     #[must_use]
     pub fn new(volume: impl Volume, issuer: Issuer) -> Self {
-        volume.hold(issuer, Unbegun::Wait);
-        Self(Box::new(move |fate| volume.hold(issuer, fate)))
+        volume.hold(issuer, WritePolicy::Pause);
+        Self(Box::new(move |policy| volume.hold(issuer, policy)))
     }
 
     /// Aborts the paused writes. Call it once the host is known to be gone.
     pub fn end(&self) {
-        (self.0)(Unbegun::End);
+        (self.0)(WritePolicy::Abort);
     }
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        (self.0)(Unbegun::Begin);
+        (self.0)(WritePolicy::Run);
     }
 }

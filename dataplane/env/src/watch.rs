@@ -89,7 +89,7 @@ impl Watch {
 
     /// Records that `operation` is about to start on `volume`.
     pub fn note(&self, volume: VolumeId, operation: &Operation, now: impl FnOnce() -> Instant) {
-        if self.is_on() && operation.is_change() {
+        if self.is_on() && operation.is_write() {
             self.mark_overlapping(volume, operation, now());
         }
     }

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_env::volume::{Issuer, Operation, Outcome, Unbegun, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::watch::Watch;
 use ashlar_env::{Clock, Instant, Volume, VolumeError};
 
@@ -73,7 +73,7 @@ impl<V: Volume> Volume for Watched<V> {
         self.volume.give_up(issuer);
     }
 
-    fn hold(&self, issuer: Issuer, fate: Unbegun) {
-        self.volume.hold(issuer, fate);
+    fn hold(&self, issuer: Issuer, policy: WritePolicy) {
+        self.volume.hold(issuer, policy);
     }
 }

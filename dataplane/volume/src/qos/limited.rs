@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use ashlar_env::mesh::Mesh;
-use ashlar_env::volume::{Issuer, Operation, Outcome, Unbegun, VolumeInfo};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use super::throttle::{Throttle, Wait};
@@ -82,7 +82,7 @@ where
             None
         };
         let begin = move |limited: &Self, operation: Operation| {
-            let is_withdrawn = limited.withdrawn.get() && operation.is_change();
+            let is_withdrawn = limited.withdrawn.get() && operation.is_write();
             (!is_withdrawn).then(|| limited.volume.start(issuer, operation))
         };
         let step = match wait {
@@ -100,8 +100,8 @@ where
         self.throttle.give_up(self.volume.info().id, issuer);
     }
 
-    fn hold(&self, issuer: Issuer, fate: Unbegun) {
-        self.throttle.hold(issuer, fate);
+    fn hold(&self, issuer: Issuer, policy: WritePolicy) {
+        self.throttle.hold(issuer, policy);
     }
 }
 

@@ -7,7 +7,7 @@ use std::task::Waker;
 
 use ashlar_env::Instant;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{InitiatorKey, Issuer, Unbegun};
+use ashlar_env::volume::{InitiatorKey, Issuer, WritePolicy};
 
 use super::limits::{Account, Booked, Cost, Limits};
 
@@ -27,7 +27,7 @@ pub(super) enum Fate {
 pub(super) struct Who {
     pub volume: VolumeId,
     pub issuer: Issuer,
-    pub is_change: bool,
+    pub is_write: bool,
 }
 
 struct Waiter {
@@ -85,7 +85,7 @@ pub(super) struct Lines {
     waiters: Vec<Option<Waiter>>,
     free: Vec<Ticket>,
     /// Issuers whose writes are paused or aborted.
-    held: Vec<(Issuer, Unbegun)>,
+    held: Vec<(Issuer, WritePolicy)>,
 }
 
 impl Lines {
@@ -97,7 +97,7 @@ impl Lines {
     /// Returns `None` if the operation may start now, otherwise a ticket to wait on.
     pub fn enter(&mut self, who: Who, cost: Cost, now: Instant) -> Option<Ticket> {
         let line = self.line_of(who, cost, now);
-        if line.is_none() && self.unbegun(who) == Unbegun::Begin {
+        if line.is_none() && self.unbegun(who) == WritePolicy::Run {
             return None;
         }
         let fate = if line.is_some() { Fate::Waits } else { Fate::Begins };
@@ -134,9 +134,9 @@ impl Lines {
         Some(self.lines.len() - 1)
     }
 
-    fn unbegun(&self, who: Who) -> Unbegun {
-        let found = self.held.iter().find(|(by, _)| who.is_change && by.holds(who.issuer));
-        found.map_or(Unbegun::Begin, |(_, fate)| *fate)
+    fn unbegun(&self, who: Who) -> WritePolicy {
+        let found = self.held.iter().find(|(by, _)| who.is_write && by.holds(who.issuer));
+        found.map_or(WritePolicy::Run, |(_, fate)| *fate)
     }
 
     fn waiter(&mut self, ticket: Ticket) -> &mut Waiter {
@@ -149,8 +149,8 @@ impl Lines {
         let unbegun = self.unbegun(who);
         let waiter = self.waiter(ticket);
         let fate = match unbegun {
-            Unbegun::End => Fate::GivenUp,
-            Unbegun::Wait if waiter.fate == Fate::Begins => Fate::Waits,
+            WritePolicy::Abort => Fate::GivenUp,
+            WritePolicy::Pause if waiter.fate == Fate::Begins => Fate::Waits,
             _ => waiter.fate,
         };
         if fate == Fate::Waits {
@@ -160,12 +160,12 @@ impl Lines {
     }
 
     /// Pauses, aborts or resumes the writes of the issuer's host queue. Returns the wakers to call.
-    pub fn hold(&mut self, issuer: Issuer, fate: Unbegun) -> Vec<Waker> {
+    pub fn hold(&mut self, issuer: Issuer, fate: WritePolicy) -> Vec<Waker> {
         self.held.retain(|(by, _)| (by.session, by.queue) != (issuer.session, issuer.queue));
-        if fate != Unbegun::Begin {
+        if fate != WritePolicy::Run {
             self.held.push((issuer, fate));
         }
-        if fate == Unbegun::Wait {
+        if fate == WritePolicy::Pause {
             return Vec::new();
         }
         let concerned = self.waiters.iter_mut().flatten().filter(|waiter| issuer.holds(waiter.who.issuer));

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_env::units::{BlockSize, VolumeId};
-use ashlar_env::volume::{Issuer, Operation, Unbegun};
+use ashlar_env::volume::{Issuer, Operation, WritePolicy};
 use ashlar_env::{Env, Instant};
 
 use super::limits::{Cost, Limits};
@@ -70,8 +70,8 @@ impl<E: Env> Throttle<E> {
 
     /// Pauses, aborts or resumes the writes of the issuer's session and queue, on all volumes. Paused
     /// operations still advance through the wait queues, so they do not block others.
-    pub fn hold(&self, issuer: Issuer, fate: Unbegun) {
-        let wakers = self.inner.lines.borrow_mut().hold(issuer, fate);
+    pub fn hold(&self, issuer: Issuer, policy: WritePolicy) {
+        let wakers = self.inner.lines.borrow_mut().hold(issuer, policy);
         self.inner.refresh_enabled();
         wakers.into_iter().for_each(Waker::wake);
     }
@@ -101,7 +101,7 @@ impl<E: Env> Throttle<E> {
     ) -> Option<Wait<E>> {
         let cost = Cost::of(operation, block)?;
         let now = self.inner.env.now();
-        let who = Who { volume, issuer, is_change: operation.is_change() };
+        let who = Who { volume, issuer, is_write: operation.is_write() };
         let ticket = self.inner.lines.borrow_mut().enter(who, cost, now)?;
         if !self.inner.spawned.replace(true) {
             self.inner.env.spawn(run(Rc::downgrade(&self.inner)));

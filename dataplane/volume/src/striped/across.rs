@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use ashlar_env::accord::Accord;
 use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::Durability;
@@ -14,6 +13,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::stripes::part_id;
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{EXTENTS_MAX, Extent, Issuer, Operation, Outcome};
+use ashlar_env::vote::CommitVote;
 use ashlar_env::{Disk, Env, VolumeError};
 
 use super::{Inner, joints};
@@ -198,8 +198,8 @@ where
         // several parts.
         let _turn = self.of.turns.take().await;
         let pieces: Vec<_> = self.pieces(range).collect();
-        let parties = Accord::among(pieces.len());
-        let swap = |(piece, others): (Piece, Accord)| {
+        let parties = CommitVote::among(pieces.len());
+        let swap = |(piece, others): (Piece, CommitVote)| {
             let (expected, data) = (self.piece_data(expected, &piece), self.piece_data(data, &piece));
             let Piece { part, range, before } = piece;
             (part, before, Operation::CompareAndWriteWith { range, expected, data, durability, others })

@@ -12,7 +12,7 @@ use crate::common::mesh::Message;
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::reservation::HostId;
 use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
-use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, Unbegun};
+use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, WritePolicy};
 use ashlar_env::{Buf, BufMut, Clock, Instant, Spawn, Volume, VolumeError};
 use ashlar_sim::{Profile, Sim, SimEnv, SimMesh};
 use ashlar_volume::qos::{Account, FairShare, Limited, Limits, Rates, Scale, Throttle};
@@ -338,19 +338,19 @@ fn paused_writes_do_not_start_when_admitted() {
             assert!(now(waits).await.is_none());
         }
         assert!(now(&mut read).await.is_none());
-        volume.hold(host("a", 1), Unbegun::Wait);
+        volume.hold(host("a", 1), WritePolicy::Pause);
         // The paused write blocks neither reads on its queue nor other queues.
         (&mut read).await.unwrap();
         (&mut other).await.unwrap();
         env.sleep_until(env.now().plus(seconds(10))).await;
         assert!(now(&mut held).await.is_none());
-        volume.hold(host("a", 1), Unbegun::Begin);
+        volume.hold(host("a", 1), WritePolicy::Run);
         (&mut held).await.unwrap();
         // An admitted but paused write can be aborted too.
         zero(1).await.unwrap();
         let mut late = zero(1);
         assert!(now(&mut late).await.is_none());
-        volume.hold(host("a", 1), Unbegun::Wait);
+        volume.hold(host("a", 1), WritePolicy::Pause);
         env.sleep_until(env.now().plus(seconds(10))).await;
         volume.give_up(host("a", 1));
         assert!(matches!(now(&mut late).await, Some(Err(VolumeError::Aborted))));
@@ -358,13 +358,13 @@ fn paused_writes_do_not_start_when_admitted() {
         throttle.set(Arc::default());
         let mut next = zero(1);
         assert!(now(&mut next).await.is_none());
-        volume.hold(host("a", 1), Unbegun::Begin);
+        volume.hold(host("a", 1), WritePolicy::Run);
         next.await.unwrap();
         // Once the host is gone, its paused writes are aborted on all volumes.
-        volume.hold(host("a", 1), Unbegun::Wait);
+        volume.hold(host("a", 1), WritePolicy::Pause);
         let mut last = zero(1);
         assert!(now(&mut last).await.is_none());
-        volume.hold(host("a", 1), Unbegun::End);
+        volume.hold(host("a", 1), WritePolicy::Abort);
         assert!(matches!(last.await, Err(VolumeError::Aborted)));
     });
 }

@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 
 /// One participant's handle in a commit vote. Clones refer to the same participant.
 #[derive(Clone, Debug)]
-pub struct Accord(Arc<Party>);
+pub struct CommitVote(Arc<Party>);
 
 #[derive(Debug)]
 struct Party {
@@ -25,7 +25,7 @@ struct Table {
     waiting: Vec<Waker>,
 }
 
-impl Accord {
+impl CommitVote {
     /// Creates a vote and returns one handle for each of its `parties` participants.
     #[must_use]
     pub fn among(parties: usize) -> Vec<Self> {
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn all_or_none() {
         for (one, other) in [(true, true), (true, false), (false, true)] {
-            let parties = Accord::among(2);
+            let parties = CommitVote::among(2);
             assert!(poll(parties[0].agree(one)).is_pending());
             assert_eq!(poll(parties[1].agree(other)), Poll::Ready(one && other));
             assert_eq!(poll(parties[0].agree(true)), Poll::Ready(one && other), "the first vote counts");
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_dropped_participant_votes_no() {
-        let mut parties = Accord::among(2);
+        let mut parties = CommitVote::among(2);
         let gone = parties.pop().unwrap();
         let again = gone.clone();
         drop(gone);
