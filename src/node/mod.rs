@@ -50,7 +50,7 @@ use ashlar_nvmeof::view::Port;
 use ashlar_runtime::{
     OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, aside,
 };
-use ashlar_volume::Ledger;
+use ashlar_volume::SharedReservations;
 use ashlar_volume::qos::Limits;
 use ashlar_volume::striped::info_of;
 
@@ -565,7 +565,10 @@ fn spec_of(volume: &Volume, backing: Backing) -> Result<VolumeSpec, String> {
         block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
         size_bytes: volume.size_bytes,
         read_only: volume.read_only,
-        reservations: Ledger::of_parts(VolumeId(volume.id.0), restore(volume.reservation.as_ref())?),
+        reservations: SharedReservations::of_parts(
+            VolumeId(volume.id.0),
+            restore(volume.reservation.as_ref())?,
+        ),
     })
 }
 

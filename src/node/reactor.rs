@@ -28,9 +28,10 @@ use ashlar_nvmeof::hub::{ControllerReport, HubConfig};
 use ashlar_runtime::{Device, MeshEnd, OpenDevice, ReactorEnv};
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
-use ashlar_volume::striped::{self, Part, Pieces, Striped, Turns};
+use ashlar_volume::striped::{self, Components, FifoMutex, Part, Striped};
 use ashlar_volume::{
-    AnyVolume, Ledger, Neighbours, Null, PassThrough, Replaceable, Settings, Watched, Watcher, scratch_pool,
+    AnyVolume, Null, PassThrough, ReflinkGroup, Replaceable, Settings, SharedReservations, Watched, Watcher,
+    scratch_pool,
 };
 
 use super::disk::NodeDisk;
@@ -77,7 +78,7 @@ const ISCSI_SESSIONS: u64 = 1 << 62;
 #[derive(Clone, Default)]
 pub(crate) struct Common {
     pub iscsi: Arc<Shared>,
-    pub turns: Turns,
+    pub turns: FifoMutex,
     pub control: Control,
     pub refusals: Refusals,
 }
@@ -99,10 +100,10 @@ pub(crate) struct Reactor {
     /// What notes hosts' changes for tokens of iSCSI.
     watcher: Watcher,
     shares: FairShare,
-    neighbours: Neighbours<ReactorEnv, NodeDisk, KeptReservations>,
+    reflink_group: ReflinkGroup<ReactorEnv, NodeDisk, KeptReservations>,
     scratch: BufPool,
-    turns: Turns,
-    joints: BufPool,
+    turns: FifoMutex,
+    assembly_pool: BufPool,
     iscsi_shared: Arc<Shared>,
 }
 
@@ -123,7 +124,7 @@ pub(crate) struct VolumeSpec {
     pub block_size: BlockSize,
     pub size_bytes: u64,
     pub read_only: bool,
-    pub reservations: Ledger,
+    pub reservations: SharedReservations,
 }
 
 /// Where its data are.
@@ -193,10 +194,10 @@ pub(crate) fn set_up(
         throttle,
         watcher,
         shares,
-        neighbours: Neighbours::default(),
+        reflink_group: ReflinkGroup::default(),
         scratch,
         turns,
-        joints: striped::joints(),
+        assembly_pool: striped::assembly_pool(),
         iscsi_shared,
     };
     REACTOR.set(Some(Rc::new(reactor)));
@@ -304,7 +305,7 @@ impl Reactor {
         let volume = PassThrough::new(self.env.clone(), disk, settings, store);
         let volume = volume.map_err(|error| error.to_string())?;
         volume.share(&self.shares);
-        volume.meet(&self.neighbours);
+        volume.join_reflink_group(&self.reflink_group);
         Ok(AnyVolume::PassThrough(volume))
     }
 
@@ -323,12 +324,12 @@ impl Reactor {
                 _ => Part::There(self.exchange.remote(home, info)),
             }
         };
-        let pieces = Pieces {
+        let pieces = Components {
             info,
             stripes: Stripes::of_blocks(parts.len(), info.block_size),
             parts: parts.iter().map(part).collect(),
             turns: self.turns.clone(),
-            joints: self.joints.clone(),
+            assembly_pool: self.assembly_pool.clone(),
         };
         let volume = AnyVolume::Striped(Striped::new(self.env.clone(), pieces));
         self.serve(info.id, volume);

@@ -14,9 +14,8 @@
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
 pub mod any;
-mod carry;
 pub mod check;
-mod ledger;
+mod detach;
 pub mod null;
 pub mod pass_through;
 pub mod persist;
@@ -27,16 +26,17 @@ mod replaceable;
 pub mod reservation;
 mod reservation_nexus;
 pub mod reservation_record;
+mod shared_reservations;
 pub mod striped;
 mod watched;
 
 pub use any::AnyVolume;
-pub use ledger::Ledger;
 pub use null::Null;
-pub use pass_through::{Neighbours, OpenError, PassThrough, ResizeError, Settings, scratch_pool};
+pub use pass_through::{OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool};
 pub use persist::{NoStore, ReservationStore, StoreError};
 pub use remote::{Exchange, Remote, VolumeMessage};
 pub use replaceable::Replaceable;
 pub use reservation::Reservations;
+pub use shared_reservations::SharedReservations;
 pub use striped::Striped;
 pub use watched::{Watched, Watcher};

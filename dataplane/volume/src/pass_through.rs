@@ -7,7 +7,7 @@
 //!
 //! Reads and writes aligned to the disk's blocks take the fast path: one bounds and reservation check, one
 //! range lock, one disk call and no allocation. Data that the disk holds in memory is returned without a copy
-//! ([`Disk::peek`]). Module `windows` handles unaligned I/O, and module `long` multi-step operations.
+//! ([`Disk::peek`]). Module `unaligned` handles unaligned I/O, and module `multi_step` multi-step operations.
 //!
 //! Deadlock avoidance: a read allocates its buffer from the reactor's pool before it requests its range lock,
 //! because writes waiting for that range hold buffers too. Code that needs memory while it holds a range lock
@@ -15,12 +15,12 @@
 //! scratch buffer.
 //!
 //! If an operation's future is dropped after its first poll, the operation completes in the background
-//! (module `carry`). Reads are cancelled instead.
+//! (module `detach`). Reads are cancelled instead.
 
 mod allocation;
-mod beside;
-mod long;
-mod windows;
+mod multi_step;
+mod reflink;
+mod unaligned;
 
 use std::cell::{Cell, OnceCell};
 use std::future::Future;
@@ -34,15 +34,15 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::any::Executes;
-use crate::carry::Carrier;
 use crate::check::{access, check, within};
-use crate::ledger::Ledger;
-use crate::persist::{Desk, NoStore, ReservationStore};
-use crate::qos::{FairShare, Member, Place, data_bytes};
+use crate::detach::Detacher;
+use crate::persist::{NoStore, ReservationManager, ReservationStore};
+use crate::qos::{FairShare, Member, Permit, data_bytes};
 use crate::range_lock::{Held, Hold, RangeLocks};
 use crate::reservation::{Access, Reservations};
+use crate::shared_reservations::SharedReservations;
 
-pub use beside::Neighbours;
+pub use reflink::ReflinkGroup;
 
 /// The largest scratch buffer, in bytes.
 pub(crate) const SCRATCH_BYTES: u64 = 256 << 10;
@@ -66,7 +66,7 @@ pub struct Settings {
     /// Rejects writes even if the disk is writable.
     pub read_only: bool,
     /// The reservation state. Initially the stored state, after [`Reservations::after_power_loss`].
-    pub reservations: Ledger,
+    pub reservations: SharedReservations,
     /// See [`scratch_pool`].
     pub scratch: BufPool,
 }
@@ -136,13 +136,13 @@ pub(crate) struct Inner<E, D, S> {
     /// Volume blocks per disk block; 1 if the volume's blocks are at least as large.
     blocks_per_disk_block: u64,
     locks: RangeLocks,
-    desk: Desk<S>,
+    reservations: ReservationManager<S>,
     scratch: BufPool,
-    carrier: Carrier,
+    detacher: Detacher,
     /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
     /// The volumes from which this one can reflink.
-    neighbours: OnceCell<Neighbours<E, D, S>>,
+    reflink_group: OnceCell<ReflinkGroup<E, D, S>>,
     /// Serializes resizes.
     resizing: RangeLocks,
 }
@@ -189,11 +189,11 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             disk_block,
             blocks_per_disk_block: u64::from((disk_block / info.block_size.bytes()).max(1)),
             locks: RangeLocks::default(),
-            desk: Desk::new(info.id, settings.reservations, store),
+            reservations: ReservationManager::new(info.id, settings.reservations, store),
             scratch: settings.scratch,
-            carrier: Carrier::default(),
+            detacher: Detacher::default(),
             member: OnceCell::new(),
-            neighbours: OnceCell::new(),
+            reflink_group: OnceCell::new(),
             resizing: RangeLocks::default(),
         };
         Ok(Self { inner: Rc::new(inner) })
@@ -201,9 +201,9 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, S> {
-        let goes_on = !matches!(operation, Operation::Read { .. });
+        let detach_on_drop = !matches!(operation, Operation::Read { .. });
         let run = Rc::clone(&self.inner).run(issuer, operation);
-        self.inner.carrier.start(&self.inner.env, run, goes_on)
+        self.inner.detacher.start(&self.inner.env, run, detach_on_drop)
     }
 
     /// Adds the volume to its reactor's fair-share scheduler. Later calls have no effect.
@@ -214,7 +214,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     /// Returns the current reservation state.
     #[must_use]
     pub fn reservations(&self) -> Reservations {
-        self.inner.desk.state().clone()
+        self.inner.reservations.state().clone()
     }
 
     /// Returns the number of commands that hold or wait for a range lock. For metrics and tests.
@@ -322,8 +322,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Volume for PassThrough<E, D, S> {
         let Operation::Read { range } = *operation else { return None };
         let inner = &self.inner;
         check(&inner.info.get(), operation).ok()?;
-        inner.desk.check(issuer.host, Access::Read).ok()?;
-        if !inner.suits_disk(range) {
+        inner.reservations.check(issuer.host, Access::Read).ok()?;
+        if !inner.is_aligned(range) {
             return None;
         }
         inner.peek(issuer, range).or_else(|| inner.read_now(issuer, range)).map(Outcome::Data)
@@ -335,10 +335,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     async fn run(self: Rc<Self>, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
         check(&self.info.get(), &operation)?;
         if let Some(access) = access(&operation) {
-            self.desk.check(issuer.host, access)?;
+            self.reservations.check(issuer.host, access)?;
         }
         match operation {
-            Operation::Read { range } if self.suits_disk(range) => {
+            Operation::Read { range } if self.is_aligned(range) => {
                 if let Some(data) = self.peek(issuer, range) {
                     return Ok(Outcome::Data(data));
                 }
@@ -349,13 +349,13 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                     None => pool.for_holder(issuer.holder).alloc(len).await,
                 };
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
-                let _permit = self.turn(len as u64).await;
+                let _permit = self.admit(len as u64).await;
                 let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
                 let read = self.disk.read(self.byte_start(range), buf).await;
                 Ok(Outcome::Data(read.map_err(|error| VolumeError::from_read(&error))?.freeze()))
             }
-            Operation::Write { range, data, durability } if self.suits_disk(range) => {
-                let _permit = self.turn(data.len() as u64).await;
+            Operation::Write { range, data, durability } if self.is_aligned(range) => {
+                let _permit = self.admit(data.len() as u64).await;
                 let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
                 self.write_disk(self.byte_start(range), data, durability).await?;
                 Ok(Outcome::Done)
@@ -364,30 +364,30 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             Operation::Permit(_) => Ok(Outcome::Done),
             // Skips the scheduler: this read allocates a pool buffer, and queued operations may hold them
             // all.
-            Operation::Read { .. } => Box::pin(self.run_rare(issuer, operation)).await,
+            Operation::Read { .. } => Box::pin(self.run_slow_path(issuer, operation)).await,
             other => {
                 let _permit = match data_bytes(&other, self.info.get().block_size) {
-                    Some(bytes) => self.turn(bytes).await,
+                    Some(bytes) => self.admit(bytes).await,
                     None => None,
                 };
-                Box::pin(self.run_rare(issuer, other)).await
+                Box::pin(self.run_slow_path(issuer, other)).await
             }
         }
     }
 
     /// Waits for admission by the reactor's fair-share scheduler, if enabled.
-    async fn turn(&self, bytes: u64) -> Option<Place<'_>> {
-        let place = self.member.get()?.enter(bytes, self.env.now());
-        Some(if place.waits() { place.turn().await } else { place })
+    async fn admit(&self, bytes: u64) -> Option<Permit<'_>> {
+        let permit = self.member.get()?.enter(bytes, self.env.now());
+        Some(if permit.waits() { permit.admit().await } else { permit })
     }
 
-    async fn run_rare(&self, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
+    async fn run_slow_path(&self, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
         use Operation as O;
         match operation {
             O::Read { range } => return self.read_windows(issuer, range).await,
             O::Write { range, data, durability } => {
                 let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
-                self.overlay(self.bytes(range), Some(&data), durability).await?;
+                self.read_modify_write(self.bytes(range), Some(&data), durability).await?;
             }
             O::Flush => return self.flush().await,
             O::WriteZeroes { range, free, durability } => {
@@ -418,8 +418,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             O::CopyFrom { volume, source, to } => self.copy_from(issuer, volume, source, to).await?,
             O::Allocation { range } => return self.allocation(range).await,
             O::Usage => return self.usage().await,
-            O::Reserve(action) => return self.desk.act(issuer.host, action, &self.locks).await,
-            O::ReserveNexus(action) => return self.desk.act_nexus(issuer, &action, &self.locks).await,
+            O::Reserve(action) => return self.reservations.act(issuer.host, action, &self.locks).await,
+            O::ReserveNexus(action) => {
+                return self.reservations.act_nexus(issuer, &action, &self.locks).await;
+            }
             O::Permit(_) => {}
             O::Settle => self.locks.settle().await,
         }
@@ -449,8 +451,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
         let len = self.byte_len(range) as usize;
         let mut buf = self.env.buffers().try_alloc_for(issuer.holder, len)?;
-        let place = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
-        if place.is_some_and(|place| place.waits()) {
+        let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
+        if permit.is_some_and(|permit| permit.waits()) {
             return None;
         }
         let held = self.locks.request(self.widen(range), Hold::Shared, issuer.host);
@@ -464,10 +466,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         data: Buf,
         durability: Durability,
     ) -> Result<(), VolumeError> {
-        if self.suits_disk(range) {
+        if self.is_aligned(range) {
             return self.write_disk(self.byte_start(range), data, durability).await;
         }
-        self.overlay(self.bytes(range), Some(&data), durability).await
+        self.read_modify_write(self.bytes(range), Some(&data), durability).await
     }
 
     async fn write_disk(&self, start: u64, data: Buf, durability: Durability) -> Result<(), VolumeError> {
@@ -493,11 +495,11 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
 
     fn check_again(&self, issuer: Issuer, range: BlockRange, access: Access) -> Result<(), VolumeError> {
         within(&self.info.get(), range)?;
-        self.desk.check(issuer.host, access)
+        self.reservations.check(issuer.host, access)
     }
 
     /// Returns true if the range is aligned to the disk's blocks.
-    fn suits_disk(&self, range: BlockRange) -> bool {
+    fn is_aligned(&self, range: BlockRange) -> bool {
         (range.first().0 | range.blocks()) & (self.blocks_per_disk_block - 1) == 0
     }
 

@@ -8,9 +8,9 @@ use ashlar_env::reservation::{HostId, NexusAction, Notice, ReservationAction};
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Outcome};
 
-use crate::ledger::{Ledger, Seen};
 use crate::range_lock::{Hold, RangeLocks};
 use crate::reservation::{Access, Effect, Reservations};
+use crate::shared_reservations::{CachedReservations, SharedReservations};
 
 /// Why a reservation state could not be stored or read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,20 +65,20 @@ impl ReservationStore for NoStore {
 }
 
 /// The reservation state of a volume that is being served.
-pub(crate) struct Desk<S> {
+pub(crate) struct ReservationManager<S> {
     volume: VolumeId,
-    state: Seen,
+    state: CachedReservations,
     /// Serializes actions in FIFO order.
-    turn: RangeLocks,
+    lock: RangeLocks,
     store: S,
 }
 
 const LOCK_RANGE: BlockRange = BlockRange::new(Lba(0), 1).expect("one block is a valid range");
 
-impl<S: ReservationStore> Desk<S> {
-    pub(crate) fn new(volume: VolumeId, ledger: Ledger, store: S) -> Self {
-        let volume = ledger.volume(volume);
-        Self { volume, state: Seen::of(ledger), turn: RangeLocks::default(), store }
+impl<S: ReservationStore> ReservationManager<S> {
+    pub(crate) fn new(volume: VolumeId, shared: SharedReservations, store: S) -> Self {
+        let volume = shared.volume(volume);
+        Self { volume, state: CachedReservations::of(shared), lock: RangeLocks::default(), store }
     }
 
     /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
@@ -99,7 +99,7 @@ impl<S: ReservationStore> Desk<S> {
         commands: &RangeLocks,
     ) -> Result<Outcome, VolumeError> {
         if action == ReservationAction::Report {
-            let _turn = self.turn.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
+            let _lock = self.lock.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
             let report = Some(Box::new(self.state().report()));
             return Ok(Outcome::Reservation { report, notices: Box::default() });
         }
@@ -124,7 +124,7 @@ impl<S: ReservationStore> Desk<S> {
         commands: &RangeLocks,
         apply: impl FnOnce(&mut Reservations) -> Result<Effect, VolumeError>,
     ) -> Result<Outcome, VolumeError> {
-        let turn = self.turn.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
+        let lock = self.lock.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
         let mut next = self.state().clone();
         let Effect { changed, notices, to_abort } = apply(&mut next)?;
         if changed {
@@ -134,7 +134,7 @@ impl<S: ReservationStore> Desk<S> {
             }
             self.state.set(next);
         }
-        drop(turn);
+        drop(lock);
         if !to_abort.is_empty() {
             commands.drain(&to_abort).await;
         }

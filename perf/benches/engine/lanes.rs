@@ -24,7 +24,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Env, Rng, Spawn, Volume};
 use ashlar_runtime::{Device, MeshEnd, OpenDevice, OpenOptions, ReactorEnv, ReactorHandle};
 use ashlar_volume::remote::{Event, Limits};
-use ashlar_volume::striped::{Part, Pieces, Turns, info_of, joints};
+use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
     AnyVolume, Exchange, PassThrough, Reservations, Settings, Striped, VolumeMessage, scratch_pool,
 };
@@ -171,7 +171,7 @@ fn measure(
         (reactor.id(), part.wait().expect("the reactor lives"))
     };
     let places: Vec<Place> = on.iter().enumerate().map(place).collect();
-    let turns = Turns::default();
+    let turns = FifoMutex::default();
     let run = |case: usize| {
         let load = |reactor: &ReactorHandle<Message>| {
             let (places, turns) = (places.clone(), turns.clone());
@@ -221,7 +221,7 @@ async fn part(env: ReactorEnv, group: GroupId, at: usize, size_bytes: u64) -> Vo
 }
 
 /// The volume as this reactor reaches it.
-fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], turns: Turns) -> Any {
+fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], turns: FifoMutex) -> Any {
     let home = home();
     let reach = |&(at, info): &Place| match home.parts.borrow().iter().find(|part| part.info().id == info.id)
     {
@@ -237,7 +237,10 @@ fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], turns: Turns) -> A
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);
     let info = info_of(VOLUME, stripes.length(), &places.iter().map(|(_, info)| *info).collect::<Vec<_>>());
-    AnyVolume::Striped(Striped::new(env.clone(), Pieces { info, stripes, parts, turns, joints: joints() }))
+    AnyVolume::Striped(Striped::new(
+        env.clone(),
+        Components { info, stripes, parts, turns, assembly_pool: assembly_pool() },
+    ))
 }
 
 const ISSUER: Issuer = Issuer::new(HostId([1; 16]), 1);

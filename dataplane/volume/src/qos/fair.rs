@@ -73,7 +73,7 @@ pub struct Member {
 }
 
 /// An operation's permit, granted or still queued. Dropping it admits the next operation.
-pub struct Place<'a> {
+pub struct Permit<'a> {
     member: &'a Member,
     ticket: Option<Ticket>,
 }
@@ -126,7 +126,7 @@ impl Drop for Member {
 
 impl Member {
     /// Requests a permit for an operation of `bytes` bytes. The permit may be queued.
-    pub fn enter(&self, bytes: u64, now: Instant) -> Place<'_> {
+    pub fn enter(&self, bytes: u64, now: Instant) -> Permit<'_> {
         let mut state = self.state.borrow_mut();
         let ticket = if state.admits_immediately(self.number, now) {
             state.begin(self.number);
@@ -134,11 +134,11 @@ impl Member {
         } else {
             Some(state.queue(self.number, bytes.clamp(COST_BYTES_MIN, COST_BYTES_MAX)))
         };
-        Place { member: self, ticket }
+        Permit { member: self, ticket }
     }
 }
 
-impl Place<'_> {
+impl Permit<'_> {
     /// Returns true if the operation has to wait.
     #[must_use]
     pub fn waits(&self) -> bool {
@@ -146,7 +146,7 @@ impl Place<'_> {
     }
 
     /// Waits until the operation is admitted.
-    pub async fn turn(mut self) -> Self {
+    pub async fn admit(mut self) -> Self {
         poll_fn(|cx| {
             let Some(ticket) = self.ticket else { return Poll::Ready(()) };
             let mut state = self.member.state.borrow_mut();
@@ -165,7 +165,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut state = self.member.state.borrow_mut();
         let begun = match self.ticket {
@@ -306,8 +306,8 @@ mod tests {
     fn a_single_volume_is_never_delayed() {
         let share = FairShare::new(2);
         let (alone, _idle) = (share.join(), share.join());
-        let places: Vec<_> = (0..100).map(|_| alone.enter(4096, ms(1))).collect();
-        assert!(places.iter().all(|place| !place.waits()));
+        let permits: Vec<_> = (0..100).map(|_| alone.enter(4096, ms(1))).collect();
+        assert!(permits.iter().all(|permit| !permit.waits()));
     }
 
     #[test]
@@ -318,7 +318,7 @@ mod tests {
         let one = quiet.enter(4096, ms(2));
         assert!(!one.waits());
         let more: Vec<_> = (0..5).map(|_| noisy.enter(4096, ms(3))).collect();
-        assert!(more.iter().all(Place::waits));
+        assert!(more.iter().all(Permit::waits));
         assert_eq!(share.waiting(), 5);
         // 6 are in flight: 4 must complete before the next is admitted.
         drop(one);
@@ -335,13 +335,13 @@ mod tests {
     }
 
     /// Moves the admitted operations from `waiting` to the in-flight list.
-    fn go<'a>(in_flight: &mut VecDeque<(char, Place<'a>)>, who: char, waiting: &mut VecDeque<Place<'a>>) {
-        let begins = |place: &mut Place<'_>| {
-            let state = place.member.state.borrow();
-            place.ticket.is_none_or(|ticket| state.waiters[ticket as usize].begins)
+    fn go<'a>(in_flight: &mut VecDeque<(char, Permit<'a>)>, who: char, waiting: &mut VecDeque<Permit<'a>>) {
+        let begins = |permit: &mut Permit<'_>| {
+            let state = permit.member.state.borrow();
+            permit.ticket.is_none_or(|ticket| state.waiters[ticket as usize].begins)
         };
-        while let Some(place) = waiting.pop_front_if(begins) {
-            in_flight.push_back((who, place));
+        while let Some(permit) = waiting.pop_front_if(begins) {
+            in_flight.push_back((who, permit));
         }
     }
 
@@ -370,10 +370,10 @@ mod tests {
         let share = FairShare::new(2);
         let (hangs, other) = (share.join(), share.join());
         let _hung: Vec<_> = (0..5).map(|_| hangs.enter(4096, ms(1))).collect();
-        let mut places: VecDeque<_> = (0..9).map(|_| other.enter(4096, ms(2))).collect();
+        let mut permits: VecDeque<_> = (0..9).map(|_| other.enter(4096, ms(2))).collect();
         let mut in_flight = VecDeque::new();
         for _ in 0..9 {
-            go(&mut in_flight, 'o', &mut places);
+            go(&mut in_flight, 'o', &mut permits);
             assert_eq!(in_flight.len(), 1, "one at a time");
             in_flight.clear();
         }
@@ -398,10 +398,10 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let first = one.enter(0, ms(1));
         let second = other.enter(0, ms(1));
-        let mut waits = Box::pin(one.enter(0, ms(1)).turn());
+        let mut waits = Box::pin(one.enter(0, ms(1)).admit());
         assert!(waits.as_mut().poll(&mut cx).is_pending());
         drop(waits);
-        let mut waits = pin!(one.enter(0, ms(1)).turn());
+        let mut waits = pin!(one.enter(0, ms(1)).admit());
         assert!(waits.as_mut().poll(&mut cx).is_pending());
         drop(second);
         assert!(waits.as_mut().poll(&mut cx).is_pending(), "the volume still has an operation in flight");

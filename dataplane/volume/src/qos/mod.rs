@@ -16,11 +16,11 @@ mod bucket;
 mod fair;
 mod limited;
 mod limits;
-mod lines;
+mod queues;
 mod throttle;
 
 pub use bucket::{Bucket, Unit};
-pub use fair::{FairShare, Member, Place};
+pub use fair::{FairShare, Member, Permit};
 pub use limited::Limited;
 pub(crate) use limits::data_bytes;
 pub use limits::{Account, Limits, Rates, Scale, Waits};

@@ -13,7 +13,7 @@ use ashlar_env::volume::{Issuer, Operation, WritePolicy};
 use ashlar_env::{Env, Instant};
 
 use super::limits::{Cost, Limits};
-use super::lines::{Fate, Lines, Ticket, Who};
+use super::queues::{Origin, Ticket, WaitQueues, WaitState};
 
 /// The minimum timer interval. Operations that become due within it start together. No throughput is lost as
 /// long as the burst exceeds the tokens earned in this interval.
@@ -34,7 +34,7 @@ struct Inner<E> {
     env: E,
     /// True if any operation may have to wait. The fast path reads only this field.
     any: Cell<bool>,
-    lines: RefCell<Lines>,
+    queues: RefCell<WaitQueues>,
     /// Wakes the timer task, once it has been spawned.
     waker: Cell<Option<Waker>>,
     spawned: Cell<bool>,
@@ -47,7 +47,7 @@ impl<E: Env> Throttle<E> {
         let inner = Inner {
             env,
             any: Cell::new(false),
-            lines: RefCell::default(),
+            queues: RefCell::default(),
             waker: Cell::default(),
             spawned: Cell::new(false),
         };
@@ -56,7 +56,7 @@ impl<E: Env> Throttle<E> {
 
     /// Applies new limits immediately, also to queued operations.
     pub fn set(&self, limits: Arc<Limits>) {
-        self.inner.lines.borrow_mut().follow(limits, self.inner.env.now());
+        self.inner.queues.borrow_mut().follow(limits, self.inner.env.now());
         self.inner.refresh_enabled();
         self.inner.advance();
         self.inner.wake();
@@ -65,23 +65,23 @@ impl<E: Env> Throttle<E> {
     /// Returns the number of queued operations.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.inner.lines.borrow().waiting()
+        self.inner.queues.borrow().waiting()
     }
 
     /// Pauses, aborts or resumes the writes of the issuer's session and queue, on all volumes. Paused
     /// operations still advance through the wait queues, so they do not block others.
     pub fn hold(&self, issuer: Issuer, policy: WritePolicy) {
-        let wakers = self.inner.lines.borrow_mut().hold(issuer, policy);
+        let wakers = self.inner.queues.borrow_mut().hold(issuer, policy);
         self.inner.refresh_enabled();
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Aborts the operations from the issuer's session and queue that are waiting for `volume`.
     pub fn give_up(&self, volume: VolumeId, issuer: Issuer) {
-        if self.inner.lines.borrow().is_empty() {
+        if self.inner.queues.borrow().is_empty() {
             return;
         }
-        let wakers = self.inner.lines.borrow_mut().give_up(volume, issuer, self.inner.env.now());
+        let wakers = self.inner.queues.borrow_mut().give_up(volume, issuer, self.inner.env.now());
         wakers.into_iter().for_each(Waker::wake);
         self.inner.wake();
     }
@@ -101,8 +101,8 @@ impl<E: Env> Throttle<E> {
     ) -> Option<Wait<E>> {
         let cost = Cost::of(operation, block)?;
         let now = self.inner.env.now();
-        let who = Who { volume, issuer, is_write: operation.is_write() };
-        let ticket = self.inner.lines.borrow_mut().enter(who, cost, now)?;
+        let origin = Origin { volume, issuer, is_write: operation.is_write() };
+        let ticket = self.inner.queues.borrow_mut().enter(origin, cost, now)?;
         if !self.inner.spawned.replace(true) {
             self.inner.env.spawn(run(Rc::downgrade(&self.inner)));
         }
@@ -113,7 +113,7 @@ impl<E: Env> Throttle<E> {
 
 impl<E: Env> Inner<E> {
     fn refresh_enabled(&self) {
-        self.any.set(self.lines.borrow().may_wait());
+        self.any.set(self.queues.borrow().may_wait());
     }
 
     fn wake(&self) {
@@ -125,9 +125,9 @@ impl<E: Env> Inner<E> {
     fn advance(&self) -> Option<Instant> {
         let mut wakers = Vec::new();
         let next = {
-            let mut lines = self.lines.borrow_mut();
-            lines.advance(self.env.now(), &mut wakers);
-            lines.next()
+            let mut queues = self.queues.borrow_mut();
+            queues.advance(self.env.now(), &mut wakers);
+            queues.next()
         };
         wakers.into_iter().for_each(Waker::wake);
         next
@@ -179,16 +179,16 @@ pub(super) struct Wait<E: Env> {
 impl<E: Env> Wait<E> {
     /// Resolves to true when the operation may start, or to false if it was aborted.
     pub(super) fn poll(&self, cx: &mut Context<'_>) -> Poll<bool> {
-        match self.inner.lines.borrow_mut().poll(self.ticket, cx.waker()) {
-            Fate::Waits => Poll::Pending,
-            Fate::Begins => Poll::Ready(true),
-            Fate::GivenUp => Poll::Ready(false),
+        match self.inner.queues.borrow_mut().poll(self.ticket, cx.waker()) {
+            WaitState::Waiting => Poll::Pending,
+            WaitState::Admitted => Poll::Ready(true),
+            WaitState::Aborted => Poll::Ready(false),
         }
     }
 }
 
 impl<E: Env> Drop for Wait<E> {
     fn drop(&mut self) {
-        self.inner.lines.borrow_mut().leave(self.ticket, self.inner.env.now());
+        self.inner.queues.borrow_mut().leave(self.ticket, self.inner.env.now());
     }
 }

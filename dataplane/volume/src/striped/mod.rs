@@ -2,15 +2,15 @@
 //!
 //! Most operations fall within one stripe and go directly to the part that owns it, local or remote, so all
 //! reactors serve one volume without shared state. Operations that cross a stripe boundary are split among
-//! the parts (`across`). Each block is still updated atomically, but such a write may be torn by a power
+//! the parts (`split`). Each block is still updated atomically, but such a write may be torn by a power
 //! failure ([`VolumeInfo::atomic_boundary_blocks`]). A compare-and-write that crosses a boundary is atomic
 //! with respect to all other commands.
 //!
 //! The first part executes reservation actions, which take effect on all parts at once
-//! ([`Ledger`](crate::Ledger)).
+//! ([`SharedReservations`](crate::SharedReservations)).
 
-mod across;
-mod turns;
+mod fifo_mutex;
+mod split;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -25,16 +25,16 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use crate::any::Executes;
-use crate::carry::Carrier;
+use crate::detach::Detacher;
 use crate::pass_through::PassThrough;
 use crate::persist::{NoStore, ReservationStore};
 use crate::remote::{Carries, Remote};
 
-pub use turns::Turns;
+pub use fifo_mutex::FifoMutex;
 
 /// Creates the pool in which cross-stripe reads are assembled. One pool serves all volumes of a reactor.
 #[must_use]
-pub fn joints() -> BufPool {
+pub fn assembly_pool() -> BufPool {
     BufPool::on_heap(PoolPlan { limits: [8, 8, 8, 8, 4] })
 }
 
@@ -62,7 +62,7 @@ pub enum Part<E, D, X, M, S = NoStore> {
 }
 
 /// The components of a striped volume.
-pub struct Pieces<E, D, X, M, S = NoStore> {
+pub struct Components<E, D, X, M, S = NoStore> {
     /// The volume as hosts see it: see [`info_of`].
     pub info: VolumeInfo,
     /// The stripe layout, in volume blocks.
@@ -70,9 +70,9 @@ pub struct Pieces<E, D, X, M, S = NoStore> {
     /// The parts, in their order.
     pub parts: Vec<Part<E, D, X, M, S>>,
     /// Serializes cross-stripe compare-and-writes. Shared by all volumes of the node.
-    pub turns: Turns,
-    /// See [`joints`].
-    pub joints: BufPool,
+    pub turns: FifoMutex,
+    /// See [`assembly_pool`].
+    pub assembly_pool: BufPool,
 }
 
 /// A striped volume. Clones refer to the same volume.
@@ -82,8 +82,8 @@ pub struct Striped<E, D, X, M, S = NoStore> {
 
 struct Inner<E, D, X, M, S> {
     env: E,
-    of: Pieces<E, D, X, M, S>,
-    carrier: Carrier,
+    of: Components<E, D, X, M, S>,
+    detacher: Detacher,
 }
 
 impl<E, D, X, M, S> Clone for Striped<E, D, X, M, S> {
@@ -142,9 +142,9 @@ where
     /// # Panics
     /// If the number of parts does not match the stripe layout.
     #[must_use]
-    pub fn new(env: E, of: Pieces<E, D, X, M, S>) -> Self {
+    pub fn new(env: E, of: Components<E, D, X, M, S>) -> Self {
         assert_eq!(of.parts.len(), of.stripes.parts(), "the parts match the stripe layout");
-        Self { inner: Rc::new(Inner { env, of, carrier: Carrier::default() }) }
+        Self { inner: Rc::new(Inner { env, of, detacher: Detacher::default() }) }
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
@@ -152,9 +152,9 @@ where
         match self.inner.route(operation) {
             Ok((part, operation)) => Either::One(self.inner.of.parts[part].start(issuer, operation)),
             Err(operation) => {
-                let goes_on = !matches!(operation, Operation::Read { .. });
+                let detach_on_drop = !matches!(operation, Operation::Read { .. });
                 let run = Rc::clone(&self.inner).run(issuer, operation);
-                Either::Other(self.inner.carrier.start(&self.inner.env, run, goes_on))
+                Either::Other(self.inner.detacher.start(&self.inner.env, run, detach_on_drop))
             }
         }
     }

@@ -23,9 +23,10 @@ use ashlar_sim::check::register::Checker;
 use ashlar_sim::check::stamp::{Stamp, value_of};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::remote::Limits;
-use ashlar_volume::striped::{Part, Pieces, Turns, joints};
+use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool};
 use ashlar_volume::{
-    AnyVolume, Exchange, Ledger, NoStore, PassThrough, Reservations, Settings, Striped, scratch_pool,
+    AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
+    scratch_pool,
 };
 
 const BLOCKS: u64 = 24;
@@ -85,8 +86,8 @@ impl Run {
             let node = node.clone();
             self.control.spawn_on(self.node, reactor as u16, |_| node.run(|_| {}));
         }
-        let ledger = Ledger::of_parts(VOLUME, Reservations::default());
-        let parts: Vec<_> = (0..self.disks.len()).map(|at| self.part(at, &ledger)).collect();
+        let shared = SharedReservations::of_parts(VOLUME, Reservations::default());
+        let parts: Vec<_> = (0..self.disks.len()).map(|at| self.part(at, &shared)).collect();
         for (node, part) in nodes.iter().zip(&parts) {
             node.publish(AnyVolume::PassThrough(part.clone()));
         }
@@ -94,7 +95,7 @@ impl Run {
             true => Part::Here(parts[at].clone()),
             false => Part::There(node.remote(ReactorId(at as u16), parts[at].info())),
         };
-        let turns = Turns::default();
+        let turns = FifoMutex::default();
         let volume = |(here, node): (usize, &Node)| {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
@@ -105,20 +106,20 @@ impl Run {
             }
             let stripes = Stripes::new(all.len(), STRIPE_SHIFT);
             let info = VolumeInfo { id: VOLUME, blocks: BLOCKS, ..parts[0].info() };
-            let (turns, joints) = (turns.clone(), joints());
-            let pieces = Pieces { info, stripes, parts: all, turns, joints };
+            let (turns, assembly_pool) = (turns.clone(), assembly_pool());
+            let pieces = Components { info, stripes, parts: all, turns, assembly_pool };
             AnyVolume::Striped(Striped::new(self.control.env(self.node, here as u16), pieces))
         };
         nodes.iter().enumerate().map(volume).collect()
     }
 
-    fn part(&self, at: usize, ledger: &Ledger) -> PassThrough<SimEnv, SimDisk> {
+    fn part(&self, at: usize, shared: &SharedReservations) -> PassThrough<SimEnv, SimDisk> {
         let env = self.control.env(self.node, at as u16);
         let settings = Settings {
             id: part_id(VOLUME, at),
             block_size: self.block,
             read_only: false,
-            reservations: ledger.clone(),
+            reservations: shared.clone(),
             scratch: scratch_pool(),
         };
         let disk = env.open_disk(self.disks[at]);

@@ -14,9 +14,10 @@ use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Extent, Operation, Outcome};
 use ashlar_env::{Spawn, Volume, VolumeError};
 use ashlar_volume::remote::Limits;
-use ashlar_volume::striped::{Part, Pieces, Turns, info_of, joints};
+use ashlar_volume::striped::{Components, FifoMutex, Part, assembly_pool, info_of};
 use ashlar_volume::{
-    AnyVolume, Exchange, Ledger, NoStore, PassThrough, Reservations, Settings, Striped, scratch_pool,
+    AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, SharedReservations, Striped,
+    scratch_pool,
 };
 
 const PARTS: usize = 3;
@@ -33,14 +34,14 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     let nodes: Vec<Exchange<_, _, Any>> =
         ends.iter().map(|end| Exchange::new(end.clone(), Limits { calls_max: 5, serving_max: 3 })).collect();
     nodes.iter().for_each(|node| env.spawn(node.clone().run(|_| {})));
-    let ledger = Ledger::of_parts(volume_id(1), Reservations::default());
+    let shared = SharedReservations::of_parts(volume_id(1), Reservations::default());
     let stripes = Stripes::new(PARTS, SHIFT);
     let part = |at: usize| {
         let settings = Settings {
             id: part_id(volume_id(1), at),
             block_size: BlockSize::B512,
             read_only: false,
-            reservations: ledger.clone(),
+            reservations: shared.clone(),
             scratch: scratch_pool(),
         };
         let disk = env.disk(disk_info(stripes.before(at, BLOCKS) * BLOCK as u64, 512));
@@ -50,7 +51,7 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     for (node, part) in nodes.iter().zip(&parts) {
         node.publish(AnyVolume::PassThrough(part.clone()));
     }
-    let turns = Turns::default();
+    let turns = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
             here if here == end.here() => Part::Here(parts[at].clone()),
@@ -58,7 +59,8 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());
         let parts = (0..PARTS).map(reach).collect();
-        let pieces = Pieces { info, stripes, parts, turns: turns.clone(), joints: joints() };
+        let pieces =
+            Components { info, stripes, parts, turns: turns.clone(), assembly_pool: assembly_pool() };
         AnyVolume::Striped(Striped::new(env.clone(), pieces))
     };
     nodes.iter().zip(&ends).map(volume).collect()

@@ -16,7 +16,7 @@ use ashlar_env::volume::{EXTENTS_MAX, Extent, Issuer, Operation, Outcome};
 use ashlar_env::vote::CommitVote;
 use ashlar_env::{Disk, Env, VolumeError};
 
-use super::{Inner, joints};
+use super::{Inner, assembly_pool};
 use crate::check::check;
 use crate::persist::ReservationStore;
 use crate::remote::Carries;
@@ -171,8 +171,8 @@ where
         let shift = self.of.info.block_size.shift();
         let len = (range.blocks() << shift) as usize;
         // The buffer is held until the host has received the data. Other reads must not wait for that.
-        let own = || joints().try_alloc(len).expect("a new pool has a free buffer");
-        let mut whole = self.of.joints.try_alloc(len).unwrap_or_else(own);
+        let own = || assembly_pool().try_alloc(len).expect("a new pool has a free buffer");
+        let mut whole = self.of.assembly_pool.try_alloc(len).unwrap_or_else(own);
         for piece in self.pieces(range) {
             let read = Operation::Read { range: piece.range };
             let Outcome::Data(data) = self.of.parts[piece.part].start(issuer, read).await? else {
@@ -196,7 +196,7 @@ where
         // Each part holds its range lock while it waits for the other parts. Two such commands could
         // deadlock, even on disjoint ranges through copies within a part. No other operation locks ranges in
         // several parts.
-        let _turn = self.of.turns.take().await;
+        let _guard = self.of.turns.take().await;
         let pieces: Vec<_> = self.pieces(range).collect();
         let parties = CommitVote::among(pieces.len());
         let swap = |(piece, others): (Piece, CommitVote)| {

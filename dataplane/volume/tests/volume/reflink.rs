@@ -10,7 +10,7 @@ use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome};
 use ashlar_env::{Buf, BufMut, Spawn, Volume, VolumeError};
 use ashlar_sim::{Profile, Sim, SimEnv};
-use ashlar_volume::{Neighbours, NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use ashlar_volume::{NoStore, PassThrough, ReflinkGroup, Reservations, Settings, scratch_pool};
 
 const BYTES: usize = 4 << 20;
 
@@ -104,7 +104,7 @@ fn serve(
     n: u128,
     disk: &Page,
     size: BlockSize,
-    others: &Neighbours<SimEnv, Page, NoStore>,
+    others: &ReflinkGroup<SimEnv, Page, NoStore>,
 ) -> TestVolume {
     let settings = Settings {
         id: id(n),
@@ -114,7 +114,7 @@ fn serve(
         scratch: scratch_pool(),
     };
     let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).unwrap();
-    volume.meet(others);
+    volume.join_reflink_group(others);
     volume
 }
 
@@ -137,7 +137,7 @@ fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> 
 #[test]
 fn volumes_copy_from_each_other_where_their_disks_can() {
     in_simulation(|env| async move {
-        let others = Neighbours::default();
+        let others = ReflinkGroup::default();
         let disks = [Page::new(1, 0xA1), Page::new(1, 0xB2), Page::new(2, 0xC3)];
         let size = BlockSize::B512;
         let [one, two, stranger] = [0, 1, 2].map(|n| serve(&env, n as u128, &disks[n], size, &others));
@@ -171,7 +171,7 @@ fn volumes_copy_from_each_other_where_their_disks_can() {
 #[test]
 fn copies_in_both_directions_do_not_deadlock() {
     in_simulation(|env| async move {
-        let others = Neighbours::default();
+        let others = ReflinkGroup::default();
         let disks = [Page::new(1, 0xA1), Page::new(1, 0xB2)];
         let [one, two] = [0, 1].map(|n| serve(&env, n as u128, &disks[n], BlockSize::B512, &others));
         for n in 0..20 {

@@ -16,29 +16,29 @@ pub(super) type Ticket = u32;
 
 /// The state of a throttled operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
-    Waits,
-    Begins,
-    GivenUp,
+pub(super) enum WaitState {
+    Waiting,
+    Admitted,
+    Aborted,
 }
 
 /// An operation's volume and issuer, and whether it modifies data.
 #[derive(Clone, Copy)]
-pub(super) struct Who {
+pub(super) struct Origin {
     pub volume: VolumeId,
     pub issuer: Issuer,
     pub is_write: bool,
 }
 
 struct Waiter {
-    fate: Fate,
-    who: Who,
+    fate: WaitState,
+    origin: Origin,
     cost: Cost,
     since: Instant,
     waker: Option<Waker>,
 }
 
-struct Line {
+struct WaitQueue {
     volume: VolumeId,
     initiator: InitiatorKey,
     accounts: [Option<Arc<Account>>; 2],
@@ -48,7 +48,7 @@ struct Line {
     queue: VecDeque<Ticket>,
 }
 
-impl Line {
+impl WaitQueue {
     fn book(&mut self, cost: Cost, now: Instant) {
         self.ready = now;
         for (account, booked) in self.accounts.iter().zip(&mut self.booked) {
@@ -79,44 +79,44 @@ fn accounts(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Opti
 
 /// The wait queues of one reactor; see the module documentation.
 #[derive(Default)]
-pub(super) struct Lines {
+pub(super) struct WaitQueues {
     limits: Arc<Limits>,
-    lines: Vec<Line>,
+    queues: Vec<WaitQueue>,
     waiters: Vec<Option<Waiter>>,
     free: Vec<Ticket>,
     /// Issuers whose writes are paused or aborted.
     held: Vec<(Issuer, WritePolicy)>,
 }
 
-impl Lines {
+impl WaitQueues {
     /// Returns true if any limit is set or any issuer's writes are paused or aborted.
     pub fn may_wait(&self) -> bool {
         !self.limits.is_empty() || !self.held.is_empty()
     }
 
     /// Returns `None` if the operation may start now, otherwise a ticket to wait on.
-    pub fn enter(&mut self, who: Who, cost: Cost, now: Instant) -> Option<Ticket> {
-        let line = self.line_of(who, cost, now);
-        if line.is_none() && self.unbegun(who) == WritePolicy::Run {
+    pub fn enter(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<Ticket> {
+        let line = self.queue_of(origin, cost, now);
+        if line.is_none() && self.write_policy(origin) == WritePolicy::Run {
             return None;
         }
-        let fate = if line.is_some() { Fate::Waits } else { Fate::Begins };
-        let waiter = Waiter { fate, who, cost, since: now, waker: None };
+        let fate = if line.is_some() { WaitState::Waiting } else { WaitState::Admitted };
+        let waiter = Waiter { fate, origin, cost, since: now, waker: None };
         let ticket = self.free.pop().unwrap_or_else(|| {
             self.waiters.push(None);
             self.waiters.len() as Ticket - 1
         });
         self.waiters[ticket as usize] = Some(waiter);
         if let Some(line) = line {
-            self.lines[line].queue.push_back(ticket);
+            self.queues[line].queue.push_back(ticket);
         }
         Some(ticket)
     }
 
     /// Returns the index of the queue in which the operation must wait, or `None` if it need not wait.
-    fn line_of(&mut self, who: Who, cost: Cost, now: Instant) -> Option<usize> {
-        let (volume, initiator) = (who.volume, who.issuer.initiator);
-        let found = self.lines.iter().position(|line| line.volume == volume && line.initiator == initiator);
+    fn queue_of(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<usize> {
+        let (volume, initiator) = (origin.volume, origin.issuer.initiator);
+        let found = self.queues.iter().position(|line| line.volume == volume && line.initiator == initiator);
         if found.is_some() {
             return found;
         }
@@ -125,17 +125,17 @@ impl Lines {
             return None;
         }
         let queue = VecDeque::new();
-        let mut line = Line { volume, initiator, accounts, booked: [None; 2], ready: now, queue };
+        let mut line = WaitQueue { volume, initiator, accounts, booked: [None; 2], ready: now, queue };
         line.book(cost, now);
         if line.ready <= now {
             return None;
         }
-        self.lines.push(line);
-        Some(self.lines.len() - 1)
+        self.queues.push(line);
+        Some(self.queues.len() - 1)
     }
 
-    fn unbegun(&self, who: Who) -> WritePolicy {
-        let found = self.held.iter().find(|(by, _)| who.is_write && by.holds(who.issuer));
+    fn write_policy(&self, origin: Origin) -> WritePolicy {
+        let found = self.held.iter().find(|(by, _)| origin.is_write && by.holds(origin.issuer));
         found.map_or(WritePolicy::Run, |(_, fate)| *fate)
     }
 
@@ -144,16 +144,16 @@ impl Lines {
     }
 
     /// Returns the operation's state. If it is still waiting, registers `waker`.
-    pub fn poll(&mut self, ticket: Ticket, waker: &Waker) -> Fate {
-        let who = self.waiter(ticket).who;
-        let unbegun = self.unbegun(who);
+    pub fn poll(&mut self, ticket: Ticket, waker: &Waker) -> WaitState {
+        let origin = self.waiter(ticket).origin;
+        let write_policy = self.write_policy(origin);
         let waiter = self.waiter(ticket);
-        let fate = match unbegun {
-            WritePolicy::Abort => Fate::GivenUp,
-            WritePolicy::Pause if waiter.fate == Fate::Begins => Fate::Waits,
+        let fate = match write_policy {
+            WritePolicy::Abort => WaitState::Aborted,
+            WritePolicy::Pause if waiter.fate == WaitState::Admitted => WaitState::Waiting,
             _ => waiter.fate,
         };
-        if fate == Fate::Waits {
+        if fate == WaitState::Waiting {
             waiter.waker = Some(waker.clone());
         }
         fate
@@ -168,7 +168,7 @@ impl Lines {
         if fate == WritePolicy::Pause {
             return Vec::new();
         }
-        let concerned = self.waiters.iter_mut().flatten().filter(|waiter| issuer.holds(waiter.who.issuer));
+        let concerned = self.waiters.iter_mut().flatten().filter(|waiter| issuer.holds(waiter.origin.issuer));
         concerned.filter_map(|waiter| waiter.waker.take()).collect()
     }
 
@@ -181,14 +181,14 @@ impl Lines {
     pub fn leave(&mut self, ticket: Ticket, now: Instant) {
         let waiter = self.waiters[ticket as usize].take().expect("a ticket is released once");
         self.free.push(ticket);
-        if waiter.fate == Fate::Waits {
+        if waiter.fate == WaitState::Waiting {
             self.unqueue(|of| of == ticket, now);
         }
     }
 
     /// Removes the matching tickets from their queues. A removed head's tokens are refunded.
     fn unqueue(&mut self, goes: impl Fn(Ticket) -> bool, now: Instant) {
-        for line in &mut self.lines {
+        for line in &mut self.queues {
             let Some(&head) = line.queue.front() else { continue };
             line.queue.retain(|&ticket| !goes(ticket));
             if goes(head) {
@@ -199,13 +199,13 @@ impl Lines {
                 }
             }
         }
-        self.lines.retain(|line| !line.queue.is_empty());
+        self.queues.retain(|line| !line.queue.is_empty());
     }
 
     /// Aborts the operations from the issuer's host queue to `volume` that have not started, even if already
     /// admitted. Returns the wakers to call.
     pub fn give_up(&mut self, volume: VolumeId, issuer: Issuer, now: Instant) -> Vec<Waker> {
-        let goes = |waiter: &Waiter| waiter.who.volume == volume && issuer.gives_up(waiter.who.issuer);
+        let goes = |waiter: &Waiter| waiter.origin.volume == volume && issuer.gives_up(waiter.origin.issuer);
         let waiters = (0..).zip(&self.waiters);
         let gone = waiters.filter(|(_, waiter)| waiter.as_ref().is_some_and(goes));
         let gone: Vec<Ticket> = gone.map(|(ticket, _)| ticket).collect();
@@ -215,7 +215,7 @@ impl Lines {
         self.unqueue(|ticket| gone.contains(&ticket), now);
         let end = |ticket: &Ticket| {
             let waiter = self.waiter(*ticket);
-            waiter.fate = Fate::GivenUp;
+            waiter.fate = WaitState::Aborted;
             waiter.waker.take()
         };
         gone.iter().filter_map(end).collect()
@@ -223,11 +223,11 @@ impl Lines {
 
     /// Applies new limits, also to queued operations.
     pub fn follow(&mut self, limits: Arc<Limits>, now: Instant) {
-        for line in &mut self.lines {
+        for line in &mut self.queues {
             line.give_back(now);
         }
         self.limits = limits;
-        for line in &mut self.lines {
+        for line in &mut self.queues {
             line.accounts = accounts(&self.limits, line.volume, line.initiator);
             let head = *line.queue.front().expect("empty queues are removed");
             let head = self.waiters[head as usize].as_ref().expect("a queued ticket has a waiter");
@@ -239,11 +239,11 @@ impl Lines {
     pub fn advance(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
         // Always serve the queue whose head was due first; bookings made in this loop are due later.
         while let Some(line) =
-            self.lines.iter_mut().filter(|line| line.ready <= now).min_by_key(|line| line.ready)
+            self.queues.iter_mut().filter(|line| line.ready <= now).min_by_key(|line| line.ready)
         {
             let ticket = line.queue.pop_front().expect("empty queues are removed");
             let waiter = self.waiters[ticket as usize].as_mut().expect("a queued ticket has a waiter");
-            waiter.fate = Fate::Begins;
+            waiter.fate = WaitState::Admitted;
             wakers.extend(waiter.waker.take());
             if let Some(account) = line.limiting_account() {
                 account.waits.note(now.since(waiter.since));
@@ -253,18 +253,18 @@ impl Lines {
                     let next = self.waiters[next as usize].as_ref().expect("a queued ticket has a waiter");
                     line.book(next.cost, now);
                 }
-                None => self.lines.retain(|line| !line.queue.is_empty()),
+                None => self.queues.retain(|line| !line.queue.is_empty()),
             }
         }
     }
 
     /// Returns the time at which the next operation is due.
     pub fn next(&self) -> Option<Instant> {
-        self.lines.iter().map(|line| line.ready).min()
+        self.queues.iter().map(|line| line.ready).min()
     }
 
     /// Returns the number of queued operations.
     pub fn waiting(&self) -> usize {
-        self.lines.iter().map(|line| line.queue.len()).sum()
+        self.queues.iter().map(|line| line.queue.len()).sum()
     }
 }

@@ -5,7 +5,7 @@
 //! that breaks during a read-modify-write therefore leaves no stale lock and no partial update, and
 //! overlapping commands keep waiting for the operation.
 //!
-//! The type of an operation's future cannot be named, so the pool is type-erased; see [`Carrier::start`].
+//! The type of an operation's future cannot be named, so the pool is type-erased; see [`Detacher::start`].
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
@@ -16,57 +16,57 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::Spawn;
 
-type Place<F> = Pin<Box<Option<F>>>;
+type Slot<F> = Pin<Box<Option<F>>>;
 
 /// A volume's pool of boxes and the background task that completes its detached operations.
 #[derive(Default)]
-pub(crate) struct Carrier {
+pub(crate) struct Detacher {
     /// A `Store<F>` for this volume's single future type `F`.
     store: OnceCell<Rc<dyn Any>>,
 }
 
 struct Store<F> {
-    idle: RefCell<Vec<Place<F>>>,
+    idle: RefCell<Vec<Slot<F>>>,
     /// Detached operations that the background task has not picked up yet.
-    orphans: RefCell<Vec<Place<F>>>,
+    detached: RefCell<Vec<Slot<F>>>,
     /// Wakes the background task.
     waker: Cell<Option<Waker>>,
     /// False once the background task is gone because its reactor stopped or crashed.
-    carrying: Cell<bool>,
+    task_alive: Cell<bool>,
 }
 
-impl Carrier {
-    /// Wraps `operation`, which starts on the first poll. If `goes_on` is set, dropping the returned future
+impl Detacher {
+    /// Wraps `operation`, which starts on the first poll. If `detach_on_drop` is set, dropping the returned future
     /// after that poll detaches the operation instead of cancelling it.
     ///
     /// All calls on one instance must use the same type `F`, that is, the same `async` block.
-    pub(crate) fn start<F>(&self, spawn: &impl Spawn, operation: F, goes_on: bool) -> Carried<F>
+    pub(crate) fn start<F>(&self, spawn: &impl Spawn, operation: F, detach_on_drop: bool) -> Detachable<F>
     where
         F: Future + 'static,
     {
         let store = self.store.get_or_init(|| {
             let store = Rc::new(Store::<F> {
                 idle: RefCell::default(),
-                orphans: RefCell::default(),
+                detached: RefCell::default(),
                 waker: Cell::default(),
-                carrying: Cell::new(true),
+                task_alive: Cell::new(true),
             });
-            spawn.spawn(carry(Rc::downgrade(&store)));
+            spawn.spawn(complete_detached(Rc::downgrade(&store)));
             store
         });
         let store =
             Rc::clone(store).downcast::<Store<F>>().expect("all operations have the same future type");
         let idle = store.idle.borrow_mut().pop();
-        let mut place = idle.unwrap_or_else(|| Box::pin(None));
-        place.as_mut().set(Some(operation));
-        Carried { place: Some(place), store, goes_on, started: false }
+        let mut slot = idle.unwrap_or_else(|| Box::pin(None));
+        slot.as_mut().set(Some(operation));
+        Detachable { slot: Some(slot), store, detach_on_drop, started: false }
     }
 }
 
 impl<F> Store<F> {
-    fn put_back(&self, mut place: Place<F>) {
-        place.as_mut().set(None);
-        self.idle.borrow_mut().push(place);
+    fn put_back(&self, mut slot: Slot<F>) {
+        slot.as_mut().set(None);
+        self.idle.borrow_mut().push(slot);
     }
 
     fn wake(&self) {
@@ -84,39 +84,39 @@ impl<F> Drop for Store<F> {
 }
 
 /// An operation in flight.
-pub(crate) struct Carried<F: 'static> {
+pub(crate) struct Detachable<F: 'static> {
     /// `None` after completion.
-    place: Option<Place<F>>,
+    slot: Option<Slot<F>>,
     store: Rc<Store<F>>,
-    goes_on: bool,
+    detach_on_drop: bool,
     started: bool,
 }
 
-impl<F: Future + 'static> Future for Carried<F> {
+impl<F: Future + 'static> Future for Detachable<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let this = &mut *self;
         this.started = true;
-        let place = this.place.as_mut().expect("not polled after completion");
-        let operation = place.as_mut().as_pin_mut().expect("a box in use holds an operation");
+        let slot = this.slot.as_mut().expect("not polled after completion");
+        let operation = slot.as_mut().as_pin_mut().expect("a box in use holds an operation");
         let output = operation.poll(cx);
         if output.is_ready() {
-            let place = this.place.take().expect("checked above");
-            this.store.put_back(place);
+            let slot = this.slot.take().expect("checked above");
+            this.store.put_back(slot);
         }
         output
     }
 }
 
-impl<F> Drop for Carried<F> {
+impl<F> Drop for Detachable<F> {
     fn drop(&mut self) {
-        let Some(place) = self.place.take() else { return };
-        if self.goes_on && self.started && self.store.carrying.get() {
-            self.store.orphans.borrow_mut().push(place);
+        let Some(slot) = self.slot.take() else { return };
+        if self.detach_on_drop && self.started && self.store.task_alive.get() {
+            self.store.detached.borrow_mut().push(slot);
             self.store.wake();
         } else {
-            self.store.put_back(place);
+            self.store.put_back(slot);
         }
     }
 }
@@ -127,26 +127,26 @@ struct Alive<F>(Weak<Store<F>>);
 impl<F> Drop for Alive<F> {
     fn drop(&mut self) {
         if let Some(store) = self.0.upgrade() {
-            store.carrying.set(false);
-            let orphans = std::mem::take(&mut *store.orphans.borrow_mut());
-            drop(orphans);
+            store.task_alive.set(false);
+            let detached = std::mem::take(&mut *store.detached.borrow_mut());
+            drop(detached);
         }
     }
 }
 
 /// Polls detached operations to completion. They are rare, so every wakeup polls all of them.
-async fn carry<F: Future + 'static>(store: Weak<Store<F>>) {
+async fn complete_detached<F: Future + 'static>(store: Weak<Store<F>>) {
     let alive = Alive(store);
-    let mut carried: Vec<Place<F>> = Vec::new();
+    let mut running: Vec<Slot<F>> = Vec::new();
     poll_fn(|cx| {
         let Some(store) = alive.0.upgrade() else { return Poll::Ready(()) };
         store.waker.set(Some(cx.waker().clone()));
-        carried.append(&mut store.orphans.borrow_mut());
+        running.append(&mut store.detached.borrow_mut());
         let mut at = 0;
-        while at < carried.len() {
-            let operation = carried[at].as_mut().as_pin_mut().expect("an orphan holds an operation");
+        while at < running.len() {
+            let operation = running[at].as_mut().as_pin_mut().expect("a detached box holds an operation");
             if operation.poll(cx).is_ready() {
-                store.put_back(carried.swap_remove(at));
+                store.put_back(running.swap_remove(at));
             } else {
                 at += 1;
             }

@@ -7,55 +7,55 @@ use std::task::{Poll, Waker};
 
 /// An asynchronous FIFO mutex. Clones refer to the same mutex.
 #[derive(Clone, Debug, Default)]
-pub struct Turns(Arc<Mutex<Line>>);
+pub struct FifoMutex(Arc<Mutex<Queue>>);
 
 #[derive(Debug, Default)]
-struct Line {
+struct Queue {
     next: u64,
     /// The owner and the waiters, in arrival order. The first entry owns the lock.
-    here: BTreeMap<u64, Option<Waker>>,
+    entries: BTreeMap<u64, Option<Waker>>,
 }
 
 /// A queue entry or lock guard. Dropping it releases the lock.
-pub(super) struct Turn {
-    turns: Turns,
+pub(super) struct FifoGuard {
+    mutex: FifoMutex,
     number: u64,
 }
 
-impl Turns {
-    fn line(&self) -> std::sync::MutexGuard<'_, Line> {
+impl FifoMutex {
+    fn queue(&self) -> std::sync::MutexGuard<'_, Queue> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for the lock.
-    pub(super) async fn take(&self) -> Turn {
+    pub(super) async fn take(&self) -> FifoGuard {
         let number = {
-            let mut line = self.line();
-            line.next += 1;
-            let number = line.next;
-            line.here.insert(number, None);
+            let mut queue = self.queue();
+            queue.next += 1;
+            let number = queue.next;
+            queue.entries.insert(number, None);
             number
         };
-        let turn = Turn { turns: self.clone(), number };
+        let guard = FifoGuard { mutex: self.clone(), number };
         poll_fn(|cx| {
-            let mut line = self.line();
-            if line.here.first_key_value().is_some_and(|(first, _)| *first == number) {
+            let mut queue = self.queue();
+            if queue.entries.first_key_value().is_some_and(|(first, _)| *first == number) {
                 return Poll::Ready(());
             }
-            line.here.insert(number, Some(cx.waker().clone()));
+            queue.entries.insert(number, Some(cx.waker().clone()));
             Poll::Pending
         })
         .await;
-        turn
+        guard
     }
 }
 
-impl Drop for Turn {
+impl Drop for FifoGuard {
     fn drop(&mut self) {
         let next = {
-            let mut line = self.turns.line();
-            line.here.remove(&self.number);
-            line.here.first_entry().and_then(|mut first| first.get_mut().take())
+            let mut queue = self.mutex.queue();
+            queue.entries.remove(&self.number);
+            queue.entries.first_entry().and_then(|mut first| first.get_mut().take())
         };
         if let Some(next) = next {
             next.wake();
@@ -72,17 +72,17 @@ mod tests {
 
     #[test]
     fn the_lock_is_fifo_and_waiters_can_cancel() {
-        let turns = Turns::default();
+        let mutex = FifoMutex::default();
         let mut cx = Context::from_waker(Waker::noop());
-        let mut all: Vec<_> = (0..4).map(|_| Box::pin(turns.take())).collect();
+        let mut all: Vec<_> = (0..4).map(|_| Box::pin(mutex.take())).collect();
         let Poll::Ready(first) = all[0].as_mut().poll(&mut cx) else { panic!("the lock is free") };
-        assert!(all[1..].iter_mut().all(|turn| turn.as_mut().poll(&mut cx).is_pending()));
+        assert!(all[1..].iter_mut().all(|guard| guard.as_mut().poll(&mut cx).is_pending()));
         drop(all.remove(1));
         assert!(all[1].as_mut().poll(&mut cx).is_pending());
         drop(first);
         assert!(all[2].as_mut().poll(&mut cx).is_pending());
         assert!(all[1].as_mut().poll(&mut cx).is_ready());
         assert!(all[2].as_mut().poll(&mut cx).is_ready(), "the previous guard was dropped immediately");
-        assert!(turns.line().here.is_empty());
+        assert!(mutex.queue().entries.is_empty());
     }
 }

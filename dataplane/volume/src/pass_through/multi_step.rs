@@ -86,15 +86,15 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let step = if fits { granule * (ZERO_STEP_BYTES / granule).max(1) } else { ZERO_STEP_BYTES };
         let step = self.in_blocks(step);
         let ask = |range| self.locks.request(self.widen(range), Hold::Exclusive, issuer.host);
-        let (step, places) = if ranges.iter().all(|range| range.blocks() <= step) {
+        let (step, requests) = if ranges.iter().all(|range| range.blocks() <= step) {
             (u64::MAX, ranges.iter().map(|range| ask(*range)).collect())
         } else {
             (step, Vec::new())
         };
-        let mut places = places.into_iter();
+        let mut requests = requests.into_iter();
         for piece in ranges.iter().flat_map(|range| range.pieces(step)) {
             // Earlier ranges are unlocked by now, including those that overlap this one.
-            let held = places.next().unwrap_or_else(|| ask(piece)).granted().await;
+            let held = requests.next().unwrap_or_else(|| ask(piece)).granted().await;
             self.check_again(issuer, piece, Access::Write)?;
             let bytes = self.bytes(piece);
             if discards {
@@ -139,7 +139,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         }
         for edge in edges(range, part) {
             if edge.len > 0 {
-                self.overlay(edge, None, durability).await?;
+                self.read_modify_write(edge, None, durability).await?;
             }
         }
         Ok(())
@@ -212,7 +212,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         to: BlockRange,
         durability: Durability,
     ) -> Result<(), VolumeError> {
-        if self.suits_disk(from) && self.suits_disk(to) {
+        if self.is_aligned(from) && self.is_aligned(to) {
             match self.disk.copy(self.bytes(from), self.byte_start(to)).await {
                 Err(DiskError::Unsupported) => {}
                 copied => return copied.map_err(|error| VolumeError::from_write(&error)),
@@ -221,7 +221,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let (wanted, wide) = (self.bytes(from), self.bytes(self.widen(from)));
         let buf = self.scratch.alloc(wide.len as usize).await;
         let buf = self.read_disk(wide.start, buf).await?;
-        if self.suits_disk(from) && self.suits_disk(to) {
+        if self.is_aligned(from) && self.is_aligned(to) {
             return self.write_disk(self.byte_start(to), buf.freeze(), durability).await;
         }
         // Hold one scratch buffer at a time: copy the data out before the write allocates another.
@@ -229,7 +229,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let mut data = vec![0; wanted.len as usize];
         copies::copy(CopyPath::PartialBlock, &mut data, &buf[skip..][..wanted.len as usize]);
         drop(buf);
-        self.overlay(self.bytes(to), Some(&data), durability).await
+        self.read_modify_write(self.bytes(to), Some(&data), durability).await
     }
 }
 

@@ -15,7 +15,7 @@ use crate::reservation::Reservations;
 
 /// Reservation state shared between reactors. Clones refer to the same state.
 #[derive(Clone, Debug)]
-pub struct Ledger(Arc<Shared>);
+pub struct SharedReservations(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -25,14 +25,14 @@ struct Shared {
     state: Mutex<Arc<Reservations>>,
 }
 
-impl From<Reservations> for Ledger {
+impl From<Reservations> for SharedReservations {
     /// Creates the shared state of a volume with a single part.
     fn from(state: Reservations) -> Self {
         Self::new(None, state)
     }
 }
 
-impl Ledger {
+impl SharedReservations {
     fn new(volume: Option<VolumeId>, state: Reservations) -> Self {
         let state = Mutex::new(Arc::new(state));
         Self(Arc::new(Shared { volume, version: AtomicU64::new(0), state }))
@@ -55,26 +55,26 @@ impl Ledger {
 }
 
 /// A reactor's cached copy of the shared reservation state.
-pub(crate) struct Seen {
-    ledger: Ledger,
+pub(crate) struct CachedReservations {
+    shared: SharedReservations,
     version: Cell<u64>,
     state: RefCell<Arc<Reservations>>,
     /// True if a reservation is held. Every command checks this first.
     held: Cell<bool>,
 }
 
-impl Seen {
-    pub fn of(ledger: Ledger) -> Self {
+impl CachedReservations {
+    pub fn of(shared: SharedReservations) -> Self {
         // If the state changes between these two reads, the next check reloads it.
-        let version = Cell::new(ledger.0.version.load(Ordering::Acquire));
-        let state = ledger.now();
+        let version = Cell::new(shared.0.version.load(Ordering::Acquire));
+        let state = shared.now();
         let held = Cell::new(state.excludes());
-        Self { ledger, version, state: RefCell::new(state), held }
+        Self { shared, version, state: RefCell::new(state), held }
     }
 
     /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
     pub fn check(&self, host: HostId, access: Access) -> Result<(), VolumeError> {
-        if self.ledger.0.version.load(Ordering::Acquire) != self.version.get() {
+        if self.shared.0.version.load(Ordering::Acquire) != self.version.get() {
             self.follow();
         }
         if !self.held.get() || self.state.borrow().allows(host, access) {
@@ -86,8 +86,8 @@ impl Seen {
 
     #[cold]
     fn follow(&self) {
-        self.version.set(self.ledger.0.version.load(Ordering::Acquire));
-        let state = self.ledger.now();
+        self.version.set(self.shared.0.version.load(Ordering::Acquire));
+        let state = self.shared.now();
         self.held.set(state.excludes());
         *self.state.borrow_mut() = state;
     }
@@ -100,8 +100,8 @@ impl Seen {
 
     /// Publishes `next` to all reactors. Only one part of a volume may call this.
     pub fn set(&self, next: Reservations) {
-        *self.ledger.0.state.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
-        self.ledger.0.version.fetch_add(1, Ordering::Release);
+        *self.shared.0.state.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
+        self.shared.0.version.fetch_add(1, Ordering::Release);
         self.follow();
     }
 }
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn an_update_is_visible_to_all_reactors_immediately() {
-        let ledger = Ledger::from(Reservations::default());
-        let (one, other) = (Seen::of(ledger.clone()), Seen::of(ledger));
+        let shared = SharedReservations::from(Reservations::default());
+        let (one, other) = (CachedReservations::of(shared.clone()), CachedReservations::of(shared));
         let (holder, stranger) = (HostId([1; 16]), HostId([2; 16]));
         assert_eq!(other.check(stranger, Access::Write), Ok(()));
         let mut next = one.state().clone();

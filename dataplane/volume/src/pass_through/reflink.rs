@@ -21,37 +21,37 @@ const STEP_BYTES: u64 = 1 << 20;
 type Volumes<E, D, S> = BTreeMap<VolumeId, Weak<Inner<E, D, S>>>;
 
 /// The volumes of a reactor that can reflink from each other. Clones refer to the same set.
-pub struct Neighbours<E, D, S> {
+pub struct ReflinkGroup<E, D, S> {
     volumes: Rc<RefCell<Volumes<E, D, S>>>,
 }
 
-impl<E, D, S> Clone for Neighbours<E, D, S> {
+impl<E, D, S> Clone for ReflinkGroup<E, D, S> {
     fn clone(&self) -> Self {
         Self { volumes: Rc::clone(&self.volumes) }
     }
 }
 
-impl<E, D, S> Default for Neighbours<E, D, S> {
+impl<E, D, S> Default for ReflinkGroup<E, D, S> {
     fn default() -> Self {
         Self { volumes: Rc::default() }
     }
 }
 
-impl<E, D, S> Neighbours<E, D, S> {
+impl<E, D, S> ReflinkGroup<E, D, S> {
     fn find(&self, volume: VolumeId) -> Option<Rc<Inner<E, D, S>>> {
         self.volumes.borrow().get(&volume)?.upgrade()
     }
 }
 
 impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
-    /// Adds the volume to `neighbours`, allowing reflinks to and from its members. Later calls have no
+    /// Adds the volume to `reflink_group`, allowing reflinks to and from its members. Later calls have no
     /// effect.
-    pub fn meet(&self, neighbours: &Neighbours<E, D, S>) {
-        self.inner.neighbours.get_or_init(|| {
-            let mut volumes = neighbours.volumes.borrow_mut();
+    pub fn join_reflink_group(&self, reflink_group: &ReflinkGroup<E, D, S>) {
+        self.inner.reflink_group.get_or_init(|| {
+            let mut volumes = reflink_group.volumes.borrow_mut();
             volumes.retain(|_, volume| volume.strong_count() > 0);
             volumes.insert(self.inner.info.get().id, Rc::downgrade(&self.inner));
-            neighbours.clone()
+            reflink_group.clone()
         });
     }
 }
@@ -66,9 +66,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         source: BlockRange,
         to: Lba,
     ) -> Result<(), VolumeError> {
-        let from = self.neighbours.get().and_then(|neighbours| neighbours.find(from));
+        let from = self.reflink_group.get().and_then(|reflink_group| reflink_group.find(from));
         let from = from.ok_or(VolumeError::Unsupported)?;
-        if from.info.get().block_size != self.info.get().block_size || !from.suits_disk(source) {
+        if from.info.get().block_size != self.info.get().block_size || !from.is_aligned(source) {
             return Err(VolumeError::Unsupported);
         }
         let step = STEP_BYTES >> self.info.get().block_size.shift();
@@ -90,7 +90,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         source: BlockRange,
         target: BlockRange,
     ) -> Result<(), VolumeError> {
-        if !self.suits_disk(target) {
+        if !self.is_aligned(target) {
             return Err(VolumeError::Unsupported);
         }
         // Request both locks without yielding, so that two copies cannot deadlock.

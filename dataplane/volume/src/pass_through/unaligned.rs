@@ -90,7 +90,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     }
 
     /// Writes `data`, or zeros if `None`, by read-modify-write. The rest of each disk block is preserved.
-    pub(super) async fn overlay(
+    pub(super) async fn read_modify_write(
         &self,
         range: ByteRange,
         data: Option<&[u8]>,
