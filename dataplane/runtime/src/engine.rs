@@ -13,7 +13,6 @@ use crate::doorbell::Doorbell;
 use crate::helper::Helper;
 use crate::memory::BufferMemory;
 use crate::op::Op;
-use crate::patient::Patient;
 use crate::random::Random;
 use crate::readiness::{Readiness, Registry};
 use crate::ring::{Ring, SlabRange, Work};
@@ -21,6 +20,7 @@ use crate::stats::ReactorStats;
 use crate::sys;
 use crate::task::{ForeignWakes, Tasks};
 use crate::timers::Timers;
+use crate::yield_queue::YieldQueue;
 
 /// The epoll token of the reactor's internal descriptors. Socket tokens are smaller.
 const TOKEN_OWN: u64 = u64::MAX;
@@ -63,7 +63,7 @@ pub(crate) struct Engine {
     /// Started on the first blocking call.
     helper: OnceCell<Helper>,
     pub(crate) tasks: Tasks,
-    pub(crate) patient: Patient,
+    pub(crate) yield_queue: YieldQueue,
     pub(crate) foreign: Arc<ForeignWakes>,
     pub(crate) doorbell: Arc<Doorbell>,
     pub(crate) stats: Arc<ReactorStats>,
@@ -93,7 +93,7 @@ impl Engine {
             devices: RefCell::default(),
             helper: OnceCell::new(),
             tasks: Tasks::default(),
-            patient: Patient::default(),
+            yield_queue: YieldQueue::default(),
             foreign: Arc::new(ForeignWakes::new(Arc::clone(&doorbell))),
             doorbell,
             stats,

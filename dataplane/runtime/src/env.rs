@@ -83,7 +83,7 @@ impl Spawn for ReactorEnv {
     }
 
     fn step_back(&self, cx: &mut Context<'_>) {
-        self.inner.engine.patient.push(cx.waker());
+        self.inner.engine.yield_queue.push(cx.waker());
     }
 }
 

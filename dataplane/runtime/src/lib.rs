@@ -22,7 +22,6 @@ mod memory;
 mod mesh;
 mod net;
 mod op;
-mod patient;
 mod poller;
 mod random;
 mod readiness;
@@ -37,6 +36,7 @@ mod task;
 mod timers;
 mod topology;
 mod vfio;
+mod yield_queue;
 
 pub use config::{Register, RuntimeConfig, Spin, usable_cores};
 pub use disk::Device;

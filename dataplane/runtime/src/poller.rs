@@ -104,7 +104,7 @@ impl<M: Send + 'static> Poller<M> {
         worked |= self.mesh.turn();
         worked |= self.inbox.turn(&self.env, &self.mesh);
         worked |= engine.poll_sockets();
-        worked |= engine.patient.turn(engine.tasks.runnable() > 0);
+        worked |= engine.yield_queue.turn(engine.tasks.runnable() > 0);
         worked || engine.tasks.runnable() > 0
     }
 

@@ -226,7 +226,7 @@ impl NvmeDevice {
 
     /// Takes a read queue of a controller that another reactor drives.
     pub(crate) fn reader(controller: Arc<Controller>, memory: &BufferMemory) -> io::Result<Self> {
-        let taken = controller.take_branch();
+        let taken = controller.take_read_queue();
         let core = taken.ok_or_else(|| {
             io::Error::other(format!("{} has no queue left for this reactor", controller.address))
         })?;
@@ -236,15 +236,16 @@ impl NvmeDevice {
     /// Maps the reactor's buffers for DMA by the controller.
     fn with(controller: Arc<Controller>, mut core: Core, memory: &BufferMemory) -> io::Result<Self> {
         let bounce = Bounce::take()?;
-        let lent = core.lend(memory).and_then(|()| core.platform.lend(bounce.range, bounce.huge));
-        if let Err(error) = lent {
+        let mapped =
+            core.map_for_dma(memory).and_then(|()| core.platform.map_for_dma(bounce.range, bounce.huge));
+        if let Err(error) = mapped {
             // No command with data has been submitted yet.
             bounce.give_back();
             // Stop the controller on another thread, so that the reactor is not blocked.
             let _ = std::thread::Builder::new().name("nvme-return".into()).spawn(move || drop(core));
             return Err(io::Error::other(format!("{}: {error}", controller.address)));
         }
-        core.platform.draw_interrupt();
+        core.platform.pin_interrupt();
         let inner = Inner {
             core,
             slots: Vec::new(),
@@ -288,7 +289,7 @@ impl NvmeDevice {
             let (controller, open) = (Arc::clone(&self.controller), inner.core.platform.hand_over());
             let thread = std::thread::Builder::new().name("nvme-return".into()).spawn(move || {
                 if drives {
-                    controller.drop_branches();
+                    controller.drop_read_queues();
                 }
                 drop(open);
                 controller.gone.fetch_or(drives, Ordering::Relaxed);
@@ -323,8 +324,8 @@ impl NvmeDevice {
             while let Some(event) = inner.core.pop_event() {
                 if event == Event::Ended(EndReason::Gone) {
                     self.controller.gone.store(true, Ordering::Relaxed);
-                    inner.core.platform.let_go();
-                    self.controller.drop_branches();
+                    inner.core.platform.release();
+                    self.controller.drop_read_queues();
                 }
                 self.note(&event, inner.core.counters());
             }
@@ -477,7 +478,7 @@ impl Drop for NvmeDevice {
             self.bounce.clone().give_back();
         }
         if inner.core.drives() {
-            self.controller.drop_branches();
+            self.controller.drop_read_queues();
         }
     }
 }
@@ -623,7 +624,7 @@ impl NvmeDisk {
         let Inner { core, runs, .. } = &mut *inner;
         let mut reached = core.platform.runs(address, len, runs).is_some();
         if !reached {
-            if let Err(error) = core.platform.take_up(address, len) {
+            if let Err(error) = core.platform.map_on_demand(address, len) {
                 let pci = self.open.controller.address;
                 tracing::info!(%pci, %error, "an NVMe controller reaches no more of the node's own buffers; data there are copied");
             }

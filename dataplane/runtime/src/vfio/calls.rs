@@ -134,7 +134,7 @@ pub(super) fn region(device: &File, index: u32) -> io::Result<Region> {
 #[derive(Clone, Copy)]
 pub(super) enum Interrupt {
     Message = 2,
-    WantedBack = 4,
+    ReleaseRequest = 4,
 }
 
 /// How many interrupts of that kind the device has.

@@ -63,7 +63,7 @@ pub fn controllers() -> Vec<ControllerReport> {
 enum Role {
     Driver(Box<Driver>),
     /// A read-only I/O queue.
-    Branch(Box<ReadQueue>),
+    ReadQueue(Box<ReadQueue>),
 }
 
 /// One reactor's state for a controller.
@@ -81,9 +81,9 @@ impl Core {
     }
 
     /// Maps the I/O buffers for DMA: host buffers immediately, internal buffers on first use.
-    pub(crate) fn lend(&mut self, memory: &BufferMemory) -> Result<(), OpenFailure> {
-        memory.own.iter().for_each(|&(range, huge)| self.platform.offer(range, huge));
-        memory.hosts.iter().try_for_each(|&(range, huge)| self.platform.lend(range, huge))
+    pub(crate) fn map_for_dma(&mut self, memory: &BufferMemory) -> Result<(), OpenFailure> {
+        memory.own.iter().for_each(|&(range, huge)| self.platform.register_on_demand(range, huge));
+        memory.hosts.iter().try_for_each(|&(range, huge)| self.platform.map_for_dma(range, huge))
     }
 
     /// Whether this reactor drives it.
@@ -97,15 +97,15 @@ impl Core {
             Role::Driver(driver) => {
                 let worked = driver.turn(&mut self.platform, now);
                 if driver.take_released() {
-                    self.platform.wake_branches();
+                    self.platform.wake_read_queues();
                 }
                 worked
             }
-            Role::Branch(branch) => {
-                let worked = branch.turn(&mut self.platform, now);
-                if branch.ended() {
+            Role::ReadQueue(read_queue) => {
+                let worked = read_queue.turn(&mut self.platform, now);
+                if read_queue.ended() {
                     // A hot-removal blocks in the kernel until the device is released.
-                    self.platform.let_go();
+                    self.platform.release();
                 }
                 worked
             }
@@ -116,7 +116,7 @@ impl Core {
     pub(crate) fn ring(&mut self) {
         match &mut self.role {
             Role::Driver(driver) => driver.ring(&mut self.platform),
-            Role::Branch(branch) => branch.ring(&mut self.platform),
+            Role::ReadQueue(read_queue) => read_queue.ring(&mut self.platform),
         }
     }
 
@@ -124,7 +124,7 @@ impl Core {
     pub(crate) fn has_unrung(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.has_unrung(),
-            Role::Branch(branch) => branch.has_unrung(),
+            Role::ReadQueue(read_queue) => read_queue.has_unrung(),
         }
     }
 
@@ -134,8 +134,10 @@ impl Core {
     pub(crate) fn check_room(&self) -> Result<(), Refused> {
         let has_room = match &self.role {
             Role::Driver(driver) => driver.ended().is_some() || driver.has_room(0),
-            Role::Branch(branch) if !branch.is_open() => return Err(Refused::Ended(EndReason::Closed)),
-            Role::Branch(branch) => !branch.is_full(),
+            Role::ReadQueue(read_queue) if !read_queue.is_open() => {
+                return Err(Refused::Ended(EndReason::Closed));
+            }
+            Role::ReadQueue(read_queue) => !read_queue.is_full(),
         };
         if has_room { Ok(()) } else { Err(Refused::Full) }
     }
@@ -143,14 +145,14 @@ impl Core {
     pub(crate) fn submit(&mut self, now: Instant, request: &Request<'_>) -> Result<(), Refused> {
         match &mut self.role {
             Role::Driver(driver) => driver.submit(&mut self.platform, now, 0, request),
-            Role::Branch(branch) => branch.submit(&mut self.platform, now, request),
+            Role::ReadQueue(read_queue) => read_queue.submit(&mut self.platform, now, request),
         }
     }
 
     pub(crate) fn pop_outcome(&mut self) -> Option<Outcome> {
         match &mut self.role {
             Role::Driver(driver) => driver.pop_outcome(),
-            Role::Branch(branch) => branch.pop_outcome(),
+            Role::ReadQueue(read_queue) => read_queue.pop_outcome(),
         }
     }
 
@@ -158,7 +160,7 @@ impl Core {
     pub(crate) fn pop_event(&mut self) -> Option<Event> {
         match &mut self.role {
             Role::Driver(driver) => driver.pop_event(),
-            Role::Branch(_) => None,
+            Role::ReadQueue(_) => None,
         }
     }
 
@@ -172,7 +174,7 @@ impl Core {
     pub(crate) fn next_turn(&self, now: Instant) -> Instant {
         match &self.role {
             Role::Driver(driver) => driver.next_turn(now),
-            Role::Branch(branch) => branch.next_turn(),
+            Role::ReadQueue(read_queue) => read_queue.next_turn(),
         }
     }
 
@@ -180,7 +182,7 @@ impl Core {
     pub(crate) fn counters(&self) -> Counters {
         match &self.role {
             Role::Driver(driver) => driver.counters(),
-            Role::Branch(branch) => branch.counters(),
+            Role::ReadQueue(read_queue) => read_queue.counters(),
         }
     }
 
@@ -188,7 +190,7 @@ impl Core {
     pub(crate) fn in_use(&self) -> usize {
         match &self.role {
             Role::Driver(driver) => driver.in_use(),
-            Role::Branch(branch) => branch.in_use(),
+            Role::ReadQueue(read_queue) => read_queue.in_use(),
         }
     }
 
@@ -211,7 +213,7 @@ impl Core {
         }
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some() && !driver.holds_memory(),
-            Role::Branch(branch) => branch.in_use() == 0,
+            Role::ReadQueue(read_queue) => read_queue.in_use() == 0,
         }
     }
 
@@ -219,7 +221,7 @@ impl Core {
     pub(crate) fn is_over(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some(),
-            Role::Branch(branch) => branch.in_use() == 0,
+            Role::ReadQueue(read_queue) => read_queue.in_use() == 0,
         }
     }
 }
@@ -244,7 +246,7 @@ pub(crate) struct Controller {
     /// The driver, until a reactor takes it.
     core: Mutex<Option<Core>>,
     /// The read queues that no reactor has taken yet.
-    branches: Mutex<Vec<Core>>,
+    read_queues: Mutex<Vec<Core>>,
     /// The most recent health log.
     pub(crate) health: Mutex<Option<Health>>,
     /// The counters last published by each reactor.
@@ -301,12 +303,12 @@ impl Controller {
         let layout = Layout::new(platform.interrupts(), QUEUE_DEPTH);
         let mut driver = Driver::new(Config { interrupts: true, ..Config::new(layout) });
         let ready = wait_until_ready(&mut driver, &mut platform);
-        let branches = ready.and_then(|()| branches(&mut driver, &platform, layout));
+        let read_queues = ready.and_then(|()| read_queues(&mut driver, &platform, layout));
         let (info, volatile_cache) = (driver.info().cloned(), driver.volatile_cache());
         let namespaces = Namespaces::of(&driver);
         // Create the core first, so that an error below shuts the controller down.
         let core = Core::new(Role::Driver(Box::new(driver)), platform);
-        let branches = branches?;
+        let read_queues = read_queues?;
         let info = info.expect("a controller that is ready was identified");
         tracing::info!(
             pci = %address, model = info.model, serial = info.serial, firmware = info.firmware,
@@ -319,7 +321,7 @@ impl Controller {
             volatile_cache,
             namespaces,
             core: Mutex::new(Some(core)),
-            branches: Mutex::new(branches),
+            read_queues: Mutex::new(read_queues),
             health: Mutex::default(),
             counters: Mutex::default(),
             lacks_zeroes: AtomicBool::new(false),
@@ -343,13 +345,13 @@ impl Controller {
     }
 
     /// Takes a read queue for another reactor, if one is left.
-    pub(crate) fn take_branch(&self) -> Option<Core> {
-        self.branches.lock().expect("no panic while held").pop()
+    pub(crate) fn take_read_queue(&self) -> Option<Core> {
+        self.read_queues.lock().expect("no panic while held").pop()
     }
 
     /// Drops the unclaimed read queues. The kernel and the next open wait for their release.
-    pub(crate) fn drop_branches(&self) {
-        self.branches.lock().expect("no panic while held").clear();
+    pub(crate) fn drop_read_queues(&self) {
+        self.read_queues.lock().expect("no panic while held").clear();
     }
 
     /// Publishes the calling thread's counters.
@@ -380,15 +382,20 @@ fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<
 }
 
 /// Creates read queues from all I/O queues but the first, as far as the controller has granted them.
-fn branches(driver: &mut Driver, platform: &VfioPlatform, layout: Layout) -> Result<Vec<Core>, OpenFailure> {
-    let mut branches = Vec::new();
+fn read_queues(
+    driver: &mut Driver,
+    platform: &VfioPlatform,
+    layout: Layout,
+) -> Result<Vec<Core>, OpenFailure> {
+    let mut read_queues = Vec::new();
     for queue in 1..layout.queues() {
-        if let Some(branch) = driver.delegate(usize::from(queue)) {
-            let platform = platform.branch(queue).map_err(OpenFailure::io("share it between reactors"))?;
-            branches.push(Core::new(Role::Branch(Box::new(branch)), platform));
+        if let Some(read_queue) = driver.delegate(usize::from(queue)) {
+            let platform =
+                platform.read_queue(queue).map_err(OpenFailure::io("share it between reactors"))?;
+            read_queues.push(Core::new(Role::ReadQueue(Box::new(read_queue)), platform));
         }
     }
-    Ok(branches)
+    Ok(read_queues)
 }
 
 #[cfg(test)]

@@ -120,12 +120,12 @@ impl Span {
 
 /// A device's DMA mappings.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Reach {
+pub(super) struct DmaMappings {
     /// Sorted by address.
     spans: Vec<Span>,
 }
 
-impl Reach {
+impl DmaMappings {
     fn add(&mut self, range: SlabRange, pages: Vec<Option<u64>>, page_bytes: usize) {
         let at = self.spans.partition_point(|span| span.range.address < range.address);
         self.spans.insert(at, Span { range, pages, page_bytes, is_closed: false });
@@ -137,7 +137,7 @@ impl Reach {
     }
 
     /// Adds `range` unmapped. [`Self::settle`] records each page once it is mapped.
-    pub(super) fn add_offered(&mut self, range: SlabRange) {
+    pub(super) fn add_on_demand(&mut self, range: SlabRange) {
         self.add(range, vec![None; range.bytes.div_ceil(HUGE_BYTES)], HUGE_BYTES);
     }
 
@@ -171,7 +171,7 @@ impl Reach {
     /// Records the bus address of `page`. `None` means that mapping failed, and stops on-demand mapping for
     /// its span.
     pub(super) fn settle(&mut self, page: SlabRange, bus: Option<u64>) {
-        let at = self.find(page.address, page.bytes).expect("the page was offered");
+        let at = self.find(page.address, page.bytes).expect("the page is in a registered span");
         let span = &mut self.spans[at];
         span.pages[(page.address - span.range.address) / span.page_bytes] = bus;
         span.is_closed = bus.is_none();
@@ -243,13 +243,13 @@ mod tests {
 
     #[test]
     fn runs_split_at_discontiguous_pages() {
-        let mut reach = Reach::default();
+        let mut dma = DmaMappings::default();
         let range = SlabRange { address: 0x1000_0000, bytes: 3 * HUGE_BYTES };
         let pages = [0x40_0000, 0x60_0000, 0x20_0000].map(Some).to_vec();
-        reach.add(range, pages, HUGE_BYTES);
-        reach.add_mapped(SlabRange { address: 0x9000_0000, bytes: 8192 }, 0x1_0000_0000);
+        dma.add(range, pages, HUGE_BYTES);
+        dma.add_mapped(SlabRange { address: 0x9000_0000, bytes: 8192 }, 0x1_0000_0000);
         let mut runs = Vec::new();
-        let mut at = |address, len| reach.runs(address, len, &mut runs).map(|()| runs.clone());
+        let mut at = |address, len| dma.runs(address, len, &mut runs).map(|()| runs.clone());
         let all = at(0x1000_0000 + 0x1000, 3 * HUGE_BYTES - 0x1000).unwrap();
         let two = 2 * HUGE_BYTES - 0x1000;
         assert_eq!(all, [Run { bus: 0x40_1000, len: two }, Run { bus: 0x20_0000, len: HUGE_BYTES }]);
@@ -259,26 +259,26 @@ mod tests {
 
     #[test]
     fn pages_are_mapped_on_demand_until_one_fails() {
-        let mut reach = Reach::default();
+        let mut dma = DmaMappings::default();
         let (start, bytes) = (0x1000_0000, 3 * HUGE_BYTES + ALIGN_BYTES);
-        reach.add_offered(SlabRange { address: start, bytes });
+        dma.add_on_demand(SlabRange { address: start, bytes });
         let mut runs = Vec::new();
         // A range that crosses a page boundary needs both pages, which need not be adjacent on the bus.
         let across = start + HUGE_BYTES - 8192;
         for (nth, bus) in [(0, 0x20_0000), (1, 0x80_0000)] {
-            assert!(reach.runs(across, 65536, &mut runs).is_none());
-            let page = reach.missing(across, 65536).unwrap();
+            assert!(dma.runs(across, 65536, &mut runs).is_none());
+            let page = dma.missing(across, 65536).unwrap();
             assert_eq!((page.address, page.bytes), (start + nth * HUGE_BYTES, HUGE_BYTES));
-            reach.settle(page, Some(bus));
+            dma.settle(page, Some(bus));
         }
-        assert!(reach.missing(across, 65536).is_none());
-        reach.runs(across, 65536, &mut runs).unwrap();
+        assert!(dma.missing(across, 65536).is_none());
+        dma.runs(across, 65536, &mut runs).unwrap();
         assert_eq!(runs, [Run { bus: 0x3F_E000, len: 8192 }, Run { bus: 0x80_0000, len: 57344 }]);
-        let last = reach.missing(start + 3 * HUGE_BYTES, 1).unwrap();
+        let last = dma.missing(start + 3 * HUGE_BYTES, 1).unwrap();
         assert_eq!((last.address, last.bytes), (start + 3 * HUGE_BYTES, ALIGN_BYTES));
-        reach.settle(last, None);
-        assert!(reach.missing(start + 2 * HUGE_BYTES, 1).is_none(), "no further page is mapped");
-        assert!(reach.runs(start, 1, &mut runs).is_some(), "existing mappings remain");
-        assert!(reach.missing(start - 1, 1).is_none() && reach.missing(start + bytes, 1).is_none());
+        dma.settle(last, None);
+        assert!(dma.missing(start + 2 * HUGE_BYTES, 1).is_none(), "no further page is mapped");
+        assert!(dma.runs(start, 1, &mut runs).is_some(), "existing mappings remain");
+        assert!(dma.missing(start - 1, 1).is_none() && dma.missing(start + bytes, 1).is_none());
     }
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use ashlar_nvme::{Platform, Run};
 
 use super::calls::{self, Interrupt, Registers};
-use super::memory::{self, Reach, SharedMemory};
+use super::memory::{self, DmaMappings, SharedMemory};
 use super::{OpenFailure, PciAddress, affinity};
 use crate::ring::SlabRange;
 use crate::sys;
@@ -36,7 +36,7 @@ pub(crate) struct VfioPlatform {
     open: Option<Open>,
     returning: Returning,
     control: Arc<SharedMemory>,
-    reach: Reach,
+    dma: DmaMappings,
     mappings: Arc<Mutex<Mappings>>,
     iommu: bool,
     address: PciAddress,
@@ -45,7 +45,7 @@ pub(crate) struct VfioPlatform {
     /// The interrupts' eventfds. The first is this thread's; the others belong to the read queues.
     events: Vec<OwnedFd>,
     /// The eventfd that signals the kernel's request to release the function, and whether it has fired.
-    wanted_back: (OwnedFd, bool),
+    release_request: (OwnedFd, bool),
 }
 
 /// The function's IOMMU mappings, shared by all threads.
@@ -107,21 +107,21 @@ impl VfioPlatform {
         let events = (0..u32::from(interrupts).min(has).max(1)).map(|_| sys::eventfd());
         let events = events.collect::<io::Result<_>>().map_err(OpenFailure::io("make events"))?;
         let control = SharedMemory::new(control_bytes).map_err(OpenFailure::io("get memory for queues"))?;
-        let wanted_back = (sys::eventfd().map_err(OpenFailure::io("make an event"))?, false);
+        let release_request = (sys::eventfd().map_err(OpenFailure::io("make an event"))?, false);
         let mut platform = Self {
             open: Some(Open { registers, config_at, device, _group: group, container }),
             returning: Returning(None),
             control: Arc::new(control),
-            reach: Reach::default(),
+            dma: DmaMappings::default(),
             mappings: Arc::new(Mutex::new(Mappings { mapped: Some(Vec::new()), next_bus: FIRST_BUS })),
             iommu,
             address,
             vector: 0,
             events,
-            wanted_back,
+            release_request,
         };
         let (range, huge) = (platform.control.range(), platform.control.is_huge());
-        platform.lend(range, huge)?;
+        platform.map_for_dma(range, huge)?;
         platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(OpenFailure::io("let it reach memory"))?;
         platform.set_interrupts().map_err(OpenFailure::io("set up its interrupt (MSI-X)"))?;
         Ok(platform)
@@ -130,7 +130,7 @@ impl VfioPlatform {
     fn set_interrupts(&self) -> io::Result<()> {
         let device = &self.resources()?.device;
         // Old kernels lack this notification and just wait for the release.
-        let _ = calls::set_interrupts(device, Interrupt::WantedBack, &[self.wanted_back.0.as_fd()]);
+        let _ = calls::set_interrupts(device, Interrupt::ReleaseRequest, &[self.release_request.0.as_fd()]);
         let events: Vec<_> = self.events.iter().map(AsFd::as_fd).collect();
         calls::set_interrupts(device, Interrupt::Message, &events)
     }
@@ -141,7 +141,7 @@ impl VfioPlatform {
     }
 
     /// Creates a handle to the same function for another thread, using interrupt vector `nth`.
-    pub(super) fn branch(&self, nth: u16) -> io::Result<Self> {
+    pub(super) fn read_queue(&self, nth: u16) -> io::Result<Self> {
         let Open { registers, config_at, device, _group: group, container } = self.resources()?;
         let open = Open {
             registers: Arc::clone(registers),
@@ -154,18 +154,18 @@ impl VfioPlatform {
             open: Some(open),
             returning: Returning(None),
             control: Arc::clone(&self.control),
-            reach: self.reach.clone(),
+            dma: self.dma.clone(),
             mappings: Arc::clone(&self.mappings),
             iommu: self.iommu,
             address: self.address,
             vector: nth,
             events: vec![self.events[usize::from(nth)].try_clone()?],
-            wanted_back: (sys::eventfd()?, false),
+            release_request: (sys::eventfd()?, false),
         })
     }
 
     /// Wakes the threads of all read queues.
-    pub(super) fn wake_branches(&self) {
+    pub(super) fn wake_read_queues(&self) {
         self.events.iter().skip(1).for_each(|event| sys::raise_eventfd(event.as_fd()));
     }
 
@@ -177,7 +177,7 @@ impl VfioPlatform {
     /// Releases a function that is gone or that the kernel has requested; its removal waits for this. The
     /// kernel then resets the function and waits 1 minute if it is unresponsive, so a separate thread does
     /// it.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn release(&mut self) {
         if let Some(open) = self.open.take() {
             // If no thread can be started, it is dropped here.
             let thread = std::thread::Builder::new().name("nvme-return".into()).spawn(move || drop(open));
@@ -191,17 +191,17 @@ impl VfioPlatform {
     }
 
     /// Maps `range` for DMA. The memory must stay mapped for the lifetime of the process.
-    pub(crate) fn lend(&mut self, range: SlabRange, huge: bool) -> Result<(), OpenFailure> {
+    pub(crate) fn map_for_dma(&mut self, range: SlabRange, huge: bool) -> Result<(), OpenFailure> {
         if self.iommu {
             let bus = self.map(range)?;
-            self.reach.add_mapped(range, bus);
+            self.dma.add_mapped(range, bus);
             return Ok(());
         }
         if !huge {
             let why = "without an IOMMU its memory must lie in hugepages, and there are not enough (vm.nr_hugepages)";
             return Err(OpenFailure::Unusable(why.into()));
         }
-        self.reach.add_physical(range).map_err(OpenFailure::io("find out where memory lies"))
+        self.dma.add_physical(range).map_err(OpenFailure::io("find out where memory lies"))
     }
 
     /// Maps `range` in the IOMMU and returns its bus address.
@@ -220,9 +220,9 @@ impl VfioPlatform {
     }
 
     /// Registers `range` for on-demand DMA mapping.
-    pub(super) fn offer(&mut self, range: SlabRange, huge: bool) {
+    pub(super) fn register_on_demand(&mut self, range: SlabRange, huge: bool) {
         if self.iommu || huge {
-            self.reach.add_offered(range);
+            self.dma.add_on_demand(range);
         }
     }
 
@@ -231,14 +231,14 @@ impl VfioPlatform {
     ///
     /// # Errors
     /// A page cannot be mapped. It is not retried.
-    pub(crate) fn take_up(&mut self, address: usize, len: usize) -> Result<(), OpenFailure> {
-        while let Some(page) = self.reach.missing(address, len) {
+    pub(crate) fn map_on_demand(&mut self, address: usize, len: usize) -> Result<(), OpenFailure> {
+        while let Some(page) = self.dma.missing(address, len) {
             let bus = if self.iommu {
                 self.map(page)
             } else {
                 memory::physical(page.address).map_err(OpenFailure::io("find out where memory lies"))
             };
-            self.reach.settle(page, bus.as_ref().ok().copied());
+            self.dma.settle(page, bus.as_ref().ok().copied());
             bus?;
         }
         Ok(())
@@ -246,11 +246,11 @@ impl VfioPlatform {
 
     /// Translates a memory range into bus address runs. Returns `None` if any part is unmapped.
     pub(crate) fn runs(&self, address: usize, len: usize, runs: &mut Vec<Run>) -> Option<()> {
-        self.reach.runs(address, len, runs)
+        self.dma.runs(address, len, runs)
     }
 
     /// Pins this thread's interrupt to its core, if the kernel allows it.
-    pub(crate) fn draw_interrupt(&self) {
+    pub(crate) fn pin_interrupt(&self) {
         let (pci, vector) = (self.address, self.vector);
         match affinity::follow_thread(pci, vector) {
             Ok(cores) => tracing::debug!(%pci, vector, cores, "an interrupt comes to its reactor"),
@@ -320,7 +320,7 @@ impl Platform for VfioPlatform {
     /// Reads a register. Once the kernel has requested the function, it is about to be removed, so reads
     /// return all ones as for a missing device.
     fn register(&mut self, at: u32) -> u32 {
-        let (event, wanted) = &mut self.wanted_back;
+        let (event, wanted) = &mut self.release_request;
         *wanted |= sys::was_raised(event.as_fd());
         match &self.open {
             Some(open) if !*wanted => open.registers.read(at),
@@ -345,7 +345,7 @@ impl Platform for VfioPlatform {
     }
 
     fn control_bus(&self, at: usize) -> u64 {
-        self.reach.bus(self.control.range().address + at).expect("control memory is mapped at open")
+        self.dma.bus(self.control.range().address + at).expect("control memory is mapped at open")
     }
 
     fn load(&mut self, at: usize, out: &mut [u8]) {

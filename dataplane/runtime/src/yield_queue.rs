@@ -7,13 +7,13 @@ use std::task::Waker;
 /// The tasks that have yielded. They resume one at a time, so a newly woken task waits for at most one of
 /// them.
 #[derive(Default)]
-pub(crate) struct Patient {
+pub(crate) struct YieldQueue {
     wakers: RefCell<VecDeque<Waker>>,
     /// True if the previous iteration was left to other tasks.
     waited: Cell<bool>,
 }
 
-impl Patient {
+impl YieldQueue {
     pub(crate) fn push(&self, waker: &Waker) {
         let mut wakers = self.wakers.borrow_mut();
         // The task may already be queued, if another event woke it before it was resumed.
@@ -64,18 +64,18 @@ mod tests {
 
     #[test]
     fn tasks_resume_one_at_a_time_after_other_work() {
-        let (patient, tasks) = (Patient::default(), [0; 3].map(|_| Arc::new(Count::default())));
-        assert!(!patient.turn(true) && !patient.turn(false));
+        let (yield_queue, tasks) = (YieldQueue::default(), [0; 3].map(|_| Arc::new(Count::default())));
+        assert!(!yield_queue.turn(true) && !yield_queue.turn(false));
         let wakers = tasks.clone().map(Waker::from);
-        wakers.iter().for_each(|waker| patient.push(waker));
+        wakers.iter().for_each(|waker| yield_queue.push(waker));
         // A task that yields again before it is resumed is queued only once.
-        patient.push(&wakers[0]);
-        assert!(patient.turn(true));
+        yield_queue.push(&wakers[0]);
+        assert!(yield_queue.turn(true));
         assert_eq!(woken(&tasks), [0, 0, 0]);
-        assert!(patient.turn(true));
+        assert!(yield_queue.turn(true));
         assert_eq!(woken(&tasks), [1, 0, 0]);
-        assert!(patient.turn(false) && patient.turn(false));
+        assert!(yield_queue.turn(false) && yield_queue.turn(false));
         assert_eq!(woken(&tasks), [1, 1, 1]);
-        assert!(!patient.turn(false));
+        assert!(!yield_queue.turn(false));
     }
 }
