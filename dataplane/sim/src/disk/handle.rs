@@ -11,7 +11,7 @@ use ashlar_env::overlay::{Overlaid, Overlay};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut};
 
-use super::media::{Content, InFlight, Mischief};
+use super::media::{Content, InFlight, SilentFaults};
 use super::{DiskId, FileSystem};
 use crate::event::Kind;
 use crate::faults::DiskFaults;
@@ -130,12 +130,12 @@ impl SimDisk {
         let slot: Shared<T> = Rc::new(RefCell::new(Slot { result: None, waker: None }));
         let (disk, shared) = (self.clone(), Rc::clone(&slot));
         self.world().after(timing.effect_ns, move |world| {
-            if disk.is_void() {
+            if disk.has_crashed() {
                 return;
             }
             let result = effect(&disk);
             world.after(timing.rest_ns, move |_| {
-                if disk.is_void() {
+                if disk.has_crashed() {
                     return;
                 }
                 if result.is_ok() {
@@ -166,7 +166,7 @@ impl SimDisk {
     }
 
     /// Whether the node that opened the disk has crashed since.
-    fn is_void(&self) -> bool {
+    fn has_crashed(&self) -> bool {
         self.world().disks.borrow_mut().media(self.id).epoch != self.epoch || !self.env.is_alive()
     }
 
@@ -185,7 +185,7 @@ impl SimDisk {
         let operation = timing.operation;
         let (first, count) = (change.first, change.contents.len() as u64);
         let planted = world.planted;
-        let (fails, mischief, cut) = {
+        let (fails, silent_faults, cut) = {
             let mut disks = world.disks.borrow_mut();
             let media = disks.media(self.id);
             if let Err(error) = media.reserve(first, count) {
@@ -193,13 +193,13 @@ impl SimDisk {
                 return self.fail(error);
             }
             let fails = media.rng.hits(faults.write_error);
-            let mut mischief = media.mischief(&faults);
-            mischief.lost |= planted.disk_reads_stale && media.rng.hits(Rate(2000));
+            let mut silent_faults = media.silent_faults(&faults);
+            silent_faults.lost |= planted.disk_reads_stale && media.rng.hits(Rate(2000));
             let lies = media.rng.hits(faults.lying_flush) || planted.fua_stays_cached;
             let fua = change.fua && !lies;
             let cut = media.rng.hits(Rate::percent(20)).then(|| media.rng.index(count as usize + 1));
-            media.take_off(operation, InFlight { first, contents: change.contents.clone(), fua });
-            (fails, mischief, cut)
+            media.start_write(operation, InFlight { first, contents: change.contents.clone(), fua });
+            (fails, silent_faults, cut)
         };
         self.log(Kind::DiskIssue, operation, first);
         if let Some(cut) = cut {
@@ -211,7 +211,7 @@ impl SimDisk {
         let digest = change.digest;
         self.run(
             timing,
-            move |disk| disk.land(operation, digest, fails, mischief),
+            move |disk| disk.land(operation, digest, fails, silent_faults),
             move |disk| disk.world().disks.borrow_mut().media(disk.id).complete(operation, first, count),
         )
     }
@@ -221,18 +221,24 @@ impl SimDisk {
         let disk = self.clone();
         let wait = self.world().disks.borrow_mut().media(self.id).rng.between(0, before_ns);
         self.world().after(wait, move |world| {
-            if !disk.is_void() {
+            if !disk.has_crashed() {
                 world.marks.hit("disk: write landed in two parts");
                 world.disks.borrow_mut().media(disk.id).land_part(operation, count);
             }
         });
     }
 
-    fn land(&self, operation: u64, digest: u64, fails: bool, mischief: Mischief) -> Result<(), DiskError> {
+    fn land(
+        &self,
+        operation: u64,
+        digest: u64,
+        fails: bool,
+        silent_faults: SilentFaults,
+    ) -> Result<(), DiskError> {
         let world = self.world();
         let mut disks = world.disks.borrow_mut();
         let media = disks.media(self.id);
-        if mischief != Mischief::default() {
+        if silent_faults != SilentFaults::default() {
             world.log(Kind::Fault, u64::from(self.id.0), operation, 0);
         }
         if fails {
@@ -242,7 +248,7 @@ impl SimDisk {
             world.marks.hit("disk: write error");
             return Err(self.latch(&why));
         }
-        media.land(operation, mischief);
+        media.land(operation, silent_faults);
         drop(disks);
         self.log(Kind::DiskLand, operation, digest);
         Ok(())
@@ -261,10 +267,10 @@ impl SimDisk {
         drop(disks);
         let disk = self.clone();
         self.world().after(wait, move |world| {
-            if !disk.is_void() {
+            if !disk.has_crashed() {
                 let mut disks = world.disks.borrow_mut();
-                disks.media(disk.id).take_off(again, write);
-                disks.media(disk.id).land(again, Mischief::default());
+                disks.media(disk.id).start_write(again, write);
+                disks.media(disk.id).land(again, SilentFaults::default());
             }
         });
     }
@@ -279,7 +285,7 @@ impl SimDisk {
         let timing = self.timing();
         let operation = timing.operation;
         let write = InFlight { first: change.first, contents: change.contents, fua: change.fua };
-        self.world().disks.borrow_mut().media(self.id).take_off(operation, write);
+        self.world().disks.borrow_mut().media(self.id).start_write(operation, write);
         let land = move |disk: &Self| {
             disk.world().disks.borrow_mut().media(disk.id).land_some(operation);
             Err(DiskError::NoSpace)

@@ -34,15 +34,15 @@ pub(crate) struct InFlight {
 enum Overlay {
     Unreadable,
     Shows(Content),
-    Rotten { byte: usize, flip: u8 },
+    Corrupt { byte: usize, flip: u8 },
 }
 
 /// The silent faults of a write, which the device does not report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mischief {
+pub(crate) struct SilentFaults {
     pub lost: bool,
     pub misdirected: bool,
-    pub rotten: bool,
+    pub corrupt: bool,
 }
 
 pub(crate) struct Media {
@@ -149,7 +149,7 @@ impl Media {
                 Some(bytes) => chunk.copy_from_slice(&bytes),
                 None => chunk.fill(0),
             }
-            if let Some(&Overlay::Rotten { byte, flip }) = over {
+            if let Some(&Overlay::Corrupt { byte, flip }) = over {
                 chunk[byte] ^= flip;
             }
         }
@@ -201,7 +201,7 @@ impl Media {
         Ok(())
     }
 
-    pub fn take_off(&mut self, operation: u64, write: InFlight) {
+    pub fn start_write(&mut self, operation: u64, write: InFlight) {
         self.in_flight.insert(operation, write);
     }
 
@@ -216,7 +216,7 @@ impl Media {
     }
 
     /// Lands the rest of a write in flight.
-    pub fn land(&mut self, operation: u64, mischief: Mischief) {
+    pub fn land(&mut self, operation: u64, silent_faults: SilentFaults) {
         let Some(write) = self.in_flight.remove(&operation) else { return };
         let (first, count) = (write.first, write.contents.len());
         let old = self.content(first);
@@ -225,19 +225,19 @@ impl Media {
         if count == 0 {
             return;
         }
-        if mischief.lost || mischief.misdirected {
+        if silent_faults.lost || silent_faults.misdirected {
             self.overlay.insert(first, Overlay::Shows(old));
         }
-        if mischief.misdirected {
+        if silent_faults.misdirected {
             let elsewhere = self.rng.below(self.geometry.size_bytes / self.sector_bytes());
             if elsewhere != first {
                 self.overlay.insert(elsewhere, Overlay::Shows(new));
             }
         }
-        if mischief.rotten {
+        if silent_faults.corrupt {
             let byte = self.rng.index(self.geometry.sector_bytes as usize);
             let flip = 1 << self.rng.below(8);
-            self.overlay.insert(first + self.rng.below(count as u64), Overlay::Rotten { byte, flip });
+            self.overlay.insert(first + self.rng.below(count as u64), Overlay::Corrupt { byte, flip });
         }
     }
 
@@ -403,11 +403,11 @@ impl Media {
     }
 
     /// Randomly chooses the silent faults of a write.
-    pub(super) fn mischief(&mut self, faults: &DiskFaults) -> Mischief {
-        Mischief {
+    pub(super) fn silent_faults(&mut self, faults: &DiskFaults) -> SilentFaults {
+        SilentFaults {
             lost: self.rng.hits(faults.lost_write),
             misdirected: self.rng.hits(faults.misdirected_write),
-            rotten: self.rng.hits(faults.bit_rot),
+            corrupt: self.rng.hits(faults.bit_rot),
         }
     }
 }
