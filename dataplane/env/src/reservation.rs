@@ -18,8 +18,8 @@ pub struct HostId(pub [u8; 16]);
 /// Maximum length of an iSCSI name in bytes (RFC 7143, section 4.2.7.2).
 pub const INITIATOR_NAME_BYTES_MAX: usize = 223;
 
-/// An I_T nexus as SCSI reservations know it: the initiator port's TransportID (SPC-4, section 7.6.4.6, format 01b)
-/// and the relative identifier of the target port.
+/// An I_T nexus as SCSI reservations know it: the initiator port's TransportID (SPC-4, section 7.6.4.6,
+/// format 01b) and the relative identifier of the target port.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Nexus {
     initiator: Box<str>,
@@ -192,8 +192,8 @@ pub enum ReservationAction {
 /// A SCSI-only reservation action. All other SCSI actions map to [`ReservationAction`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NexusAction {
-    /// SPC-4's REGISTER: a nexus that is registered changes its key or, with a new key of 0, unregisters; one that is
-    /// not registers under the new key, and has no effect with a new key of 0.
+    /// SPC-4's REGISTER: a nexus that is registered changes its key or, with a new key of 0, unregisters; one
+    /// that is not registers under the new key, and has no effect with a new key of 0.
     Register {
         /// the nexus to register; must be the issuer's
         nexus: Arc<Nexus>,
@@ -219,7 +219,8 @@ pub enum NexusAction {
         /// persist through power loss (APTPL)
         persist: bool,
     },
-    /// SPC-2's RESERVE: excludes all others, NVMe hosts among them, until released; does not survive the process.
+    /// SPC-2's RESERVE: excludes all others, NVMe hosts among them, until released; does not survive the
+    /// process.
     ReserveUnit,
     /// SPC-2's RELEASE, also issued when the session ends. Has no effect unless the issuer's session reserved
     /// the unit.

@@ -419,8 +419,8 @@ fn register<S: squeue::EntryMarker, C: cqueue::EntryMarker>(
             iov_len: slab.bytes,
         })
         .collect();
-    // SAFETY: slabs are mapped for as long as the process lives. The kernel touches a part only by an operation
-    // that owns the buffer there.
+    // SAFETY: slabs are mapped for as long as the process lives. The kernel touches a part only by an
+    // operation that owns the buffer there.
     match unsafe { uring.submitter().register_buffers(&ranges) } {
         Ok(()) => slabs.len() as u16,
         Err(error) => {

@@ -20,7 +20,8 @@ pub(crate) fn set_direct(file: &File) -> io::Result<()> {
 pub(crate) fn direct_alignment(file: &File) -> io::Result<Option<(u32, u32)>> {
     // SAFETY: all zeros is a valid `statx`.
     let mut stat: libc::statx = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is an empty C string, which names the descriptor itself; `stat` is valid for the write.
+    // SAFETY: the path is an empty C string, which names the descriptor itself; `stat` is valid for the
+    // write.
     check(unsafe {
         libc::statx(
             file.as_raw_fd(),

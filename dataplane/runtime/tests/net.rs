@@ -239,8 +239,8 @@ async fn pair(
     (env.adopt(accepted).unwrap(), far)
 }
 
-/// The timer column of a connection in `/proc/net/tcp`: 02 is the keep-alive timer, then `:` and the hundredths of
-/// a second until it fires, in hexadecimal.
+/// The timer column of a connection in `/proc/net/tcp`: 02 is the keep-alive timer, then `:` and the
+/// hundredths of a second until it fires, in hexadecimal.
 fn timer(local: SocketAddr, peer: SocketAddr) -> Option<(u8, u64)> {
     let port = |address: SocketAddr| format!("0100007F:{:04X}", address.port());
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();

@@ -36,8 +36,8 @@ pub fn access(operation: &Operation) -> Option<Access> {
 /// Validates an operation's ranges and data lengths, and rejects writes to a read-only volume.
 ///
 /// # Errors
-/// [`VolumeError::Invalid`] for an empty or too long range, data of another length than their range, and a copy
-/// that is beyond the limits or overlaps itself; [`VolumeError::OutOfRange`]; [`VolumeError::ReadOnly`].
+/// [`VolumeError::Invalid`] for an empty or too long range, data of another length than their range, and a
+/// copy that is beyond the limits or overlaps itself; [`VolumeError::OutOfRange`]; [`VolumeError::ReadOnly`].
 pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError> {
     use Operation as O;
     match operation {

@@ -36,8 +36,8 @@ struct Store<F> {
 }
 
 impl Detacher {
-    /// Wraps `operation`, which starts on the first poll. If `detach_on_drop` is set, dropping the returned future
-    /// after that poll detaches the operation instead of cancelling it.
+    /// Wraps `operation`, which starts on the first poll. If `detach_on_drop` is set, dropping the returned
+    /// future after that poll detaches the operation instead of cancelling it.
     ///
     /// All calls on one instance must use the same type `F`, that is, the same `async` block.
     pub(crate) fn start<F>(&self, spawn: &impl Spawn, operation: F, detach_on_drop: bool) -> Detachable<F>

@@ -146,8 +146,8 @@ impl<D: Disk + Clone> Replaceable<D> {
         disk.ok_or_else(|| self.failure().map_or(DiskError::Gone, DiskError::Latched))
     }
 
-    /// Returns true if a write, started at removal count `removals`, may have failed because of a removal that
-    /// has not been reported yet.
+    /// Returns true if a write, started at removal count `removals`, may have failed because of a removal
+    /// that has not been reported yet.
     fn may_be_removal(&self, removals: u64, result: &Result<(), DiskError>) -> bool {
         let inner = &self.inner;
         matches!(result, Err(DiskError::Medium(_) | DiskError::Latched(_)))

@@ -1,10 +1,11 @@
-//! Measures the reactor's socket path against a plain epoll loop: both answer NVMe/TCP-shaped reads (72 bytes in,
-//! 24 + 4096 bytes out, one send for each receive), in turn, for the same client on another core.
+//! Measures the reactor's socket path against a plain epoll loop: both answer NVMe/TCP-shaped reads (72 bytes
+//! in, 24 + 4096 bytes out, one send for each receive), in turn, for the same client on another core.
 //!
 //! `cargo run --release -p ashlar-runtime --example echo [seconds per case] [connections]...`
 //!
-//! Prints, for each number of connections and queue depth, the best round of each, their ratio, and the median and
-//! quartiles of the ratios of neighbouring rounds. On a busy machine the best rounds are the least disturbed.
+//! Prints, for each number of connections and queue depth, the best round of each, their ratio, and the
+//! median and quartiles of the ratios of neighbouring rounds. On a busy machine the best rounds are the least
+//! disturbed.
 
 mod client;
 mod plain;

@@ -217,8 +217,8 @@ impl Machine {
         if protected || accepted() { Ok(()) } else { Err(BindError::NoIommu(address)) }
     }
 
-    /// The disks of the controller and their partitions, as folders of sysfs. With multipath a disk belongs to the
-    /// subsystem, and the controller has a path to it of another name.
+    /// The disks of the controller and their partitions, as folders of sysfs. With multipath a disk belongs
+    /// to the subsystem, and the controller has a path to it of another name.
     fn disks(&self, address: PciAddress) -> Vec<PathBuf> {
         let mut found = Vec::new();
         for controller in entries(&self.device(address).join("nvme")) {

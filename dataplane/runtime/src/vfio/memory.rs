@@ -72,21 +72,23 @@ impl SharedMemory {
     pub(super) fn load(&self, at: usize, out: &mut [u8]) {
         let from = self.at(at, out.len());
         for (index, byte) in out.iter_mut().enumerate() {
-            // SAFETY: the byte lies in the mapping, which lasts as long as the process. It is read once, as it may change.
+            // SAFETY: the byte lies in the mapping, which lasts as long as the process. It is read once, as
+            // it may change.
             *byte = unsafe { from.add(index).read_volatile() };
         }
     }
 
     pub(super) fn load_u32(&self, at: usize) -> u32 {
         assert!(at.is_multiple_of(4), "a word is aligned");
-        // SAFETY: the word lies in the mapping, is aligned, and is only accessed by atomic or volatile operations while
-        // the device has it.
+        // SAFETY: the word lies in the mapping, is aligned, and is only accessed by atomic or volatile
+        // operations while the device has it.
         let word = unsafe { AtomicU32::from_ptr(self.at(at, 4).cast()) };
         u32::from_le(word.load(Ordering::Acquire))
     }
 
     pub(super) fn store(&self, at: usize, bytes: &[u8]) {
-        // SAFETY: the span lies in the mapping; `bytes` is no part of it, since nothing of it is ever borrowed.
+        // SAFETY: the span lies in the mapping; `bytes` is no part of it, since nothing of it is ever
+        // borrowed.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.at(at, bytes.len()), bytes.len()) };
     }
 }

@@ -65,7 +65,8 @@ pub struct DiskGeometry {
 }
 
 impl DiskGeometry {
-    /// A disk of `size_bytes` with blocks and sectors of 512 bytes, a volatile cache, and discard that zeroes.
+    /// A disk of `size_bytes` with blocks and sectors of 512 bytes, a volatile cache, and discard that
+    /// zeroes.
     #[must_use]
     pub fn of_bytes(size_bytes: u64) -> Self {
         Self {

@@ -48,8 +48,8 @@ fn page() -> (BufMut, u64) {
 pub(super) fn admin(generic: &File, command: PassthroughCommand) -> io::Result<BufMut> {
     let (page, address) = page();
     let mut bytes = command.with_data(address, page.len() as u32).bytes();
-    // SAFETY: the request reads and writes a command of this size, whose data pointer is to a page that lives on until the
-    // call returns. The kernel has ended the command by then.
+    // SAFETY: the request reads and writes a command of this size, whose data pointer is to a page that lives
+    // on until the call returns. The kernel has ended the command by then.
     let result =
         check(unsafe { libc::ioctl(generic.as_raw_fd(), NVME_IOCTL_ADMIN_CMD, bytes.as_mut_ptr()) })?;
     check_result(result)?;
