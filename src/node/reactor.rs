@@ -78,7 +78,7 @@ const ISCSI_SESSIONS: u64 = 1 << 62;
 #[derive(Clone, Default)]
 pub(crate) struct Common {
     pub iscsi: Arc<Shared>,
-    pub turns: FifoMutex,
+    pub cross_stripe_lock: FifoMutex,
     pub control: Control,
     pub refusals: Refusals,
 }
@@ -102,7 +102,7 @@ pub(crate) struct Reactor {
     shares: FairShare,
     reflink_group: ReflinkGroup<ReactorEnv, NodeDisk, KeptReservations>,
     scratch: BufPool,
-    turns: FifoMutex,
+    cross_stripe_lock: FifoMutex,
     assembly_pool: BufPool,
     iscsi_shared: Arc<Shared>,
 }
@@ -146,7 +146,7 @@ pub(crate) fn set_up(
     first_session: u64,
     common: Common,
 ) -> ReactorStats {
-    let Common { iscsi: shared, turns, control, refusals } = common;
+    let Common { iscsi: shared, cross_stripe_lock, control, refusals } = common;
     let nvme = NvmeServer::new(env.clone(), mesh.clone(), limits.nvmeof.clone(), HUB_REACTOR, hub);
     let iscsi = IscsiServer::new(
         env.clone(),
@@ -196,7 +196,7 @@ pub(crate) fn set_up(
         shares,
         reflink_group: ReflinkGroup::default(),
         scratch,
-        turns,
+        cross_stripe_lock,
         assembly_pool: striped::assembly_pool(),
         iscsi_shared,
     };
@@ -328,7 +328,7 @@ impl Reactor {
             info,
             stripes: Stripes::of_blocks(parts.len(), info.block_size),
             parts: parts.iter().map(part).collect(),
-            turns: self.turns.clone(),
+            cross_stripe_lock: self.cross_stripe_lock.clone(),
             assembly_pool: self.assembly_pool.clone(),
         };
         let volume = AnyVolume::Striped(Striped::new(self.env.clone(), pieces));

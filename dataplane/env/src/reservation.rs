@@ -80,9 +80,9 @@ impl Nexus {
 /// The access type of a command, for reservation checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// It reads: also compare, verify, the source of a copy, and commands that SPC-4 treats so.
+    /// Read, compare, verify, the source of a copy, and other commands that SPC-4 treats as reads.
     Read,
-    /// It changes the volume, or flushes it.
+    /// Any command that modifies or flushes the volume.
     Write,
     /// Neither reads nor writes. Conflicts only with another host's SPC-2 reservation
     /// ([`NexusAction::ReserveUnit`]).

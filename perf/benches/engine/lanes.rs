@@ -171,12 +171,12 @@ fn measure(
         (reactor.id(), part.wait().expect("the reactor lives"))
     };
     let places: Vec<Place> = on.iter().enumerate().map(place).collect();
-    let turns = FifoMutex::default();
+    let cross_stripe_lock = FifoMutex::default();
     let run = |case: usize| {
         let load = |reactor: &ReactorHandle<Message>| {
-            let (places, turns) = (places.clone(), turns.clone());
+            let (places, cross_stripe_lock) = (places.clone(), cross_stripe_lock.clone());
             reactor.call(move |env, mesh| async move {
-                let volume = reach(&env, mesh.here(), &places, turns);
+                let volume = reach(&env, mesh.here(), &places, cross_stripe_lock);
                 if case == 0 {
                     fill(&env, &volume, mesh.here() == ReactorId(0)).await;
                 }
@@ -221,7 +221,7 @@ async fn part(env: ReactorEnv, group: GroupId, at: usize, size_bytes: u64) -> Vo
 }
 
 /// The volume as this reactor reaches it.
-fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], turns: FifoMutex) -> Any {
+fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock: FifoMutex) -> Any {
     let home = home();
     let reach = |&(at, info): &Place| match home.parts.borrow().iter().find(|part| part.info().id == info.id)
     {
@@ -239,7 +239,7 @@ fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], turns: FifoMutex) 
     let info = info_of(VOLUME, stripes.length(), &places.iter().map(|(_, info)| *info).collect::<Vec<_>>());
     AnyVolume::Striped(Striped::new(
         env.clone(),
-        Components { info, stripes, parts, turns, assembly_pool: assembly_pool() },
+        Components { info, stripes, parts, cross_stripe_lock, assembly_pool: assembly_pool() },
     ))
 }
 

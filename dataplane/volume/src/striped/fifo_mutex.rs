@@ -28,7 +28,7 @@ impl FifoMutex {
     }
 
     /// Waits for the lock.
-    pub(super) async fn take(&self) -> FifoGuard {
+    pub(super) async fn lock(&self) -> FifoGuard {
         let number = {
             let mut queue = self.queue();
             queue.next += 1;
@@ -74,7 +74,7 @@ mod tests {
     fn the_lock_is_fifo_and_waiters_can_cancel() {
         let mutex = FifoMutex::default();
         let mut cx = Context::from_waker(Waker::noop());
-        let mut all: Vec<_> = (0..4).map(|_| Box::pin(mutex.take())).collect();
+        let mut all: Vec<_> = (0..4).map(|_| Box::pin(mutex.lock())).collect();
         let Poll::Ready(first) = all[0].as_mut().poll(&mut cx) else { panic!("the lock is free") };
         assert!(all[1..].iter_mut().all(|guard| guard.as_mut().poll(&mut cx).is_pending()));
         drop(all.remove(1));

@@ -70,7 +70,7 @@ pub struct Components<E, D, X, M, S = NoStore> {
     /// The parts, in their order.
     pub parts: Vec<Part<E, D, X, M, S>>,
     /// Serializes cross-stripe compare-and-writes. Shared by all volumes of the node.
-    pub turns: FifoMutex,
+    pub cross_stripe_lock: FifoMutex,
     /// See [`assembly_pool`].
     pub assembly_pool: BufPool,
 }

@@ -196,7 +196,7 @@ where
         // Each part holds its range lock while it waits for the other parts. Two such commands could
         // deadlock, even on disjoint ranges through copies within a part. No other operation locks ranges in
         // several parts.
-        let _guard = self.of.turns.take().await;
+        let _guard = self.of.cross_stripe_lock.lock().await;
         let pieces: Vec<_> = self.pieces(range).collect();
         let parties = CommitVote::among(pieces.len());
         let swap = |(piece, others): (Piece, CommitVote)| {

@@ -95,7 +95,7 @@ impl Run {
             true => Part::Here(parts[at].clone()),
             false => Part::There(node.remote(ReactorId(at as u16), parts[at].info())),
         };
-        let turns = FifoMutex::default();
+        let cross_stripe_lock = FifoMutex::default();
         let volume = |(here, node): (usize, &Node)| {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
@@ -106,8 +106,8 @@ impl Run {
             }
             let stripes = Stripes::new(all.len(), STRIPE_SHIFT);
             let info = VolumeInfo { id: VOLUME, blocks: BLOCKS, ..parts[0].info() };
-            let (turns, assembly_pool) = (turns.clone(), assembly_pool());
-            let pieces = Components { info, stripes, parts: all, turns, assembly_pool };
+            let (cross_stripe_lock, assembly_pool) = (cross_stripe_lock.clone(), assembly_pool());
+            let pieces = Components { info, stripes, parts: all, cross_stripe_lock, assembly_pool };
             AnyVolume::Striped(Striped::new(self.control.env(self.node, here as u16), pieces))
         };
         nodes.iter().enumerate().map(volume).collect()

@@ -51,7 +51,7 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     for (node, part) in nodes.iter().zip(&parts) {
         node.publish(AnyVolume::PassThrough(part.clone()));
     }
-    let turns = FifoMutex::default();
+    let cross_stripe_lock = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
             here if here == end.here() => Part::Here(parts[at].clone()),
@@ -59,8 +59,13 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());
         let parts = (0..PARTS).map(reach).collect();
-        let pieces =
-            Components { info, stripes, parts, turns: turns.clone(), assembly_pool: assembly_pool() };
+        let pieces = Components {
+            info,
+            stripes,
+            parts,
+            cross_stripe_lock: cross_stripe_lock.clone(),
+            assembly_pool: assembly_pool(),
+        };
         AnyVolume::Striped(Striped::new(env.clone(), pieces))
     };
     nodes.iter().zip(&ends).map(volume).collect()
