@@ -9,12 +9,24 @@ fn is_down(live: &Live, volume: &Volume) -> bool {
     live.faults.contains_key(&volume.id) || (live.storage.is_incomplete && volume.backing.is_log())
 }
 
+/// Returns true if the device has failed or is missing.
+fn is_faulty(live: &Live, device: &Device) -> bool {
+    device.failure.is_some() || live.storage.faults.contains_key(&device.id)
+}
+
 /// Returns the health of one group.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    let has_outage = live.storage.unavailable.contains_key(&group.id);
-    if has_outage || state.volumes_of(name).any(|volume| is_down(live, volume)) {
+    // A group that is idle or was never written does not notice that it has too few devices.
+    let devices =
+        state.devices().values().filter(|device| device.is_open() && !is_faulty(live, device)).count();
+    let has_fewer_devices_than =
+        |needed: u8| devices < needed.into() && state.volumes_of(name).any(|volume| volume.backing.is_log());
+    if live.storage.unavailable.contains_key(&group.id)
+        || state.volumes_of(name).any(|volume| is_down(live, volume))
+        || has_fewer_devices_than(1)
+    {
         Health::Unavailable
-    } else if live.storage.degraded.contains_key(&group.id) {
+    } else if live.storage.degraded.contains_key(&group.id) || has_fewer_devices_than(group.policy.copies) {
         Health::Degraded
     } else {
         Health::Ok
@@ -24,14 +36,15 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
 /// Returns the health of the node: that of its worst group, and at best degraded while a device is unusable.
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
-    let is_faulty = |device: &Device| device.failure.is_some() || storage.faults.contains_key(&device.id);
+    let devices = || state.devices().values().filter(|device| device.is_open());
     if state.groups().values().any(|group| storage.unavailable.contains_key(&group.id))
         || state.volumes().values().any(|volume| is_down(live, volume))
+        || (devices().all(|device| is_faulty(live, device)) && state.log_volumes().next().is_some())
     {
         Health::Unavailable
     } else if !storage.degraded.is_empty()
         || storage.is_incomplete
-        || state.devices().values().any(|device| device.is_open() && is_faulty(device))
+        || devices().any(|device| is_faulty(live, device))
     {
         Health::Degraded
     } else {

@@ -5,12 +5,15 @@
 //! gets those of the others when it joins them. An older state serves what it knows. As soon as it makes something of its own,
 //! there is no newest any more: neither it nor the one that the devices knew counts for that until somebody says so.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use ashlar_cluster::state::{Action, Growth, Reason, RefusalKind};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::store::ChunkStore;
+use ashlar_runtime::{Device, ReactorEnv};
 
 use super::NodeStorage;
 use super::home::Home;
@@ -33,6 +36,22 @@ impl Home {
         let stores = self.groups.pool().stores();
         let highest = |group| stores.iter().map(|store| store.fence_of(group).0).max().unwrap_or(0);
         Growth { all: highest(ALL), devices: highest(DEVICES) }
+    }
+
+    /// Returns true if a returning device has chunks of `open` groups and has seen changes that the pool has
+    /// not. Its chunks are then not obsolete, and only a restart may reconcile them.
+    pub(super) fn knows_newer_history(
+        &self,
+        store: &ChunkStore<ReactorEnv, Device>,
+        open: &BTreeSet<GroupId>,
+    ) -> bool {
+        let pool = self.groups.pool();
+        let (stores, in_pool) = (pool.stores(), pool.groups());
+        let is_ahead =
+            |group: GroupId| stores.iter().all(|other| other.fence_of(group) < store.fence_of(group));
+        let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.group).collect();
+        // An open group without chunks in the pool is one that the control state records as never written.
+        on_store.intersection(open).any(|group| is_ahead(ALL) || is_ahead(*group) || !in_pool.contains(group))
     }
 
     /// Has the devices remember `growth`. That a device is new goes first: a state that does not know it must not pass for one that

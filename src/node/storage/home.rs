@@ -370,6 +370,9 @@ impl Home {
         let store = store.map_err(|error| error.to_string())?;
         // Another device is refused below, and must not be changed.
         if store.device() == id {
+            if self.knows_newer_history(&store, open) {
+                return Err("it holds newer data than the groups that are open, as after a restore of the control state from a backup".into());
+            }
             let deleted = self.groups.pool().delete_obsolete(&store, open).await;
             deleted.map_err(|error| format!("its obsolete segments cannot be deleted: {error}"))?;
         }

@@ -509,8 +509,13 @@ impl NodeStorage {
         self.roads.note(id, &opened);
         let lent = opened.clone();
         let failed = device.state == DeviceState::Failed;
-        self.close_unreachable().await?;
+        let unreachable = self.close_unreachable().await?;
         let open = self.open_groups().await?;
+        if unreachable.iter().any(|lane| open.contains(lane)) {
+            // The device's chunks of that lane would be taken for obsolete.
+            return Err(Reason::new(RefusalKind::Unavailable, "a group that needs it could not be closed")
+                .next("try again"));
+        }
         let reopen = move |home: Rc<Home>| async move { home.reopen(opened, id, failed, &open).await };
         let reopened = self.seats.run(reopen).await?;
         if reopened.is_ok() {

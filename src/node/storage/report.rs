@@ -60,9 +60,8 @@ impl Home {
                 let of = GroupId(self.seats.lane(group).of.0);
                 *live.degraded.entry(of).or_default() += copies.bytes_short;
             }
-            if let Some(failure) = self.groups.lane(group).and_then(|lane| lane.failure()) {
-                let of = GroupId(self.seats.lane(group).of.0);
-                live.unavailable.insert(of, format!("writes fail: {failure}"));
+            if let Some(why) = self.groups.lane(group).as_ref().and_then(outage) {
+                live.unavailable.insert(GroupId(self.seats.lane(group).of.0), why);
             }
         }
         live
@@ -136,6 +135,18 @@ impl Holder for PoolLane<ReactorEnv, Device> {
 
     async fn alone(&self, number: SnapshotNumber) -> Option<u64> {
         self.exclusive_bytes(number).await.ok()
+    }
+}
+
+/// Returns why an open lane cannot serve all reads and writes, if that is so.
+fn outage(lane: &PoolLane<ReactorEnv, Device>) -> Option<String> {
+    match (lane.failure(), lane.lost_segments()) {
+        (Some(failure), _) => Some(format!("writes fail: {failure}")),
+        (None, 0) => None,
+        (None, lost) => Some(format!(
+            "{lost} of its segments have no replica left. Reads of their blocks fail until these are \
+             overwritten or deleted; the rest is served"
+        )),
     }
 }
 

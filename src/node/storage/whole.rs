@@ -45,13 +45,15 @@ impl NodeStorage {
     }
 
     /// Closes the groups that have data only on devices outside the pool. Hosts of a closed group wait for
-    /// its path, where an open one would fail their reads.
-    pub(super) async fn close_unreachable(&self) -> Result<(), Reason> {
+    /// its path, where an open one would fail their reads. Returns the lanes that had to be closed; one on
+    /// a busy reactor may still be open.
+    pub(super) async fn close_unreachable(&self) -> Result<Vec<EngineGroup>, Reason> {
         let unreachable = |home: Rc<Home>| async move { home.groups.with_unreachable_data().await };
-        for lane in self.seats.run_on_all(unreachable).await?.concat() {
-            self.leave(self.seats.lane(lane).of).await;
+        let lanes = self.seats.run_on_all(unreachable).await?.concat();
+        for lane in &lanes {
+            self.leave(self.seats.lane(*lane).of).await;
         }
-        Ok(())
+        Ok(lanes)
     }
 
     /// Closes a volume group as it is.

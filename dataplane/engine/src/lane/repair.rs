@@ -91,22 +91,34 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         copies
     }
 
-    /// Returns true if devices left the pool with every replica of a segment that is in use. That includes
-    /// the segments that only a recovery would read.
+    /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
+    /// includes the segments that only a recovery would read. A replica on a failed device does not count as
+    /// a substitute, because it may be unreadable.
     pub async fn has_unreachable_data(&self) -> bool {
         let inner = &*self.0;
-        for segment in inner.segments.ids() {
-            let replicas = inner.segments.replicas(segment);
-            let mut is_reachable = replicas.is_empty() || !inner.healthy(segment).is_empty();
-            for replica in &replicas {
-                // A failed device can still be read.
-                is_reachable = is_reachable || replica.chunk.place().await.is_some();
-            }
-            if !is_reachable && inner.segments.contains(segment) {
-                return true;
+        for segment in inner.segments.ids().into_iter().filter(|segment| inner.healthy(*segment).is_empty()) {
+            for replica in inner.segments.replicas(segment) {
+                if replica.chunk.place().await.is_none() && inner.segments.contains(segment) {
+                    return true;
+                }
             }
         }
         false
+    }
+
+    /// Returns the number of segments with live data that have no replica on any device in the pool.
+    #[must_use]
+    pub fn lost_segments(&self) -> usize {
+        let (core, segments) = (self.0.core(), &self.0.segments);
+        let is_lost = |(id, segment): &(SegmentId, &super::table::Segment)| {
+            let is_present =
+                |shard| segments.store(shard).stat(segments.find(*id, segment.kind, shard)).is_some();
+            core.table.is_here(*id)
+                && self.0.healthy(*id).is_empty()
+                && !segments.shards(*id).iter().any(is_present)
+                && !core.table.is_empty(*id)
+        };
+        core.table.all().filter(is_lost).count()
     }
 
     /// Rebuilds every missing or failed replica for which a device is available, and returns the number

@@ -46,7 +46,8 @@ fn settle<C: Chunks>(
     for (shard, result) in done {
         match result.unwrap_or_else(|| Err(no_answer())) {
             Ok(()) => {}
-            Err(error) if error.is_of_device() => {
+            // A chunk that is being written disappears only when its device leaves the pool.
+            Err(error) if error.is_of_device() || error == StoreError::NotFound => {
                 failed = failed.with(ShardSet::of(shard));
                 first.get_or_insert(ShardError { shard, error });
             }

@@ -41,13 +41,13 @@ async fn restart(world: &World, without: &[usize]) -> Result<SimLane, LaneError>
 }
 
 /// The device takes no more writes. Its store has noticed, the lane has not.
-async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
+pub async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
     world.troubles[device].failing.set(true);
     assert!(pool.stores()[device].fence(GroupId(0x99), Epoch(1)).await.is_err());
 }
 
 /// Makes all copies, as a node does as long as there are any to make.
-async fn make_whole(env: &SimEnv, lane: &SimLane) {
+pub async fn make_whole(env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.unwrap();
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;

@@ -262,3 +262,42 @@ fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
         assert!(lane.has_unreachable_data().await);
     });
 }
+
+/// The wrong disk is pulled for a replacement. Its chunks must not be taken for obsolete when it returns.
+#[test]
+fn a_replica_on_a_failed_device_is_no_substitute_for_a_removed_one() {
+    gone::run(2, |world, _| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Here(pool.clone()).enter(LANE, Some(2)).await).await;
+        fill(&lane, 40).await;
+        gone::fail(&world, &pool, 1).await;
+        assert!(!lane.has_unreachable_data().await);
+        pool.remove(pool.stores()[0].device(), true).unwrap();
+        assert!(lane.has_unreachable_data().await);
+        assert_eq!(lane.lost_segments(), 0);
+        pool.remove(pool.stores()[0].device(), true).unwrap();
+        assert!(lane.lost_segments() > 0);
+    });
+}
+
+#[test]
+fn a_lane_continues_when_one_of_its_devices_is_removed_and_rejoins() {
+    for (device, writes_while_removed) in [(0, 0), (1, 0), (0, 100), (1, 100)] {
+        gone::run(2, move |world, env| async move {
+            let pool = world.format_pool().await;
+            let lane = world.create(&AnyPool::Here(pool.clone()).enter(LANE, Some(2)).await).await;
+            let (volume, mut patterns) = fill(&lane, 100).await;
+            // The removed store must have finished its background work before the disk is opened again.
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            pool.remove(pool.stores()[device].device(), true).unwrap();
+            overwrite(&env, &lane, volume, &mut patterns, writes_while_removed).await;
+            world.rejoin(&pool, device).await;
+            gone::make_whole(&env, &lane).await;
+            overwrite(&env, &lane, volume, &mut patterns, 100).await;
+            assert_eq!(lane.failure(), None);
+            drop((lane, pool));
+            let lane = restart(&world, &BTreeSet::from([1 - device])).await.unwrap();
+            verify(&lane, volume, &patterns).await;
+        });
+    }
+}
