@@ -4,8 +4,8 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_cluster::api::ScrubView;
@@ -16,6 +16,7 @@ use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::groups::{Groups, UnwrittenGroup};
 use ashlar_engine::ids::{BLOCK_BYTES, GroupId};
 use ashlar_engine::lane::{self, Copies, LaneConfig, LaneError, SnapshotNumber, SnapshotReport};
+use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::{ChunkStore, FormatOptions, OpenError, OpenOptions as StoreOptions};
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -113,8 +114,8 @@ pub(super) struct SetUp {
     /// Where it is told what scrubbing and repairs do and what space is taken.
     pub counts: Arc<EngineCounts>,
     pub control: Control,
-    /// See [`ashlar_engine::log::Coordinator::all_devices_present`].
-    pub all_devices_present: Arc<AtomicBool>,
+    /// See [`ashlar_engine::log::Coordinator::inventory`].
+    pub inventory: Arc<Mutex<Inventory>>,
 }
 
 thread_local! {
@@ -136,7 +137,7 @@ pub(crate) fn take_in(from: ReactorId, message: StoreMessage) {
 
 /// Sets the engine up on this reactor; once.
 pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
-    let SetUp { seats, config, space, counts, control, all_devices_present } = engine;
+    let SetUp { seats, config, space, counts, control, inventory } = engine;
     let at = seats.pool().id();
     let (groups, way) = if mesh.here() == at {
         let groups = Groups::new(env.clone(), Uuid::nil(), config);
@@ -146,7 +147,7 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
         let pool = RemotePool::new(env, mesh, at);
         (Groups::away(env.clone(), pool.clone(), config), Way::There(pool))
     };
-    let coordinator = KeptDecisions::new(env.clone(), Control::clone(&control), all_devices_present);
+    let coordinator = KeptDecisions::new(env.clone(), Control::clone(&control), inventory);
     groups.set_coordinator(Rc::new(coordinator));
     let home = Rc::new(Home {
         env: env.clone(),

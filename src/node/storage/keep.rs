@@ -2,14 +2,13 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::state::{self, Action, LaneNote, LaneRecord, LaneSeal, Refusal, RefusalKind};
 use ashlar_engine::ids::{Epoch, GroupId, LaneId, SegmentId};
-use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Refused};
+use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, Refused};
 use ashlar_engine::segment::ShardSet;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::ReactorEnv;
@@ -38,13 +37,13 @@ fn passes(refusal: &Refusal) -> bool {
 pub(super) struct KeptDecisions {
     env: ReactorEnv,
     control: Control,
-    all_devices_present: Arc<AtomicBool>,
+    inventory: Arc<Mutex<Inventory>>,
 }
 
 impl KeptDecisions {
-    /// `all_devices_present` is updated by the node before it opens groups.
-    pub fn new(env: ReactorEnv, control: Control, all_devices_present: Arc<AtomicBool>) -> Self {
-        Self { env, control, all_devices_present }
+    /// `inventory` is updated by the node before it opens groups.
+    pub fn new(env: ReactorEnv, control: Control, inventory: Arc<Mutex<Inventory>>) -> Self {
+        Self { env, control, inventory }
     }
 
     fn record<T>(&self, lane: LaneId, look: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
@@ -149,8 +148,8 @@ impl Coordinator for KeptDecisions {
         })
     }
 
-    fn all_devices_present(&self) -> bool {
-        self.all_devices_present.load(Ordering::Acquire)
+    fn inventory(&self) -> Inventory {
+        *self.inventory.lock().expect("no panic while held")
     }
 
     fn forget(&self, lane: LaneId) {

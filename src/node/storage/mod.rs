@@ -33,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -44,6 +44,7 @@ use ashlar_cluster::state::{
 use ashlar_config::Config;
 use ashlar_engine::ids::GroupId as EngineGroup;
 use ashlar_engine::lane::{LaneConfig, LaneError};
+use ashlar_engine::log::Inventory;
 use ashlar_env::Spawn;
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId as EngineVolume;
@@ -94,8 +95,8 @@ pub(crate) struct NodeStorage {
     /// Devices know of a newer control state.
     is_older: AtomicBool,
     scrub: Arc<EngineCounts>,
-    /// Whether the pool had all devices of the control state when groups were last opened.
-    all_devices_present: Arc<AtomicBool>,
+    /// Whether the pool listed all chunks when groups were last opened.
+    inventory: Arc<Mutex<Inventory>>,
 }
 
 impl NodeStorage {
@@ -116,7 +117,7 @@ impl NodeStorage {
             open_errors: Mutex::default(),
             is_older: AtomicBool::default(),
             scrub: Arc::default(),
-            all_devices_present: Arc::default(),
+            inventory: Arc::new(Mutex::new(Inventory::Partial)),
         }
         .with_engine(config, lanes)
     }
@@ -134,7 +135,7 @@ impl NodeStorage {
             space: node.space.clone(),
             counts: Arc::clone(&self.scrub),
             control: Control::clone(&self.control),
-            all_devices_present: Arc::clone(&self.all_devices_present),
+            inventory: Arc::clone(&self.inventory),
         };
         for reactor in self.seats.reactors() {
             let engine = engine.clone();
@@ -245,13 +246,20 @@ impl NodeStorage {
         }
     }
 
-    /// Returns true if the pool is known to have every device of `state` that may hold data.
-    async fn has_all_devices(&self, state: &State) -> bool {
-        let list = |home: Rc<Home>| async move {
-            home.groups.pool().stores().iter().map(|store| store.device()).collect::<BTreeSet<_>>()
+    /// Returns whether the pool is known to list every chunk on the devices of `state`.
+    async fn take_inventory(&self, state: &State) -> Inventory {
+        let lost_slots = |home: Rc<Home>| async move {
+            let stores = home.groups.pool().stores();
+            stores.iter().map(|store| (store.device(), store.lost().len())).collect::<BTreeMap<_, _>>()
         };
-        let Ok(present) = self.seats.run_surely(list).await else { return false };
-        state.devices().values().all(|device| !device.is_open() || present.contains(&device.id))
+        let Ok(lost_slots) = self.seats.run_surely(lost_slots).await else { return Inventory::Partial };
+        if state.devices().values().any(|device| device.is_open() && !lost_slots.contains_key(&device.id)) {
+            Inventory::Partial
+        } else if lost_slots.values().any(|slots| *slots > 0) {
+            Inventory::UnidentifiedSlots
+        } else {
+            Inventory::Complete
+        }
     }
 
     /// Recovers the groups of `state`, and brings them to what it says.
@@ -263,8 +271,9 @@ impl NodeStorage {
             known.extend(group.lanes().map(|lane| (EngineGroup(lane.0), what)));
         }
         // While devices are missing, the engine opens only the groups that it can prove complete.
-        let all_there = self.has_all_devices(state).await;
-        self.all_devices_present.store(all_there, Ordering::Release);
+        let inventory = self.take_inventory(state).await;
+        *self.inventory.lock().expect("no panic while held") = inventory;
+        let all_there = inventory != Inventory::Partial;
         self.open_errors.lock().expect("no panic while held").clear();
         if !self.look_at_age().await {
             return;

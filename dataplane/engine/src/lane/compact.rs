@@ -452,6 +452,7 @@ impl Core {
     pub(super) fn record_relocation(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
         let mut sources = self.table.sources(victim).to_vec();
         sources.push(victim);
+        self.table.release_unindexed(victim);
         for source in sources {
             let mut runs = moves.remove(&source).unwrap_or_default();
             // Data that was not relocated is dead. Data in other relocation targets stays there.

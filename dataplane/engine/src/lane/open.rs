@@ -24,7 +24,7 @@ use crate::awake::awake;
 use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, Seal, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::log::recover::{Event, RecoverError, recover};
-use crate::log::{Coordinator, LocalCoordinator, Log};
+use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
 use crate::segment::{Segments, ShardSet};
 
@@ -62,15 +62,6 @@ pub struct Recovery {
     pub replayed: u64,
     /// The number of unreferenced chunks deleted.
     pub orphans: u64,
-}
-
-/// Whether recovery sees every chunk that still exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Inventory {
-    /// All devices are present or were declared lost: an absent chunk is lost.
-    Complete,
-    /// Devices are missing: an absent chunk may return.
-    Partial,
 }
 
 fn unreachable_segments(count: usize) -> LaneError {
@@ -155,8 +146,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        let inventory =
-            if coordinator.all_devices_present() { Inventory::Complete } else { Inventory::Partial };
+        let inventory = coordinator.inventory();
         if inventory == Inventory::Partial && stores.len() == 1 {
             // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
             return Err(LaneError::Absent("the group has 1 replica and a device is missing".into()));
@@ -209,7 +199,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // device.
         let sequence = state.sequence.max(epoch.0 << 32);
         *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.places.clone()));
-        if inventory == Inventory::Partial {
+        if inventory != Inventory::Complete {
             // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
             // number would let such a segment pass for one of ours when its device returns.
             let epochs = (epoch.0 - state.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
@@ -433,7 +423,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
     /// the segments from the checkpoint's position on.
     fn check_reachable(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
-        if inventory == Inventory::Complete {
+        if inventory != Inventory::Partial {
             return Ok(());
         }
         let core = self.core();
@@ -495,6 +485,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.segments.shards(target) == ShardSet::EMPTY {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
+                Inventory::UnidentifiedSlots => {
+                    self.core().table.retain_without_index(target);
+                    Ok(Vec::new())
+                }
                 Inventory::Partial => Err(unreachable_segments(1)),
             };
         }

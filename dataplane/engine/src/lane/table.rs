@@ -54,6 +54,8 @@ pub struct Table {
     segments: FxHashMap<SegmentId, Segment>,
     /// For each relocation target, the source segments whose data it stores.
     sources: BTreeMap<SegmentId, Vec<SegmentId>>,
+    /// Relocation targets whose index could not be read. They stay listed by their sources.
+    unindexed: BTreeSet<SegmentId>,
     /// Reference counts of reflinked blocks.
     pub shared: Shared,
     /// Live granules in all segments.
@@ -290,10 +292,23 @@ impl Table {
         own.map_or(0, &live) + sources.map(|source| share(source, id, live(source))).sum::<i64>()
     }
 
+    /// Keeps `target` listed by its sources although no run leads to it, so that checkpoints preserve the
+    /// link until its relocation index can be read again.
+    pub fn retain_without_index(&mut self, target: SegmentId) {
+        self.unindexed.insert(target);
+    }
+
+    /// Undoes [`Self::retain_without_index`] for a target that holds no live data any more.
+    pub fn release_unindexed(&mut self, target: SegmentId) {
+        self.unindexed.remove(&target);
+    }
+
     /// Records that the data of segment `source` is now at the locations in `runs`.
     pub fn move_to(&mut self, source: SegmentId, runs: Runs) {
+        let mut parts = runs.parts();
+        let unindexed = self.unindexed.iter().filter(|target| self.sources(**target).contains(&source));
+        parts.extend(unindexed.map(|target| (*target, 1)));
         let segment = self.get_mut(source).expect("a relocation source is in the table");
-        let parts = runs.parts();
         let place = Location::Relocated { parts: parts.clone(), runs: Rc::new(runs) };
         let before = std::mem::replace(&mut segment.place, place);
         self.unlink_targets(source, &before);

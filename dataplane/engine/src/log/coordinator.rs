@@ -85,11 +85,23 @@ pub trait Coordinator: 'static {
         None
     }
 
-    /// Returns true if every device that may hold chunks is either present or was declared lost by an
-    /// operator. Only then does an absent chunk count as lost rather than unreachable.
-    fn all_devices_present(&self) -> bool {
-        false
+    /// Returns whether recovery sees every chunk that still exists.
+    fn inventory(&self) -> Inventory {
+        Inventory::Partial
     }
+}
+
+/// Whether the stores list every chunk that still exists.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Inventory {
+    /// Every device is present or was declared lost by an operator. An absent chunk is lost.
+    #[default]
+    Complete,
+    /// Every device is present, but some slot headers cannot be read. Lanes open and serve what they can
+    /// read. An absent chunk may reappear, so nothing that refers to it is dropped.
+    UnidentifiedSlots,
+    /// Devices are missing. A lane opens only if it can read all of its data.
+    Partial,
 }
 
 /// The first checkpoint of a lane that counts.
@@ -111,7 +123,7 @@ pub struct LocalCoordinator {
     decisions: Rc<RefCell<Vec<Decision>>>,
     checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
-    devices_missing: Rc<Cell<bool>>,
+    inventory: Rc<Cell<Inventory>>,
 }
 
 impl LocalCoordinator {
@@ -138,9 +150,9 @@ impl LocalCoordinator {
         if epoch < taken { Err(Refused(format!("epoch {} has taken over", taken.0))) } else { Ok(()) }
     }
 
-    /// Sets whether devices are missing; none is by default. See [`Coordinator::all_devices_present`].
-    pub fn set_devices_missing(&self, missing: bool) {
-        self.devices_missing.set(missing);
+    /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
+    pub fn set_inventory(&self, inventory: Inventory) {
+        self.inventory.set(inventory);
     }
 
     /// All decisions, in the order of their commits.
@@ -189,7 +201,7 @@ impl Coordinator for LocalCoordinator {
         Some(CheckpointMin { epoch: taken.unwrap_or(known.epoch), ..known })
     }
 
-    fn all_devices_present(&self) -> bool {
-        !self.devices_missing.get()
+    fn inventory(&self) -> Inventory {
+        self.inventory.get()
     }
 }

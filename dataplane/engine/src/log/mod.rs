@@ -51,7 +51,7 @@ mod watch;
 mod writer;
 
 pub use config::{LogConfig, Planted};
-pub use coordinator::{CheckpointMin, Coordinator, Decision, LocalCoordinator, Refused};
+pub use coordinator::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 pub use op::{Applied, AppliedOp, LogError, Op, Place, Position, Sink};
 pub use record::BlockSum;
 pub use recover::{Event, RecoverError, Recovered, recover};

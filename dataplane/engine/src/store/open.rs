@@ -264,6 +264,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         };
         let fences = read_fences(&reader, &superblock, &mut report).await;
         let headers = read_headers(&reader, &superblock).await;
+        if headers.iter().any(|pair| pair.newest.is_none()) {
+            // Slots are not lost because the whole device has stopped answering.
+            self::superblock(&device.disk).await?;
+        }
         if let Some(page) = report.fences_lost.first() {
             device.latch(format!(
                 "both copies of fence page {page} are unreadable: old writers might be let in"

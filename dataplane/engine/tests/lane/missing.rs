@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ashlar_engine::lane::LaneError;
+use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::AnyPool;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
@@ -191,11 +192,20 @@ async fn fill(lane: &SimLane, blocks: u64) -> (u32, Vec<u8>) {
     (volume, vec![1; blocks as usize])
 }
 
-/// Only relocation targets record where compaction moved blocks. A startup that cannot reach a target must
-/// not conclude that it is empty.
 #[test]
 fn relocated_blocks_survive_a_startup_without_both_of_their_devices() {
-    gone::run(4, |world, env| async move {
+    relocated_blocks_survive(Inventory::Partial);
+}
+
+#[test]
+fn relocated_blocks_survive_a_startup_with_unreadable_slot_headers() {
+    relocated_blocks_survive(Inventory::UnidentifiedSlots);
+}
+
+/// Only relocation targets record where compaction moved blocks. A startup that does not see the chunks of
+/// two devices, for the reason that `inventory` gives, must not conclude that a target is empty.
+fn relocated_blocks_survive(inventory: Inventory) {
+    gone::run(4, move |world, env| async move {
         let mut lane = world.create(&world.format().await).await;
         let (volume, mut patterns) = fill(&lane, 600).await;
         overwrite(&env, &lane, volume, &mut patterns, 600).await;
@@ -206,10 +216,15 @@ fn relocated_blocks_survive_a_startup_without_both_of_their_devices() {
             assert!(lane.activity().moved > 0);
             lane.close().await.unwrap();
             drop(lane);
-            if let Ok(lane) = restart(&world, &missing).await {
+            world.restart(Crash::Power);
+            *world.absent.borrow_mut() = missing;
+            let pool = world.open_pool().await;
+            world.decisions.set_inventory(inventory);
+            if let Ok((lane, _)) = world.open_on(&pool).await {
                 // Closing writes a full checkpoint.
                 let _ = lane.close().await;
             }
+            drop(pool);
             lane = restart(&world, &BTreeSet::new()).await.unwrap();
             verify(&lane, volume, &patterns).await;
         }

@@ -12,7 +12,7 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::groups::{Groups, UnwrittenGroup};
 use ashlar_engine::ids::{GroupId, LaneId, SegmentId};
 use ashlar_engine::lane::{Compression, LaneConfig};
-use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, LocalCoordinator, Refused};
+use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
@@ -56,8 +56,8 @@ impl Coordinator for ControlState {
         self.logs.checkpoint(lane)
     }
 
-    fn all_devices_present(&self) -> bool {
-        self.logs.all_devices_present()
+    fn inventory(&self) -> Inventory {
+        self.logs.inventory()
     }
 
     fn forget(&self, lane: LaneId) {
@@ -105,7 +105,11 @@ impl Node {
     /// Cuts the power, and opens [`GROUP`] as the control state says.
     async fn restart(&self) -> SimGroups {
         self.world.restart(Crash::Power);
-        self.state.logs.set_devices_missing(!self.world.absent.borrow().is_empty());
+        self.state.logs.set_inventory(if !self.world.absent.borrow().is_empty() {
+            Inventory::Partial
+        } else {
+            Inventory::Complete
+        });
         let groups = self.groups_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
             groups.open_copies(GROUP, self.world.copies).await.unwrap();

@@ -11,7 +11,9 @@ use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::groups::reserve_slots;
 use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
-use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, LocalCoordinator, LogConfig, Refused};
+use ashlar_engine::log::{
+    CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig, Refused,
+};
 use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, Near, PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::Pool;
@@ -133,8 +135,8 @@ impl Coordinator for Committee {
         self.kept.checkpoint(lane)
     }
 
-    fn all_devices_present(&self) -> bool {
-        self.kept.all_devices_present()
+    fn inventory(&self) -> Inventory {
+        self.kept.inventory()
     }
 }
 
@@ -378,7 +380,8 @@ impl World {
                 }
             }
         }
-        self.decisions.set_devices_missing(pool.stores().len() < self.disks.len());
+        let is_partial = pool.stores().len() < self.disks.len();
+        self.decisions.set_inventory(if is_partial { Inventory::Partial } else { Inventory::Complete });
         pool
     }
 
