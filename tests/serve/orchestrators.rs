@@ -48,7 +48,7 @@ fn names_of_128_characters_reach_hosts_of_both_protocols() {
 fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
     let place = Place::new();
     let node = place.start();
-    let said = done(&node, &["volume", "create", "a", "--memory", "--size", "100MB"]);
+    let said = done(&node, &["volume", "create", "a", "--null", "--size", "100MB"]);
     assert!(said.contains("rounded up from 100000000 to 100000256 bytes"), "{said}");
     let said = done(&node, &["volume", "resize", "a", "--size", "1073741825"]);
     assert!(said.contains("rounded up from 1073741825 to 1073742336 bytes"), "{said}");
@@ -66,9 +66,6 @@ fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
     assert_eq!(resize(4097), Ok((8192, Some(4097))));
     assert_eq!(resize(4097), Ok((8192, Some(4097))), "a repeated request is no attempt to shrink");
     assert_eq!(resize(u64::MAX), Err(RefusalKind::Invalid));
-    assert_eq!(resize(1 << 60), Err(RefusalKind::Limit), "too large for a memory volume");
-    let huge = node.client.create_volume(&volume("c", Backing::Memory, Some(1 << 60)));
-    assert_eq!(huge.unwrap_err().refusal.kind, RefusalKind::Limit);
 }
 
 #[test]

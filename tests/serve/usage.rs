@@ -19,7 +19,7 @@ fn nuse_counts_the_written_blocks_of_every_backend() {
     done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
     done(&node, &["volume", "create", "log", "--size", "1TiB"]);
     done(&node, &["volume", "create", "lanes", "--size", "1TiB", "--lanes", "3"]);
-    done(&node, &["volume", "create", "memory", "--size", "1TiB", "--memory"]);
+    done(&node, &["volume", "create", "memory", "--size", "8MiB", "--memory"]);
     node.image("image", &place.image("image.raw", 1 << 30));
     done(&node, &["volume", "create", "null", "--size", "1TiB", "--null"]);
     node.target("t", &["log", "lanes", "memory", "image", "null"]);

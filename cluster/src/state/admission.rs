@@ -3,11 +3,7 @@
 //! They are not rules of [`State::apply`], because the command log of an earlier release may exceed them and
 //! must still replay.
 
-use super::{Action, Backing, Reason, RefusalKind, State};
-
-/// Largest memory volume, in bytes: 64 TiB. A memory disk has 16 bytes of index for each 256 MiB up to the
-/// last byte written, so one write at the end of a far larger one would exhaust the node's memory.
-const MEMORY_VOLUME_BYTES_MAX: u64 = 1 << 46;
+use super::{Action, Reason, RefusalKind, State};
 
 /// Most SCSI target ports of a node. Reservations tell ports apart by a relative identifier of 16 bits.
 const TARGET_PORTS_MAX: usize = u16::MAX as usize;
@@ -16,23 +12,10 @@ impl State {
     /// Refuses an action whose result the data path could not serve.
     pub(crate) fn admit(&self, action: &Action) -> Result<(), Reason> {
         match action {
-            Action::CreateVolume(new) => check_size(&new.backing, new.size_bytes.unwrap_or(0)),
-            Action::ResizeVolume { volume, size_bytes, .. } => match self.volume(volume) {
-                Some(volume) if *size_bytes > volume.size_bytes => check_size(&volume.backing, *size_bytes),
-                _ => Ok(()),
-            },
             Action::CreateTarget(_) => check_ports(self.targets.len() + 1, self.portals.len()),
             _ => Ok(()),
         }
     }
-}
-
-fn check_size(backing: &Backing, size_bytes: u64) -> Result<(), Reason> {
-    if *backing != Backing::Memory || size_bytes <= MEMORY_VOLUME_BYTES_MAX {
-        return Ok(());
-    }
-    let why = format!("the size is {size_bytes} bytes, and a memory volume has at most 64 TiB");
-    Err(Reason::new(RefusalKind::Limit, why).next("choose a smaller size, or a log-structured volume"))
 }
 
 fn check_ports(targets: usize, portals: usize) -> Result<(), Reason> {
