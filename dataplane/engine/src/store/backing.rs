@@ -32,6 +32,10 @@ const HEADROOM_SLOTS: u64 = 6;
 /// Pause between attempts to write a header or fence page that ran out of space.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Attempts to write such a page before the device is latched, 30 s in all. Control-plane commands may be
+/// waiting for the write, including the ones that would free space.
+const METADATA_ATTEMPTS_MAX: u32 = 300;
+
 /// The purpose of a new chunk, which decides how much of the headroom it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
@@ -176,15 +180,19 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Err(if error == DiskError::NoSpace { StoreError::Full } else { error.into() })
     }
 
-    /// Writes one copy of a header or fence page durably. Waits while there is no space for it.
+    /// Writes one copy of a header or fence page durably. If there is no space for it, retries for up to
+    /// 30 s and then latches the device.
     pub(super) async fn write_metadata(&self, at: u64, page: &Buf) -> Result<(), StoreError> {
-        loop {
+        for _ in 0..METADATA_ATTEMPTS_MAX {
             match self.device.write(at, page.clone()).await {
                 Err(StoreError::Disk(DiskError::NoSpace)) => self.backing.note_no_space(),
                 written => return written,
             }
             self.env.sleep_until(self.env.now().plus(RETRY_INTERVAL)).await;
         }
+        let why = "the storage below it has no space for its metadata; free some, then add the device again";
+        self.device.latch(why);
+        Err(DiskError::Medium(why.into()).into())
     }
 
     /// Accepts host data again if the last probe found space and a trial write succeeds.
