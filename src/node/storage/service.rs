@@ -13,6 +13,7 @@ use ashlar_cluster::state::{
     DeviceState, GroupId, Growth, NewDevice, Policy, Reason, RefusalKind, State, VolumeId,
 };
 use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::log::Inventory;
 use ashlar_env::units::VolumeId as EngineVolume;
 use ashlar_runtime::{OpenDevice, OpenOptions, PCI_PREFIX};
 use uuid::Uuid;
@@ -152,6 +153,7 @@ impl Storage for NodeStorage {
 
     fn lose_device<'a>(&'a self, state: &'a State, id: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
+            *self.inventory.lock().expect("no panic while held") = Inventory::Partial;
             let groups = self.groups_on(state, id).await?;
             // The others go on with the copies that are left.
             for group in groups.into_iter().filter(|group| group.policy.copies == 1) {

@@ -21,12 +21,15 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
 use super::{Groups, PoolLane, lane_of};
-use crate::chunks::{Chunks, Promise, StoreError};
-use crate::ids::GroupId;
+use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, StoreError};
+use crate::ids::{GroupId, SegmentKind};
 use crate::lane::{
     Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
 };
+use crate::log::Inventory;
+use crate::log::record::{HEADER_BYTES_MAX, decode_header};
 use crate::remote::AnyStore;
+use crate::segment::own_memory;
 use crate::signal::Signal;
 
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
@@ -48,6 +51,8 @@ pub(super) struct Unwritten {
     /// A volume leaves this once the lane has it.
     group: RefCell<UnwrittenGroup>,
     is_materializing: Cell<bool>,
+    /// A device failed while the lane was created, and may still hold chunks of that attempt.
+    may_have_leftovers: Cell<bool>,
     /// The number of attempts to materialize that have ended, and the result of the last one.
     attempts: RefCell<(u64, Result<(), LaneError>)>,
     attempt_ended: Signal,
@@ -112,6 +117,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         let unwritten = Unwritten {
             group: RefCell::new(group),
             is_materializing: Cell::new(false),
+            may_have_leftovers: Cell::new(false),
             attempts: RefCell::new((0, Ok(()))),
             attempt_ended: Signal::default(),
         };
@@ -130,8 +136,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(id))).collect();
             if !chunks.is_empty() {
                 match self.open_copies(id, group.replicas).await {
-                    // Creating a lane seals nothing.
-                    Err(LaneError::Damaged(_)) if chunks.iter().all(|chunk| chunk.sealed.is_none()) => {
+                    Err(LaneError::Damaged(_)) if !may_hold_data(&stores[0], &chunks).await => {
                         self.discard(id).await?;
                     }
                     opened => drop(opened?),
@@ -224,7 +229,17 @@ impl<E: Env, D: Disk> Groups<E, D> {
         let UnwrittenGroup { replicas, compression, volumes } = unwritten.group.borrow().clone();
         let lane = match self.lane(id) {
             Some(lane) => lane,
-            None => self.create_in_reserved_space(id, replicas).await?,
+            // Another attempt would use the same chunk names, and the leftovers could shadow its chunks.
+            None if unwritten.may_have_leftovers.get()
+                && self.coordinator().inventory() == Inventory::Partial =>
+            {
+                return Err(LaneError::Absent("a missing device may hold a part of the group".into()));
+            }
+            None => self.create_in_reserved_space(id, replicas).await.inspect_err(|error| {
+                if !matches!(error, LaneError::Full | LaneError::Store(StoreError::NoDevice)) {
+                    unwritten.may_have_leftovers.set(true);
+                }
+            })?,
         };
         if lane.report().compression != compression {
             lane.set_compression(compression).await?;
@@ -270,6 +285,24 @@ impl<E: Env, D: Disk> Groups<E, D> {
         let _ = reserve(0).await;
         created.map_err(|error| if error == StoreError::Full.into() { LaneError::Full } else { error })
     }
+}
+
+/// Returns false if `chunks` are provably the remains of an interrupted lane creation, which neither seals a
+/// segment nor logs a record.
+async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
+    if chunks.iter().any(|chunk| chunk.sealed.is_some()) {
+        return true;
+    }
+    for stat in chunks.iter().filter(|chunk| chunk.id.kind == SegmentKind::Log) {
+        let Some(chunk) = store.open(stat.id) else { return true };
+        let buf = own_memory(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
+        let Ok(bytes) = chunk.read(0, buf).await else { return true };
+        let header = decode_header(&bytes).map(|record| record.header);
+        if header.is_ok_and(|header| header.lane == stat.id.lane && header.segment == stat.id.segment) {
+            return true;
+        }
+    }
+    false
 }
 
 /// A volume of a group that was never written, as a disk. The first write materializes the group, and the disk

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::groups::{Groups, UnwrittenGroup};
-use ashlar_engine::ids::{GroupId, LaneId, SegmentId};
+use ashlar_engine::ids::{GroupId, LaneId, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 use ashlar_engine::store::pool::Pool;
@@ -105,11 +105,8 @@ impl Node {
     /// Cuts the power, and opens [`GROUP`] as the control state says.
     async fn restart(&self) -> SimGroups {
         self.world.restart(Crash::Power);
-        self.state.logs.set_inventory(if !self.world.absent.borrow().is_empty() {
-            Inventory::Partial
-        } else {
-            Inventory::Complete
-        });
+        let is_complete = self.world.absent.borrow().is_empty();
+        self.state.logs.set_inventory(if is_complete { Inventory::Complete } else { Inventory::Partial });
         let groups = self.groups_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
             groups.open_copies(GROUP, self.world.copies).await.unwrap();
@@ -225,6 +222,21 @@ fn a_control_state_from_before_the_first_write_does_not_hide_the_data() {
         let groups = node.restart().await;
         assert_eq!(node.read(&groups, 1).await, &filled(4096, 7)[..]);
         assert!(node.state.is_written.get());
+    });
+}
+
+#[test]
+fn a_corrupt_lane_with_data_is_not_taken_for_an_interrupted_first_write() {
+    run(1, 1, |node| async move {
+        let groups = node.format().await;
+        write(&groups, GROUP).await.unwrap();
+        let listed = groups.pool().list(Some(GROUP));
+        let checkpoint = listed.iter().find(|stat| stat.id.kind == SegmentKind::Checkpoint).unwrap();
+        groups.pool().delete(checkpoint.id, checkpoint.epoch).await.unwrap();
+        node.world.restart(Crash::Power);
+        let groups = node.groups_over(node.world.open_pool().await).await;
+        assert!(groups.open_unwritten(GROUP, node.unwritten()).await.is_err());
+        assert!(groups.pool().list(Some(GROUP)).iter().any(|stat| stat.id.kind == SegmentKind::Log));
     });
 }
 
