@@ -153,8 +153,9 @@ impl RunningNode {
             known.map(|device| Path::new(&device.path)).chain(config.devices.iter().map(Device::path));
         let topology = Topology::read(disks);
         let mut cores = placement::place(&config.reactors, &usable, &topology).map_err(failed)?;
-        let budget =
-            Budget::fit(config, resources, cores.len(), state.disks().count() + config.devices.len())?;
+        let is_new = |device: &&Device| state.device_at(&device.path().to_string_lossy()).is_none();
+        let disks = state.disks().count() + config.devices.iter().filter(is_new).count();
+        let budget = Budget::fit(config, resources, cores.len(), disks)?;
         if budget.reactors < cores.len() {
             let fewer = Reactors { cores: Cores::Count(budget.reactors as u32), ..config.reactors.clone() };
             cores = placement::place(&fewer, &usable, &topology).map_err(failed)?;

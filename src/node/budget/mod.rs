@@ -229,12 +229,12 @@ impl FilePlan {
     fn new(config: &Config, limit: u64, reactors: u64, disks: u64) -> Self {
         let listeners =
             config.nvmeof.listen.len() + config.nvmeof.discovery.len() + config.iscsi.listen.len();
-        Self {
-            limit,
-            api_connections: (limit / 16).clamp(API_CONNECTIONS_MIN, http::CONNECTIONS_MAX as u64),
-            fixed: PROCESS_FILES + reactors * REACTOR_FILES + listeners as u64,
-            disks: disks * DISK_FILES + (limit / 16).max(16),
-        }
+        let api_connections = (limit / 16).clamp(API_CONNECTIONS_MIN, http::CONNECTIONS_MAX as u64);
+        let fixed = PROCESS_FILES + reactors * REACTOR_FILES + listeners as u64;
+        // The spare is optional: a node must start with every disk that it accepted in its last run.
+        let left = limit.saturating_sub(fixed + api_connections + disks * DISK_FILES + CONNECTIONS_MIN);
+        let spare = (limit / 16).max(16).min(left);
+        Self { limit, api_connections, fixed, disks: disks * DISK_FILES + spare }
     }
 
     fn reserved(&self) -> u64 {
@@ -300,10 +300,13 @@ impl Budget {
         {
             reduced.push(format!("{key} is {}, not {most}: {limit}", size(*bytes)));
         }
+        // The next startup sets aside the full number before it looks at memory.
+        let files_for_disks_and_hosts = open_files - files.fixed - files.api_connections;
+        let hosts_max = files.connections();
         files.api_connections = files.api_connections.min((limit.bytes / (4 * MIB)).max(API_CONNECTIONS_MIN));
 
-        let (connections, cause) = match files.connections() < memory.connections() {
-            true => (files.connections(), format!("the limit on open files is {open_files}")),
+        let (connections, cause) = match hosts_max < memory.connections() {
+            true => (hosts_max, format!("the limit on open files is {open_files}")),
             false => (memory.connections(), limit.to_string()),
         };
         let mut targets = super::limits(config);
@@ -325,7 +328,7 @@ impl Budget {
             memory: limit,
             memory_volume_bytes: limit.usable_bytes() - memory.fixed_bytes() - connections * connection_bytes,
             open_files,
-            disks_max: (open_files - files.fixed - files.api_connections - connections) / DISK_FILES,
+            disks_max: (files_for_disks_and_hosts - connections.max(CONNECTIONS_MIN)) / DISK_FILES,
         })
     }
 

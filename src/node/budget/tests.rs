@@ -138,6 +138,17 @@ fn connections_get_the_descriptors_that_are_left() {
 }
 
 #[test]
+fn a_node_starts_with_all_the_disks_that_it_accepted() {
+    for limit in [256, 1024, 4096] {
+        let resources = Resources { open_files: Some(limit), ..server() };
+        let mut disks = 0;
+        for _restart in 0..100 {
+            disks = Budget::fit(&Config::default(), &resources, 1, disks).unwrap().disks_max as usize;
+        }
+    }
+}
+
+#[test]
 fn reactors_follow_the_cpu_quota_and_the_limits_on_threads_and_locked_memory() {
     let reactors = |resources: Resources| fit("", &resources, 16).unwrap().reactors;
     let quota = |millicores| Resources { cpu_millicores: Some(millicores), ..server() };
