@@ -47,14 +47,24 @@ impl RunningNode {
 
     /// Checks that `path` is not the disk of a device or volume other than `own`, under any name.
     async fn check_free(&self, state: &State, path: &str, own: Uuid) -> Result<Option<Sighting>, Reason> {
-        let others = || Wanted::all(state).filter(|disk| disk.id() != own);
+        let seen = self.storage.examine(path).await;
+        let own_disk = Wanted::all(state).find(|disk| disk.id() == own);
+        // Of disks with one serial number that are not open, only the operator can say which is whose.
+        let is_undecided = |other: Wanted<'_>| {
+            seen.as_ref().is_some_and(|seen| {
+                own_disk.is_some_and(|own| own.is_original(seen))
+                    && other.is_original(seen)
+                    && !other.identity().is_same_attachment(&seen.identity)
+                    && !self.storage.roads().is_open(other.id())
+            })
+        };
+        let others = || Wanted::all(state).filter(|disk| disk.id() != own && !is_undecided(*disk));
         let claimed = others().filter(|disk| !disk.is_displaced()).map(|disk| disk.path().to_owned());
         let (claimed, asked): (Vec<_>, _) = (claimed.collect(), path.to_owned());
         let known = move || paths::known_as(claimed.iter().map(String::as_str), &asked).map(str::to_owned);
         if let Some(known) = unhurried(known).await {
             state.check_unused(&known)?;
         }
-        let seen = self.storage.examine(path).await;
         // An open disk is locked. Another with its serial number, as cheap USB bridges have, is another disk.
         let closed = others().filter(|disk| !self.storage.roads().is_open(disk.id()));
         for disk in closed {

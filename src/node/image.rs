@@ -10,7 +10,7 @@ use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId;
 use ashlar_runtime::{OpenDevice, OpenError, OpenOptions, PCI_PREFIX, Road};
 
-use super::locate::{image_advice, image_mismatch};
+use super::locate::{Wanted, image_advice, image_mismatch};
 use super::paths::kept;
 use super::probe::{Contents, Sighting, identity_of};
 use super::reactor::{Backing, here};
@@ -110,13 +110,19 @@ impl RunningNode {
         let (found, seen) = unhurried(examine).await;
         let is_trusted = is_first || seen.as_ref().is_none_or(|seen| !seen.is_kernel_name);
         let state = self.control.get().map(|control| control.state());
+        let ambiguity = seen.as_ref().zip(state.as_ref()).and_then(|(seen, state)| {
+            Wanted::Image(volume, path).ambiguity(seen, &Wanted::all(state).collect::<Vec<_>>())
+        });
         let why = match seen.map(|seen| seen.contents) {
             Some(Contents::Device(id))
                 if state.is_some_and(|it| check_not_member(it.devices(), id).is_err()) =>
             {
                 format!("{path}: another disk is there now (device {id} of this node)")
             }
-            _ if volume.identity.matches(&found).unwrap_or(is_trusted) => return Ok(()),
+            _ if volume.identity.matches(&found).unwrap_or(is_trusted) => match ambiguity {
+                Some(why) => why,
+                None => return Ok(()),
+            },
             _ => image_mismatch(path, &volume.identity, &found),
         };
         Err(format!("{why}. Nothing was changed; {}", image_advice(volume)))

@@ -188,6 +188,26 @@ fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
 }
 
 #[test]
+fn an_outdated_copy_at_a_former_path_does_not_replace_a_late_device() {
+    let place = Place::new();
+    let [old, new, away] = ["old", "new", "away"].map(|name| place.path(name));
+    configure(&place, &[&old]);
+    place.start().stop();
+    copy(&old, &new);
+    fs::rename(&old, &away).unwrap();
+    let node = place.start();
+    done(&node, &["device", "add", text(&new)]);
+    create_and_fill(&node);
+    node.stop();
+    fs::rename(&away, &old).unwrap();
+    fs::rename(&new, &away).unwrap();
+    let node = place.start();
+    assert!(attention(&node).contains("outdated copy"), "{}", attention(&node));
+    fs::rename(&away, &new).unwrap();
+    assert_filled(&node, 1);
+}
+
+#[test]
 fn a_replacement_at_the_path_of_a_missing_device_does_not_keep_it_out() {
     let place = Place::new();
     let (path, away) = (place.path("disk"), place.path("away"));
