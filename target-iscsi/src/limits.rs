@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use ashlar_env::buf::{CLASS_BYTES, PoolPlan};
+
 /// Settings of the target that an operator may change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -22,6 +24,8 @@ pub struct Limits {
     /// Whether logins may negotiate immediate and unsolicited data. These save a round trip per write, but
     /// backpressure cannot delay them: a command whose data find no buffer ends with BUSY.
     pub unsolicited_data: bool,
+    /// Maximum buffers per reactor and size class for the first bursts of writes that wait for an R2T.
+    pub first_bursts_max: usize,
 }
 
 impl Default for Limits {
@@ -35,7 +39,17 @@ impl Default for Limits {
             login_timeout: Duration::from_secs(15),
             chap_failure_delay: Duration::from_secs(1),
             unsolicited_data: true,
+            first_bursts_max: 512,
         }
+    }
+}
+
+impl Limits {
+    /// Returns the plan of a reactor's pool for the first bursts of writes that wait for an R2T.
+    #[must_use]
+    pub fn first_burst_plan(&self) -> PoolPlan {
+        let is_needed = |bytes| bytes <= FIRST_BURST_BYTES_MAX as usize;
+        PoolPlan { limits: CLASS_BYTES.map(|bytes| if is_needed(bytes) { self.first_bursts_max } else { 0 }) }
     }
 }
 

@@ -38,6 +38,10 @@ const MAP_CACHE_BYTES_MIN: u64 = 4 * MIB;
 /// With smaller automatic buffers, iSCSI solicits all data. Each session may send 16 MiB unsolicited, so a few
 /// would exhaust the pool, and their commands would end with BUSY instead of waiting.
 const UNSOLICITED_BUFFER_BYTES_MIN: u64 = 256 * MIB;
+/// For this many bytes of its buffers, a reactor may hold one iSCSI first burst of each size class.
+const BUFFER_BYTES_PER_FIRST_BURST: u64 = 512 << 10;
+/// The lowest limit on first bursts per reactor and size class.
+const FIRST_BURSTS_MIN: u64 = 16;
 /// Locked memory for the io_uring queues of one reactor.
 const REACTOR_LOCKED_BYTES: u64 = 512 << 10;
 
@@ -315,6 +319,8 @@ impl Budget {
             targets.iscsi.unsolicited_data = false;
             reduced.push(format!("iSCSI runs with ImmediateData=No and InitialR2T=Yes: {limit}"));
         }
+        let first_bursts = memory.buffer_bytes / reactors / BUFFER_BYTES_PER_FIRST_BURST;
+        targets.iscsi.first_bursts_max = first_bursts.max(FIRST_BURSTS_MIN) as usize;
         let workers = |threads: u64| (threads - PROCESS_THREADS) / reactors - REACTOR_THREADS;
         Ok(Self {
             reactors: reactors as usize,

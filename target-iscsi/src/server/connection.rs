@@ -84,7 +84,8 @@ pub(super) async fn serve<E, V, M, X>(
     let env = server.inner.env.clone();
     let (limits, targets) = (&server.inner.limits, server.inner.exports.targets());
     let buffers = env.buffers().for_holder(Holder::at(stream.peer_addr().ip()));
-    let session = Session::new(limits, targets, stream.local_addr(), buffers, &env, env.now());
+    let first_bursts = &server.inner.first_bursts;
+    let session = Session::new(limits, targets, stream.local_addr(), buffers, first_bursts, &env, env.now());
     let tasks = usize::from(limits.queue_depth + IMMEDIATE_COMMANDS_MAX);
     let mut connection = Connection {
         server: server.clone(),

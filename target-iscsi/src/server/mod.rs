@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ashlar_env::Env;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Listener, Net, NetError};
@@ -30,6 +29,7 @@ use ashlar_env::refused::{self, OnRefused};
 use ashlar_env::turns::Turns;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
+use ashlar_env::{BufPool, Env};
 
 use crate::limits::Limits;
 use crate::scsi::Shared;
@@ -64,6 +64,8 @@ struct Inner<E: Env, V: Volume, M, X> {
     env: E,
     outbox: Outbox<M, X>,
     limits: Limits,
+    /// The pool for the first bursts of writes that wait for an R2T.
+    first_bursts: BufPool,
     registry_at: ReactorId,
     registry: Option<RefCell<Registry>>,
     exports: Exports<V>,
@@ -131,6 +133,7 @@ where
         let exports = Exports::new(shared, CopyEnv::of(&env));
         Self {
             inner: Rc::new(Inner {
+                first_bursts: env.pool(limits.first_burst_plan()),
                 env,
                 outbox,
                 limits,

@@ -15,8 +15,8 @@ use crate::scsi::{Completion, Data, Status};
 use crate::wire::NO_TAG;
 
 /// While a session's Data-Out buffers total at most this many bytes, a command gets buffers for its whole
-/// transfer on arrival. Above that, it gets them for its unsolicited data only, and for the rest with its
-/// first R2T.
+/// transfer on arrival, unless older commands are waiting for theirs. Otherwise it gets them for its
+/// unsolicited data only, and for the rest with its first R2T.
 const EAGER_BYTES_MAX: usize = 8 << 20;
 
 /// Tells whether an admitted command may start.
@@ -65,13 +65,14 @@ impl Session {
         let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
-        let whole = if take == first || others + take <= EAGER_BYTES_MAX { take } else { first };
+        let eager = take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
         if unsolicited_bytes > 0 && unsolicited_bytes + first > UNSOLICITED_BYTES_MAX {
             incoming.starved = true;
             return self.resume_receiving(id, now);
         }
-        let store = if whole > first { Store::try_new(&self.buffers, whole) } else { None };
-        let store = store.or_else(|| Store::try_new(&self.unsolicited_buffers, first));
+        let store = if eager { Store::try_new(&self.buffers, take) } else { None };
+        let pool = if take > first { &self.first_burst_buffers } else { &self.unsolicited_buffers };
+        let store = store.or_else(|| Store::try_new(pool, first));
         match store {
             Some(store) => {
                 self.incoming_bytes += store.len();
@@ -122,6 +123,10 @@ impl Session {
         }
         if incoming.is_complete() {
             return self.data_complete(id, now);
+        }
+        if incoming.store.len() >= incoming.take as usize {
+            // An older command in the queue may be waiting for this command's buffers.
+            return self.send_first_r2t(id, now);
         }
         self.wait_for_r2t(id);
         self.request_waiting(now);
@@ -195,6 +200,11 @@ impl Session {
     fn send_r2t(&mut self, id: TaskId, now: Instant) {
         self.waiting.pop_front();
         self.times.starving_since = None;
+        self.send_first_r2t(id, now);
+    }
+
+    /// Starts soliciting the data of a command that has buffers for its entire transfer.
+    fn send_first_r2t(&mut self, id: TaskId, now: Instant) {
         self.times.data_since = Some(now);
         let Some(incoming) = self.tasks.incoming(id) else { return };
         self.unsolicited_bytes -= std::mem::take(&mut incoming.unsolicited_bytes);
@@ -226,7 +236,13 @@ impl Session {
     /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
-        if self.starving.is_some() { &self.unsolicited_buffers } else { &self.buffers }
+        match self.starving.map(|id| &self.tasks.get(id).state) {
+            Some(State::Incoming(incoming)) if incoming.take > incoming.burst_end => {
+                &self.first_burst_buffers
+            }
+            Some(_) => &self.unsolicited_buffers,
+            None => &self.buffers,
+        }
     }
 
     /// Supplies the buffer that [`Self::wants_buffer`] requested.

@@ -29,6 +29,10 @@
 //! **Deadlock avoidance.** Unsolicited data precedes, in the TCP stream, data that other commands are waiting
 //! for. If no buffer is available for it, receiving pauses only if no other command of this session is
 //! waiting for data. Otherwise the command fails with BUSY and its data is discarded.
+//!
+//! A write that waits for the buffer for its R2T holds no buffer of that pool: its first burst is in a
+//! separate pool. Conversely, a write that has buffers for its whole transfer never queues for its R2T.
+//! Otherwise waiting writes could hold all the buffers that they are waiting for.
 
 mod admit;
 mod batch;
@@ -173,8 +177,10 @@ enum Phase {
 pub struct Session {
     phase: Phase,
     buffers: BufPool,
-    /// The pool handle for unsolicited data.
+    /// The pool handle for writes whose data is all unsolicited.
     unsolicited_buffers: BufPool,
+    /// The separate pool for the first bursts of writes that wait for an R2T.
+    first_burst_buffers: BufPool,
     depth: u16,
     staging: Staging,
     receive: Receive,
@@ -212,13 +218,15 @@ pub struct Session {
 }
 
 impl Session {
-    /// Creates the session for a connection accepted at address `local`.
+    /// Creates the session for a connection accepted at address `local`. `first_bursts` must be a different
+    /// pool than `buffers`; see [`Limits::first_burst_plan`]. Both are charged to the holder of `buffers`.
     #[must_use]
     pub fn new(
         limits: &Limits,
         targets: Arc<Targets>,
         local: SocketAddr,
         buffers: BufPool,
+        first_bursts: &BufPool,
         rng: &impl Rng,
         now: Instant,
     ) -> Self {
@@ -228,6 +236,7 @@ impl Session {
         Self {
             phase: Phase::Login,
             unsolicited_buffers: buffers.for_holder(buffers.holder().pressing()),
+            first_burst_buffers: first_bursts.for_holder(buffers.holder().pressing()),
             buffers,
             depth,
             staging: Staging::new(STAGING_BYTES_BEFORE_LOGIN),

@@ -160,6 +160,48 @@ fn unsolicited_data_beyond_the_limit_gets_busy() {
     assert_eq!((host.session.unsolicited_bytes, host.session.incoming_bytes), (0, 0));
 }
 
+/// Other sessions hold the only 1 MiB buffer and free it while writes are still arriving. No later write may
+/// take it and then queue behind the writes that wait for it.
+#[test]
+fn waiting_writes_do_not_hold_the_buffers_that_they_wait_for() {
+    const BURST: usize = 256 << 10;
+    let data = pattern(4 * BURST);
+    // After 1 write, the next could get its whole buffer early. After 32, its first burst could spill.
+    for freed_after in [1, 32] {
+        let mut host = Host::with_pool("FirstBurstLength=262144 MaxBurstLength=1048576", [0, 0, 0, 32, 1]);
+        let mut held = host.pool.try_alloc(data.len());
+        for tag in 0..40 {
+            held.take_if(|_| tag == freed_after);
+            host.write(tag, data.len() as u32, &data[..BURST], true);
+        }
+        for tag in 0..40 {
+            if let Some(buf) = host.pool.try_alloc(data.len()) {
+                host.session.give_buffer(buf, host.now);
+            }
+            let r2t: R2t = host.take(opcode::R2T).header();
+            for (n, part) in (0..).zip(data[BURST..].chunks(BURST)) {
+                host.data_out(tag, r2t.ttt.get(), n, (n + 1) * BURST as u32, part, n == 2);
+            }
+            host.expect_good(tag);
+            assert!(host.written.pop().unwrap() == data);
+        }
+        assert_eq!((host.session.unsolicited_bytes, host.session.incoming_bytes), (0, 0));
+    }
+}
+
+#[test]
+fn a_write_with_its_whole_buffer_does_not_queue_behind_one_without() {
+    let mut host = Host::with_pool("InitialR2T=No", [0, 0, 0, 0, 1]);
+    let held = host.pool.try_alloc(1 << 20);
+    host.write(1, 1 << 20, &[], false);
+    drop(held);
+    host.write(2, 1 << 20, &[], false);
+    for tag in [1, 2] {
+        host.data_out(tag, NO_TAG, 0, 0, &pattern(512), true);
+    }
+    assert_eq!(host.take(opcode::R2T).header::<R2t>().itt.get(), 2);
+}
+
 #[test]
 fn data_of_dormant_commands_stays_within_the_budget() {
     let mut host = Host::with_pool("MaxBurstLength=1048576", [200, 200, 200, 200, 40]);

@@ -95,7 +95,9 @@ impl Host {
         let pool = BufPool::on_heap(PoolPlan { limits });
         let now = Instant(1);
         let local = ([10, 0, 0, 1], 3260).into();
-        let session = Session::new(&Limits::default(), targets, local, pool.clone(), &Fixed, now);
+        let first_bursts = BufPool::on_heap(Limits::default().first_burst_plan());
+        let session =
+            Session::new(&Limits::default(), targets, local, pool.clone(), &first_bursts, &Fixed, now);
         Self {
             session,
             pool,
