@@ -780,6 +780,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             chunks.filter(|(shard, stat)| is_orphan(*shard, stat.id)).collect()
         };
         self.delete_all(&orphans).await?;
+        // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
+        // pass for a replica on a device that left the pool.
+        let core = self.core();
+        for (id, segment) in core.table.all().filter(|(id, _)| core.table.is_empty(*id)) {
+            let is_deleted = |shard: &u8| {
+                self.segments.store(*shard).stat(self.segments.find(id, segment.kind, *shard)).is_none()
+            };
+            self.segments.leave(id, self.segments.shards(id).iter().filter(is_deleted).collect());
+        }
         Ok(orphans.len() as u64)
     }
 }
