@@ -42,6 +42,8 @@ struct World {
     media: Vec<Medium>,
     decisions: LocalCoordinator,
     books: Rc<Books>,
+    /// Where the log began.
+    origin: Rc<Cell<Position>>,
     checkpoint: Rc<RefCell<Option<Checkpoint>>>,
     config: LogConfig,
     epoch: Rc<Cell<u64>>,
@@ -96,7 +98,6 @@ impl World {
             self.media.iter().for_each(Medium::erase);
         }
         let (segments, coordinator) = (self.segments(env), self.coordinator(env));
-        let origin = Position::origin(segments.all());
         if self.books.owner.get() == 0 {
             let told = Told::default();
             let made = Log::create(
@@ -108,16 +109,13 @@ impl World {
                 told.clone(),
             );
             let log = made.await.map_err(|error| format!("store: {error}"))?;
-            if log.position() != origin {
-                // It began without a store that had failed.
-                let first = Checkpoint { position: log.position(), told: Telling::default() };
-                *self.checkpoint.borrow_mut() = Some(first);
-            }
+            // It may begin without a store that has failed.
+            self.origin.set(log.position());
             self.books.owner.set(epoch.0);
             return Ok(Some((log, segments, epoch.0)));
         }
         let checkpoint = self.checkpoint.borrow().clone();
-        let from = checkpoint.as_ref().map_or(origin, |checkpoint| checkpoint.position);
+        let from = checkpoint.as_ref().map_or(self.origin.get(), |checkpoint| checkpoint.position);
         let told = Told::default();
         *told.inner.borrow_mut() = checkpoint.map_or_else(Telling::default, |checkpoint| checkpoint.told);
         let note = told.clone();
@@ -413,6 +411,7 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
         media,
         decisions: LocalCoordinator::default(),
         books: Rc::default(),
+        origin: Rc::default(),
         checkpoint: Rc::default(),
         config,
         epoch: Rc::default(),
