@@ -294,6 +294,7 @@ fn status_succeeds_only_when_the_node_is_ready() {
     let (stdout, _, _) = run_with(&["status"], vec![(200, status("ready"))], 0);
     let expected = "\
 Node       a, ready, for 1 min 1 s
+Health     ok
 Version    0.1.0, 2 reactors
 NVMe/TCP   127.0.0.1:4420
 iSCSI      127.0.0.1:3260
