@@ -59,10 +59,12 @@ pub enum FormatError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// blank
-    #[error("the device is not formatted: it is blank where a store begins")]
+    #[error("the device is not formatted: it is blank where a store begins. Check that it is the right disk")]
     NotFormatted,
     /// holds something that is not ours
-    #[error("the device is not formatted and not blank: it holds something that Ashlar did not write")]
+    #[error(
+        "the device is not formatted and not blank: it holds something that Ashlar did not write. Check that it is the right disk"
+    )]
     Foreign,
     /// of another cluster
     #[error("the device {device} belongs to cluster {found}, not to {wanted}. It was left as it is")]
