@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{CheckRequest, CreateVolumeRequest, DeviceState, Health, OperationState};
+use ashlar_cluster::api::{
+    CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState,
+};
 use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
@@ -214,13 +216,22 @@ fn a_device_that_fails_under_load_is_left_behind() {
 
 /// Changes the control state until its own file has no room left either.
 fn change_until_refused(node: &Node) {
-    const REFUSALS: u32 = 8;
-    let (mut any, mut refusals) = (true, 0);
-    while refusals < REFUSALS {
-        match node.client.set_any_host(TARGET, any) {
-            Ok(_) => (any, refusals) = (!any, 0),
-            Err(_) => refusals += 1,
-        }
+    // The state must grow. Otherwise its file can reuse the blocks that it has, and changes never fail for good.
+    let hosts = node.client.status().unwrap().counts.hosts;
+    repeat_until_refused(|accepted| {
+        let name = format!("{:0128}", hosts + accepted);
+        let iqn = Some(format!("iqn.2020-01.test:{name}"));
+        node.client.create_host(&CreateHostRequest { name, iqn, ..CreateHostRequest::default() }).is_ok()
+    });
+    repeat_until_refused(|accepted| node.client.set_any_host(TARGET, accepted % 2 == 0).is_ok());
+}
+
+/// Calls `change` with the number of accepted changes, until it returns false 8 times in a row.
+fn repeat_until_refused(change: impl Fn(u64) -> bool) {
+    let (mut accepted, mut refusals) = (0, 0);
+    while refusals < 8 {
+        (accepted, refusals) = if change(accepted) { (accepted + 1, 0) } else { (accepted, refusals + 1) };
+        assert!(accepted < 5000, "the control state does not run out of space");
     }
 }
 
