@@ -1,4 +1,4 @@
-//! The NVMe/TCP target, sans-IO but for the small server.
+//! The NVMe/TCP target. Everything is sans-IO except the small `server` module.
 pub mod hub;
 pub mod io;
 pub mod limits;
@@ -7,6 +7,6 @@ pub mod transport;
 pub mod view;
 pub mod wire;
 
-// What the tests beside this crate share with those in it names it from outside.
+// Test helpers shared with the integration tests refer to this crate by its external name.
 #[cfg(test)]
 extern crate self as ashlar_nvmeof;

@@ -1,26 +1,26 @@
-//! What this target bounds, and to what. Everything a host learns of these comes from here.
+//! The target's limits. All limits reported to hosts derive from this module.
 
 use std::time::Duration;
 
-/// Settings of the target that an operator may change.
+/// Limits that an operator can configure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The largest transfer of one command, in bytes: a power of two from 128 KiB to
-    /// [`ashlar_env::buf::MAX_BYTES`] (MDTS).
+    /// Maximum data transfer size of a command in bytes (MDTS): a power of two from 128 KiB to
+    /// [`ashlar_env::buf::MAX_BYTES`].
     pub max_transfer_bytes: u32,
-    /// Entries of an I/O queue, at most (MQES + 1): 128 to 1024.
+    /// Maximum number of entries in an I/O queue (MQES + 1): 128 to 1024.
     pub io_queue_entries_max: u16,
-    /// I/O queues of one controller, at most.
+    /// Maximum number of I/O queues per controller.
     pub io_queues_max: u16,
-    /// Controllers over all subsystems, at most.
+    /// Maximum number of controllers across all subsystems.
     pub controllers_max: u16,
-    /// Connections of the node, at most.
+    /// Maximum number of connections to the node.
     pub connections_max: u32,
-    /// Connections (queues) of one host NQN that have finished Connect, over all subsystems, at most.
+    /// Maximum number of connected queues per host NQN, across all subsystems.
     pub connections_per_host_max: u32,
-    /// Connections that have not finished Connect, per source address, at most.
+    /// Maximum number of connections per source address that have not completed Connect.
     pub unauthenticated_per_address_max: u32,
-    /// How long a connection may take for each step before Connect succeeds.
+    /// Timeout for each handshake step until Connect succeeds.
     pub handshake_timeout: Duration,
 }
 
@@ -39,25 +39,25 @@ impl Default for Limits {
     }
 }
 
-/// Entries of an admin queue, at most.
+/// Maximum number of entries in an admin queue.
 pub const ADMIN_QUEUE_ENTRIES_MAX: u16 = 128;
-/// Bytes of data that a command capsule may carry on any queue (IOCCSZ, and what the admin queue takes).
+/// Maximum in-capsule data size in bytes, on I/O queues (IOCCSZ) and admin queues.
 pub const IN_CAPSULE_BYTES: u32 = 8192;
-/// The largest H2CData PDU's data, in bytes (MAXH2CDATA): all that a command may have. Linux before 5.17 does not heed this, and sends
-/// all that an R2T asks for in one.
+/// Maximum data length of an H2CData PDU in bytes (MAXH2CDATA). It equals the largest transfer, because Linux
+/// before 5.17 ignores the field and answers an R2T with a single PDU.
 pub const MAX_H2C_DATA_BYTES: u32 = 1 << 20;
 /// Abort commands that may be outstanding (ACL + 1).
 pub const ABORTS_MAX: u8 = 4;
 /// Asynchronous Event Requests that may be outstanding (AERL + 1).
 pub const AERS_MAX: u8 = 4;
-/// Ranges of a Dataset Management command, at most (DMRL).
+/// Maximum number of ranges in a Dataset Management command (DMRL).
 pub const DSM_RANGES_MAX: u16 = 256;
-/// Blocks that a host is asked not to exceed by one Dataset Management command (DMRSL, DMSL): a disk may have to write zeros as data,
-/// and hosts give up a command that takes too long.
+/// Advisory maximum of logical blocks per Dataset Management command (DMRSL, DMSL). A disk may have to write
+/// explicit zeros, and hosts time out slow commands.
 pub const DSM_BLOCKS_ADVISED: u32 = 1 << 18;
-/// Source ranges of a Copy command, at most (MSRC + 1).
+/// Maximum number of source ranges in a Copy command (MSRC + 1).
 pub const COPY_RANGES_MAX: u16 = 128;
-/// Bytes of one source range of a Copy command, at most (MSSRL in blocks of the namespace).
+/// Maximum size of one Copy source range in bytes (reported in logical blocks as MSSRL).
 pub const COPY_RANGE_BYTES_MAX: u32 = 1 << 20;
-/// Bytes of a Copy command, at most (MCL in blocks of the namespace).
+/// Maximum total size of a Copy command in bytes (reported in logical blocks as MCL).
 pub const COPY_BYTES_MAX: u32 = 16 << 20;

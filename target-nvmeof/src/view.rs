@@ -1,4 +1,4 @@
-//! The configuration as the target sees it: an immutable snapshot, replaced whole when something changes.
+//! The target's view of the configuration: an immutable snapshot that is replaced on every change.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 
-/// The name of the discovery subsystem on every target.
+/// The well-known NQN of the discovery subsystem.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 
 /// All subsystems of this node, by NQN.
@@ -14,15 +14,15 @@ pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
 pub struct Targets {
     /// The subsystems.
     pub subsystems: BTreeMap<String, Subsystem>,
-    /// Where this node listens for I/O, as hosts reach it. Discovery is answered at every port.
+    /// The node's I/O ports. Every port also serves discovery.
     pub ports: Vec<Port>,
-    /// Other discovery services that the discovery log refers to.
+    /// Other discovery services, listed as referrals in the Discovery log page.
     pub referrals: Vec<SocketAddr>,
 }
 
 impl Targets {
-    /// Whether a host that connected to `local` may do I/O there: at one of the ports. What else the node may listen
-    /// at is for discovery only.
+    /// Returns true if `local` belongs to one of the I/O ports. Any other listening address serves only
+    /// discovery.
     #[must_use]
     pub fn serve_io_at(&self, local: SocketAddr) -> bool {
         let local = canonical(local);
@@ -33,25 +33,25 @@ impl Targets {
 /// One listening address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// The port's number in discovery records and Identify (PORTID), unique in the node.
+    /// The port ID (PORTID) in Discovery log page entries and Identify, unique within the node.
     pub id: u16,
-    /// The address bound; unspecified (0.0.0.0) where it is all of them.
+    /// The bound address; unspecified (0.0.0.0) for all interfaces.
     pub listen: SocketAddr,
-    /// The address to tell hosts instead of the one they connected to.
+    /// The address to advertise to hosts instead of the one they connected to.
     pub advertise: Option<SocketAddr>,
 }
 
-/// One subsystem: what interface and documents call a target.
+/// An NVM subsystem. The user interface and the documentation call it a target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subsystem {
     /// Its serial number: at most 20 printable ASCII characters.
     pub serial: String,
-    /// Whether hosts are told of a volatile write cache. Where they are not, all that they write is durable at once.
+    /// True if a volatile write cache is reported to hosts. Otherwise every write is durable on completion.
     pub volatile_cache: bool,
-    /// Who may connect.
+    /// The hosts allowed to connect.
     pub access: Access,
-    /// Where hosts may connect, among the node's ports; an unspecified address is any with that port. Empty means
-    /// wherever the node listens.
+    /// Restricts the subsystem to these addresses among the node's ports. An unspecified IP address matches
+    /// any address with that port number. Empty means no restriction.
     pub listen: BTreeSet<SocketAddr>,
     /// The namespaces, by NSID (from 1).
     pub namespaces: BTreeMap<u32, Namespace>,
@@ -60,7 +60,7 @@ pub struct Subsystem {
 }
 
 impl Subsystem {
-    /// Whether a host that connected to `local` may connect to this subsystem.
+    /// Returns true if the subsystem is exported on the local address `local`.
     #[must_use]
     pub fn is_reached_at(&self, local: SocketAddr) -> bool {
         let local = canonical(local);
@@ -68,43 +68,44 @@ impl Subsystem {
         self.listen.is_empty() || self.listen.iter().any(is_it)
     }
 
-    /// The addresses at which a port that is bound to `bound` serves this subsystem, as [`addresses_on`] has it.
+    /// Returns the subsystem's addresses on the port bound to `bound`; see [`addresses_on`].
     pub fn addresses_on(&self, bound: SocketAddr) -> impl Iterator<Item = SocketAddr> {
         addresses_on(&self.listen, bound)
     }
 }
 
-/// Where a port that is bound to `bound` serves a subsystem that is to be reached at `listen`: at the port's own
-/// address, or at those of the subsystem that lie on it.
+/// Returns the addresses at which the port bound to `bound` exports a subsystem restricted to `listen`:
+/// either the port's own address, or those addresses in `listen` that the port covers.
 pub fn addresses_on(listen: &BTreeSet<SocketAddr>, bound: SocketAddr) -> impl Iterator<Item = SocketAddr> {
     let whole = listen.is_empty() || listen.iter().any(|address| covers(*address, bound));
     let own = listen.iter().copied().filter(move |address| !whole && covers(bound, *address));
     whole.then_some(bound).into_iter().chain(own)
 }
 
-/// An IPv4 address in IPv6's clothes as what it is.
+/// Converts an IPv4-mapped IPv6 address to IPv4.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// Whether `address` is `listen` or, where that is unspecified, one of its family on its port; `::` takes both.
+/// Returns true if `address` equals `listen`, or if `listen` is a wildcard of the same address family and
+/// port. `::` covers both families.
 fn covers(listen: SocketAddr, address: SocketAddr) -> bool {
     let family = listen.is_ipv6() || address.is_ipv4();
     listen.port() == address.port()
         && (canonical(listen).ip() == canonical(address).ip() || listen.ip().is_unspecified() && family)
 }
 
-/// Who may connect to a subsystem.
+/// The access control list of a subsystem.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// any host
+    /// Any host may connect.
     AnyHost,
-    /// the hosts with these NQNs
+    /// Only hosts with these NQNs may connect.
     Hosts(BTreeSet<String>),
 }
 
 impl Access {
-    /// Whether the host of this NQN may connect. No list admits a host with an empty NQN.
+    /// Returns true if the host `host_nqn` may connect. An allow list never admits an empty NQN.
     #[must_use]
     pub fn allows(&self, host_nqn: &str) -> bool {
         match self {
@@ -117,21 +118,21 @@ impl Access {
 /// One namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
-    /// The volume behind it and its present geometry. The UUID and NGUID that hosts see derive from the id.
+    /// The backing volume and its current geometry. The namespace's UUID and NGUID derive from the volume ID.
     pub volume: VolumeInfo,
     /// Its ANA group.
     pub ana_group: u32,
 }
 
 impl Namespace {
-    /// The namespace's UUID: the volume's id.
+    /// Returns the namespace UUID, which is the volume ID.
     #[must_use]
     pub fn uuid(&self) -> [u8; 16] {
         let VolumeId(uuid) = self.volume.id;
         *uuid.as_bytes()
     }
 
-    /// The namespace's NGUID (Base, section 4.5.1): the volume's id with its bits as an identifier of 16 bytes.
+    /// Returns the NGUID (Base, section 4.5.1), which is the 16 bytes of the volume ID.
     #[must_use]
     pub fn nguid(&self) -> [u8; 16] {
         self.uuid()
@@ -142,14 +143,14 @@ impl Namespace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum AnaState {
-    /// served here, the best path
+    /// Accessible through the preferred path.
     Optimized = 0x1,
-    /// served here, at a cost
+    /// Accessible, with lower performance.
     NonOptimized = 0x2,
-    /// not served here now
+    /// Currently not accessible through this path.
     Inaccessible = 0x3,
-    /// never served here again
+    /// Permanently inaccessible through this path.
     PersistentLoss = 0x4,
-    /// about to change
+    /// In transition between states.
     Change = 0xF,
 }

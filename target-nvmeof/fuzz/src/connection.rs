@@ -1,12 +1,13 @@
-//! Whole connections: the server as a node runs it, from bytes to a volume, and hosts that send anything.
+//! Fuzzes entire connections: the real server, from socket bytes to a volume, against arbitrary host input.
 //!
-//! The first byte says how it begins: bits 1:0 the digests; bits 3:2 what is there (nothing, an initialized
-//! connection, an enabled admin queue, an I/O queue beside it); bit 4 that the disk's operations end by the script;
-//! bit 5 that queues keep flow control. The second is the size of received pieces, 0 for whatever there is.
+//! The first input byte selects the setup. Bits 1:0: digests. Bits 3:2: initial state (new connection,
+//! initialized connection, enabled admin queue, admin and I/O queue). Bit 4: the script completes disk
+//! operations. Bit 5: SQ flow control stays enabled. The second byte is the maximum size of one receive, or 0
+//! for no limit.
 //!
-//! Checked throughout: what the target says is well-formed, and no more than what was asked can have as an answer;
-//! until a Connect succeeds a connection holds no more than 16 KiB; no task spins. Checked at the end: with all
-//! hosts gone and the disk done, everything is given back, and another host is served.
+//! Checked throughout: the target's output is well-formed and no larger than the input justifies; a
+//! connection holds at most 16 KiB until Connect succeeds; no task spins. Checked at the end, after all hosts
+//! have disconnected and the disk is idle: all resources are released, and a new host is served.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,27 +32,27 @@ use crate::output::{Output, Told};
 use crate::script::Script;
 use crate::world::{ADDRESS, Alone, Pipe, World};
 
-/// What the records of a script do. The first byte of most chooses a connection.
+/// Script operations. In most records, the first byte selects a connection.
 pub mod op {
-    /// Bytes arrive as they are.
+    /// Sends raw bytes.
     pub const RAW: u8 = 0;
-    /// A capsule arrives: its entry, then its data; lengths and digests are made right.
+    /// Sends a capsule: the SQE, then its data. Lengths and digests are computed.
     pub const CAPSULE: u8 = 1;
-    /// H2CData arrives: command, tag, offset (32 bits), whether it is the last, and data.
+    /// Sends H2CData: CID, TTAG, 32-bit offset, LAST flag and data.
     pub const DATA: u8 = 2;
-    /// The oldest R2T is answered as it should be, with data of one byte.
+    /// Answers the oldest R2T correctly, with one repeated byte as data.
     pub const ANSWER: u8 = 3;
-    /// An operation of the disk ends; a byte says which and how.
+    /// Completes a disk operation. One byte selects the operation and its result.
     pub const COMPLETE: u8 = 4;
-    /// So many milliseconds pass.
+    /// Advances the clock by the given number of milliseconds.
     pub const WAIT: u8 = 5;
-    /// The host reads so many bytes; until its first such record it reads everything.
+    /// Lets the host read the given number of bytes. Until its first such record, a host reads everything.
     pub const READ: u8 = 6;
-    /// The host leaves: 0 by FIN, else by a reset.
+    /// Disconnects the host: by FIN for 0, otherwise by RST.
     pub const LEAVE: u8 = 7;
-    /// One more connection.
+    /// Opens another connection.
     pub const DIAL: u8 = 8;
-    /// A buffer of a size (in units of 16 bytes) is taken away from the pool, or with 0 all are given back.
+    /// Takes a buffer of the given size (in units of 16 bytes) from the pool. 0 returns all taken buffers.
     pub const STARVE: u8 = 9;
 }
 
@@ -60,11 +61,11 @@ pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:one";
 const DISK_BYTES: usize = 256 << 10;
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
 const CONNECTIONS_MAX: usize = 12;
-/// What one connection may hold before its Connect succeeds.
+/// Maximum memory in bytes of one connection before its Connect succeeds.
 const BYTES_BEFORE_CONNECT: i64 = 16 << 10;
-/// What the server itself grows by while connections come: lists of tasks and connections.
+/// Allowance in bytes for the growth of the server's task and connection lists.
 const BYTES_BESIDE: i64 = 16 << 10;
-/// How long what hosts left behind may last.
+/// Timeout for releasing resources after the hosts have disconnected.
 const SETTLE: Duration = Duration::from_secs(60);
 
 type TestVolume = PassThrough<World, ScriptDisk, NoStore>;
@@ -74,9 +75,9 @@ struct Host {
     pipe: Rc<Pipe>,
     digests: Digests,
     output: Output,
-    /// R2Ts not answered: command, tag, bytes.
+    /// Unanswered R2Ts: CID, TTAG and length in bytes.
     asked: Vec<(u16, u16, u32)>,
-    /// Commands that ended, in order.
+    /// Completed commands, in order.
     ended: Vec<(u16, Status, u32)>,
     sent_bytes: usize,
     said_bytes: usize,
@@ -92,11 +93,11 @@ struct Bench {
     flow_control: bool,
     piece: usize,
     max_transfer_bytes: usize,
-    /// Tasks of the target while there is no connection.
+    /// The target's task count without connections.
     tasks: usize,
-    /// No controller was ever made.
+    /// True until the first controller is created.
     fresh: bool,
-    /// What the server has taken since the first connection.
+    /// Net bytes that the server has allocated since the first connection.
     grown_bytes: i64,
 }
 
@@ -157,13 +158,13 @@ impl Bench {
             grown_bytes: 0,
         };
         bench.world.settle();
-        // What a pool keeps of hosts is made with the first buffer for one, once for all.
+        // The pool allocates its per-host accounting once, with the first buffer for a host.
         drop(bench.world.buffers().try_alloc_for(Holder::at(ADDRESS.ip()), 1));
         bench.tasks = bench.world.task_count();
         bench
     }
 
-    /// What is there before the script.
+    /// Sets up the initial state.
     fn begin(&mut self, stage: u8) {
         self.dial();
         if stage >= 1 {
@@ -244,7 +245,7 @@ impl Bench {
         self.grown_bytes += grown.bytes_current;
     }
 
-    /// Lets the server work, and looks at what it says.
+    /// Runs the server until it is idle and checks its output.
     fn settle(&mut self) {
         self.pass(Duration::ZERO);
         for host in &mut self.hosts {
@@ -254,7 +255,8 @@ impl Bench {
             let data = if self.fresh { 0 } else { commands * (self.max_transfer_bytes + 132) };
             assert!(host.said_bytes <= answers + data, "{} bytes said", host.said_bytes);
         }
-        // A controller may come and go at once: its host has heard of a Connect then, the first command that can succeed.
+        // A controller may be created and terminated within one step. Its host has then seen a successful
+        // Connect, the first command that can succeed.
         let any_connected =
             self.hosts.iter().any(|host| host.ended.iter().any(|(_, status, _)| *status == Status::SUCCESS));
         self.fresh &= !any_connected && self.server.controllers().is_empty();
@@ -289,7 +291,7 @@ impl Bench {
         assert_eq!(self.last().digests, digests);
     }
 
-    /// A command of the last connection that must succeed. DW0.
+    /// Runs a command on the newest connection, asserts success and returns DW0.
     fn command(&mut self, sqe: &Sqe, data: &[u8]) -> u32 {
         let host = self.last();
         let inline = if sqe.sgl.identifier == SGL_IN_CAPSULE { data } else { &[] };
@@ -313,14 +315,14 @@ impl Bench {
         self.command(&sqe, &bytes::connect_data(who, cntlid)) as u16
     }
 
-    /// The last connection becomes an enabled admin queue.
+    /// Makes the newest connection an admin queue, enables the controller and returns its CNTLID.
     fn admin_queue(&mut self, who: &Identity) -> u16 {
         let cntlid = self.connect(who, 0, 0xFFFF);
         self.command(&bytes::property_set(2, 0x14, 0x46_0001), &[]);
         cntlid
     }
 
-    /// Everybody goes; then all is as at the beginning, and somebody else is served.
+    /// Disconnects all hosts, then checks that all resources are released and a new host is served.
     fn end(mut self) {
         self.held.clear();
         self.disk.release();
@@ -337,7 +339,7 @@ impl Bench {
         assert!(self.hosts.iter().all(|host| host.pipe.is_over()));
         let fresh = World::new();
         assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers are lost");
-        // The volume has one of its own once an operation had to wait.
+        // The volume spawns one task of its own once an operation has had to wait.
         assert!(self.world.task_count() <= self.tasks + 1, "{} tasks are left", self.world.task_count());
         self.hosts.clear();
         self.piece = 0;
@@ -370,7 +372,7 @@ impl Host {
         self.pipe.send(bytes);
     }
 
-    /// H2CData, as many PDUs as the largest allows.
+    /// Sends `data` as H2CData PDUs of at most 128 KiB.
     fn send_data(&mut self, cid: u16, tag: u16, data: &[u8]) {
         let mut at = 0;
         for part in data.chunks(128 << 10) {
@@ -399,7 +401,7 @@ impl Host {
     }
 }
 
-/// The host with this number.
+/// Returns the identity of host `number`.
 #[must_use]
 pub fn identity(number: u8) -> Identity {
     Identity {

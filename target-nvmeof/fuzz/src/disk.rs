@@ -1,4 +1,4 @@
-//! A disk in memory whose operations end when the script says so.
+//! An in-memory disk whose operations complete under script control.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -10,14 +10,14 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 
-/// An operation that waits: how it shall end, once that is decided, and who waits.
+/// A pending operation: its result, once decided, and its waker.
 #[derive(Default)]
 struct Gate {
     verdict: RefCell<Option<Result<(), DiskError>>>,
     waker: RefCell<Option<Waker>>,
 }
 
-/// The disk. Cloning shares it.
+/// The scripted disk. Clones share the same state.
 #[derive(Clone)]
 pub struct ScriptDisk {
     bytes: Rc<RefCell<Vec<u8>>>,
@@ -26,7 +26,7 @@ pub struct ScriptDisk {
 }
 
 impl ScriptDisk {
-    /// A disk of `len` zeros; with `held`, nothing ends by itself.
+    /// Creates a zeroed disk of `len` bytes. If `held` is set, operations do not complete on their own.
     #[must_use]
     pub fn new(len: usize, held: bool) -> Self {
         Self {
@@ -36,7 +36,7 @@ impl ScriptDisk {
         }
     }
 
-    /// Ends one of the operations that wait.
+    /// Completes one pending operation with `verdict`.
     pub fn end_one(&self, which: usize, verdict: Result<(), DiskError>) {
         let mut waiting = self.waiting.borrow_mut();
         let count = waiting.len();
@@ -46,7 +46,7 @@ impl ScriptDisk {
         }
     }
 
-    /// Ends all that waits, well, and from now on everything at once.
+    /// Completes all pending operations successfully, and all later ones immediately.
     pub fn release(&self) {
         self.held.set(false);
         while !self.waiting.borrow().is_empty() {
@@ -54,7 +54,7 @@ impl ScriptDisk {
         }
     }
 
-    /// Waits for the verdict on an operation. It takes its place in the queue now.
+    /// Enqueues an operation immediately and returns a future for its result.
     fn pass(&self) -> impl Future<Output = Result<(), DiskError>> + 'static + use<> {
         let gate = Rc::new(Gate::default());
         if self.held.get() {

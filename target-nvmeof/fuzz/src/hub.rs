@@ -1,8 +1,8 @@
-//! The hub against hosts that send any Connect, Fabrics and admin commands in any order, while time passes, the
-//! configuration changes, connections end and reservations are answered.
+//! Fuzzes the hub with arbitrary sequences of Connect, Fabrics and admin commands, interleaved with clock
+//! advances, configuration changes, disconnects and reservation results.
 //!
-//! What is checked: every command is answered once (but for Asynchronous Event Requests), with as much data as
-//! planned; nothing is sent to a connection that is closed; what hosts can make the hub hold is bounded.
+//! Checks that every command except Asynchronous Event Requests completes exactly once and with the planned
+//! data, that nothing is sent on a closed connection, and that the state hosts can create is bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,23 +23,23 @@ use uuid::Uuid;
 
 use crate::script::Script;
 
-/// What the records of a script do.
+/// Script operations.
 pub mod op {
-    /// A new connection sends Connect: entry, then data.
+    /// Sends Connect on a new connection: the SQE, then its data.
     pub const CONNECT: u8 = 0;
-    /// A connection, by its place among those that live, sends a command: entry, then data.
+    /// Sends a command on a live connection, selected by index: the SQE, then its data.
     pub const COMMAND: u8 = 1;
-    /// A connection ends.
+    /// Ends a connection.
     pub const DISCONNECT: u8 = 2;
-    /// So many milliseconds pass.
+    /// Advances the clock by the given number of milliseconds.
     pub const WAIT: u8 = 3;
-    /// Another configuration; the byte says which.
+    /// Applies the configuration selected by one byte.
     pub const TARGETS: u8 = 4;
-    /// A host is to be told of a reservation.
+    /// Delivers a reservation notice.
     pub const NOTICE: u8 = 5;
-    /// An I/O command failed.
+    /// Reports a failed I/O command.
     pub const IO_ERROR: u8 = 6;
-    /// The oldest action on a reservation ends.
+    /// Completes the oldest reservation action.
     pub const RESERVED: u8 = 7;
 }
 
@@ -53,17 +53,17 @@ struct Bench {
     made: u64,
     /// Live connections that have a queue, by kind.
     live: Vec<(ConnectionId, QueueKind)>,
-    /// Commands that are not answered, with how much data they get.
+    /// Outstanding commands, with their planned transfers.
     asked: BTreeMap<(ConnectionId, u16), (Transfer, bool)>,
     reserving: VecDeque<(ConnectionId, u16)>,
 }
 
-/// Any operation.
+/// Runs one input with all operations.
 pub fn admin(data: &[u8]) {
     run(data, 7);
 }
 
-/// Connects, commands and disconnects only.
+/// Runs one input with only connects, commands, disconnects and clock advances.
 pub fn connect(data: &[u8]) {
     run(data, 3);
 }
@@ -198,7 +198,7 @@ impl Bench {
         let Some((connection, kind)) = self.pick(record.byte()) else { return };
         let sqe: Sqe = zerocopy::transmute!(record.array::<64>());
         let cid = sqe.cid.get();
-        // The transport sees to both.
+        // In the real server, the transport enforces both conditions.
         if self.asked.contains_key(&(connection, cid)) || self.asked.len() > 128 {
             return;
         }
@@ -219,7 +219,7 @@ impl Bench {
         while let Some(effect) = self.hub.poll_effect() {
             match effect {
                 Effect::Complete { connection, cid, cqe, data } => {
-                    // A reservation may end after its connection.
+                    // A reservation action may complete after its connection has ended.
                     let Some((plan, _)) = self.asked.remove(&(connection, cid)) else {
                         panic!("an answer to {cid} of {connection:?}, which asked nothing");
                     };
@@ -227,7 +227,7 @@ impl Bench {
                     let succeeded = Status::from_field(cqe.status.get()).is_success();
                     let len = data.map(|data| data.len() as u32);
                     match plan {
-                        // Zeros follow where it is shorter.
+                        // The transport zero-pads shorter data.
                         Transfer::ToHost(planned) if succeeded => {
                             assert!(len.is_some_and(|len| len <= planned))
                         }
@@ -271,7 +271,7 @@ fn volume(number: u8) -> VolumeInfo {
     }
 }
 
-/// A configuration: each bit of `choice` changes a thing.
+/// Builds a configuration. Each bit of `choice` varies one property.
 fn targets(choice: u8) -> Targets {
     let bit = |n: u8| choice >> n & 1 != 0;
     let namespaces = (1..=if bit(0) { 3 } else { 2 })

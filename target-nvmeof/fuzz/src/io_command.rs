@@ -1,8 +1,7 @@
-//! The parsers of I/O commands: whatever an entry and its data say, an operation that comes out lies within the
-//! volume and has the data it needs. Entries come one after the other, as on one queue, through the pairing of
-//! fused commands.
+//! Fuzzes the I/O command parsers. For any SQE and data, a resulting operation must lie within the volume and
+//! have the data it needs. The SQEs also pass through fused-command pairing in order, as on one queue.
 //!
-//! The first byte chooses the volume; then follow the records, each an entry of 64 bytes and its data.
+//! The first byte selects the volume. Each following record is a 64-byte SQE and its data.
 
 use ashlar_env::Buf;
 use ashlar_env::units::{BlockRange, BlockSize, VolumeId};
@@ -20,7 +19,7 @@ const MAX_TRANSFER_BYTES: u32 = 1 << 20;
 /// Runs one input.
 ///
 /// # Panics
-/// If an operation came out that no volume may be given.
+/// If a parser produces an invalid operation.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let volume = volume(script.byte());
@@ -124,7 +123,7 @@ fn pair(fused: &mut Fused, slot: Slot, entries: &[Sqe], data: &[u8]) {
         }
         Arrival::Held => {
             assert!(fused.holds(slot));
-            // Some halves fail, some get their data at once, some keep waiting.
+            // Each held command either fails, gets its data immediately, or keeps waiting.
             match data.first().map(|byte| byte % 3) {
                 Some(0) => {
                     let other = fused.fail(slot);

@@ -1,6 +1,6 @@
-//! The fuzz targets of the NVMe/TCP target as functions, so that a test or an example can call them as well.
+//! The NVMe/TCP fuzz targets as functions, so that tests and examples can call them too.
 //!
-//! An input is a script of records (see [`script`]): bytes from the host, and what else may happen meanwhile.
+//! An input is a script of records (see [`script`]): bytes from the host, interleaved with other events.
 //! `examples/nvmeof_seeds` writes the corpora.
 
 #[path = "../../tests/common/bytes.rs"]

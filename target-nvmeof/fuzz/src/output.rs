@@ -1,4 +1,4 @@
-//! What the target said, PDU by PDU, with everything checked that a host could check.
+//! Parses the target's output into PDUs and validates everything that a host could.
 
 use ashlar_codec::crc32c;
 use ashlar_nvmeof::wire::Cqe;
@@ -14,29 +14,29 @@ pub enum Told {
     Initialized,
     /// A response capsule.
     Done(Cqe),
-    /// It wants data.
+    /// An R2T.
     R2t {
-        /// the command
+        /// Command identifier.
         cid: u16,
-        /// by which the data are to come
+        /// Transfer tag that the H2CData PDUs must carry.
         tag: u16,
-        /// bytes
+        /// Requested length in bytes.
         len: u32,
     },
-    /// Data to the host.
+    /// A C2HData PDU.
     Data {
-        /// the command
+        /// Command identifier.
         cid: u16,
-        /// bytes
+        /// Data length in bytes.
         len: u32,
-        /// nothing follows: the command succeeded
+        /// The SUCCESS flag: the command succeeded and no response capsule follows.
         success: bool,
     },
-    /// A terminate request.
+    /// A C2HTermReq.
     Terminated,
 }
 
-/// Takes the bytes sent and gives the PDUs.
+/// Splits the target's byte stream into PDUs.
 #[derive(Default)]
 pub struct Output {
     unread: Vec<u8>,
@@ -46,21 +46,21 @@ pub struct Output {
 }
 
 impl Output {
-    /// More bytes came.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.unread.extend(bytes);
     }
 
-    /// The digests that ICResp said the connection has.
+    /// Returns the digests negotiated in the ICResp.
     #[must_use]
     pub const fn digests(&self) -> Digests {
         self.digests
     }
 
-    /// The next whole PDU.
+    /// Returns the next complete PDU.
     ///
     /// # Panics
-    /// If the target sent what it may not.
+    /// If the target violated the protocol.
     pub fn next_pdu(&mut self) -> Option<Told> {
         let (header, _) = Header::read_from_prefix(&self.unread).ok()?;
         let plen = header.plen.get() as usize;

@@ -1,48 +1,48 @@
-//! Inputs as scripts: a record is an operation's number, a length of 16 bits, and so many bytes.
+//! Fuzz inputs as scripts. A record is an operation number, a 16-bit length, and that many bytes.
 
-/// Reads what there is; beyond the end there are zeros.
+/// A cursor over a script. Reads past the end return zeros.
 pub struct Script<'a> {
     left: &'a [u8],
 }
 
 impl<'a> Script<'a> {
-    /// A script of `bytes`.
+    /// Creates a cursor over `bytes`.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self { left: bytes }
     }
 
-    /// Whether nothing is left.
+    /// Returns true at the end of the script.
     #[must_use]
     pub const fn is_over(&self) -> bool {
         self.left.is_empty()
     }
 
-    /// The next byte.
+    /// Reads one byte.
     pub fn byte(&mut self) -> u8 {
         self.bytes(1).first().copied().unwrap_or(0)
     }
 
-    /// The next 16 bits.
+    /// Reads a little-endian 16-bit value.
     pub fn short(&mut self) -> u16 {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    /// The next `len` bytes, or what is left.
+    /// Reads up to `len` bytes.
     pub fn bytes(&mut self, len: usize) -> &'a [u8] {
         let (taken, left) = self.left.split_at(len.min(self.left.len()));
         self.left = left;
         taken
     }
 
-    /// The next record.
+    /// Reads one record and returns its operation and payload.
     pub fn record(&mut self) -> (u8, &'a [u8]) {
         let operation = self.byte();
         let len = self.short();
         (operation, self.bytes(usize::from(len)))
     }
 
-    /// The next `N` bytes, zeros where there are none.
+    /// Reads `N` bytes, zero-padded at the end of the script.
     pub fn array<const N: usize>(&mut self) -> [u8; N] {
         let mut array = [0; N];
         let taken = self.bytes(N);
@@ -51,10 +51,10 @@ impl<'a> Script<'a> {
     }
 }
 
-/// Appends a record. For seeds.
+/// Appends a record. Used to build seeds.
 ///
 /// # Panics
-/// If `bytes` are more than 65535.
+/// If `bytes` is longer than 65535.
 pub fn push(script: &mut Vec<u8>, operation: u8, bytes: &[u8]) {
     script.push(operation);
     script.extend(u16::try_from(bytes.len()).expect("a record is short").to_le_bytes());

@@ -1,8 +1,8 @@
-//! The transport against a host that sends anything in any pieces, with a dispatcher that obeys the rules and
-//! checks what comes out.
+//! Fuzzes the transport with arbitrary, arbitrarily segmented host input. A dispatcher follows the
+//! transport's calling contract and checks its output.
 //!
-//! The first byte says how the connection begins: bits 1:0 the digests, bit 2 no handshake, bit 3 no Connect,
-//! bit 4 flow control of the queue on, bits 7:5 the queue's size. The second is the size of received pieces.
+//! The first byte selects the setup. Bits 1:0: digests. Bit 2: skip the handshake. Bit 3: skip Connect. Bit
+//! 4: enable SQ flow control. Bits 7:5: queue size. The second byte is the maximum size of one receive.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -21,23 +21,23 @@ use crate::bytes::{self, Digests};
 use crate::output::{Output, Told};
 use crate::script::Script;
 
-/// What the records of a script do.
+/// Script operations.
 pub mod op {
-    /// Bytes arrive as they are.
+    /// Sends raw bytes.
     pub const RAW: u8 = 0;
-    /// A capsule arrives: its entry, then its data; lengths and digests are made right.
+    /// Sends a capsule: the SQE, then its data. Lengths and digests are computed.
     pub const CAPSULE: u8 = 1;
-    /// H2CData arrives: command, tag, offset (32 bits), whether it is the last, and data.
+    /// Sends H2CData: CID, TTAG, 32-bit offset, LAST flag and data.
     pub const DATA: u8 = 2;
-    /// The oldest command in execution completes; a byte of the record says how.
+    /// Completes an executing command. One byte selects the command and its status.
     pub const COMPLETE: u8 = 3;
-    /// So many milliseconds pass.
+    /// Advances the clock by the given number of milliseconds.
     pub const WAIT: u8 = 4;
-    /// A buffer of a size is taken away from the pool, or all are given back.
+    /// Takes a buffer of the given size from the pool, or returns all taken buffers.
     pub const STARVE: u8 = 5;
-    /// The host reads so many bytes; until the first such record it reads everything.
+    /// Lets the host read the given number of bytes. Until the first such record, it reads everything.
     pub const READ: u8 = 6;
-    /// The host closes.
+    /// Closes the host's side of the connection.
     pub const CLOSE: u8 = 7;
 }
 
@@ -59,7 +59,7 @@ struct Dispatcher {
     pending: BTreeMap<Slot, Pending>,
     /// Commands that may complete, oldest first.
     executing: Vec<Slot>,
-    /// Answers that the host has not seen: command and bytes of data.
+    /// Completions that the host has not yet received: CID and data length in bytes.
     owed: Vec<(u16, u32)>,
     output: Output,
     reads_all: bool,
@@ -169,7 +169,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes events, hands over buffers, sends.
+    /// Processes events, supplies buffers and sends output.
     fn work(&mut self) {
         loop {
             while !self.transport.is_congested()
@@ -254,7 +254,7 @@ impl Dispatcher {
         self.transport.complete(slot, Cqe::new(0, status, 0, 0), data, self.now);
     }
 
-    /// The host takes up to `most` bytes, and looks at them.
+    /// Passes up to `most` bytes of output to the host and validates them.
     fn send(&mut self, mut most: usize) {
         while most > 0 && self.transport.has_output() {
             let mut slices = [IoSlice::new(&[]); 16];
@@ -288,7 +288,7 @@ impl Dispatcher {
             Told::Data { cid, len, success } => {
                 let at = self.owed.iter().position(|owed| *owed == (cid, len));
                 let at = at.expect("data of a read that was completed");
-                // Without the flag a response follows.
+                // Without the SUCCESS flag, a response capsule follows.
                 self.owed[at].1 = 0;
                 if success {
                     self.owed.swap_remove(at);
@@ -313,7 +313,7 @@ impl Dispatcher {
     }
 }
 
-/// The direction is in the opcode's bits 1:0 (Base, section 3.3.3.1), the length in dword 12.
+/// Derives the direction from opcode bits 1:0 (Base, section 3.3.3.1) and the length from dword 12.
 fn transfer(sqe: &Sqe) -> Transfer {
     let len = ((sqe.cdw12.get() & 0x7F) + 1) * 512;
     match sqe.opcode & 3 {

@@ -1,5 +1,5 @@
-//! An environment of one reactor on one thread, without faults of its own: what happens, and when, is the script's
-//! to say. Only tasks that were woken are polled, so that a wake-up that is missing shows.
+//! A single-reactor, single-threaded environment. It injects no faults itself; the script controls all events
+//! and their timing. Only woken tasks are polled, which exposes lost wake-ups.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,9 +16,9 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::net::NetError;
 use ashlar_env::{Clock, Env, Instant, Listener, Mesh, Net, ReactorId, Rng, Spawn, Stream};
 
-/// Where the server listens and hosts come from.
+/// The server's listening address, and the source address of all hosts.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
-/// Polls that one event may cause: more is a task that spins.
+/// Maximum number of polls per event. More indicates a spinning task.
 const POLLS_MAX: usize = 50_000;
 
 struct Task {
@@ -46,12 +46,12 @@ struct Inner {
     door: RefCell<Option<Waker>>,
 }
 
-/// The environment. Cloning shares it.
+/// The environment. Clones share the same state.
 #[derive(Clone)]
 pub struct World(Rc<Inner>);
 
 impl World {
-    /// An empty one, with buffers for a few commands at once.
+    /// Creates an empty environment with buffers for a few concurrent commands.
     #[must_use]
     pub fn new() -> Self {
         Self(Rc::new(Inner {
@@ -67,7 +67,7 @@ impl World {
         }))
     }
 
-    /// A new connection, as its host holds it.
+    /// Opens a connection and returns the host's end.
     #[must_use]
     pub fn dial(&self) -> Rc<Pipe> {
         let pipe = Rc::new(Pipe::default());
@@ -80,7 +80,7 @@ impl World {
     /// Polls tasks until none is woken.
     ///
     /// # Panics
-    /// If that does not end.
+    /// If a task spins.
     pub fn settle(&self) {
         let mut polls = 0;
         let mut tasks = self.0.tasks.borrow_mut();
@@ -102,7 +102,7 @@ impl World {
         }
     }
 
-    /// Lets the time until `until` pass, timer by timer.
+    /// Advances the clock to `until`, firing timers in order.
     pub fn pass(&self, until: Instant) {
         loop {
             let due = self.0.timers.borrow().keys().next().copied().filter(|(at, _)| *at <= until);
@@ -116,14 +116,14 @@ impl World {
         self.settle();
     }
 
-    /// Drops all tasks: they hold the world that holds them.
+    /// Drops all tasks, to break their reference cycle with the environment.
     pub fn close(&self) {
         let tasks = std::mem::take(&mut *self.0.tasks.borrow_mut());
         drop(tasks);
         self.0.spawned.borrow_mut().clear();
     }
 
-    /// Tasks that have not ended.
+    /// Returns the number of unfinished tasks.
     #[must_use]
     pub fn task_count(&self) -> usize {
         self.0.tasks.borrow().len()
@@ -149,7 +149,7 @@ impl Spawn for World {
     }
 }
 
-/// A timer that is taken out when it is dropped.
+/// A timer that deregisters itself when dropped.
 struct Sleep {
     world: World,
     key: (Instant, u64),
@@ -243,12 +243,12 @@ impl Listener for Door {
     }
 }
 
-/// One connection, as its host sees it.
+/// The host's end of a connection.
 #[derive(Default)]
 pub struct Pipe {
     to_server: RefCell<VecDeque<u8>>,
     to_host: RefCell<Vec<u8>>,
-    /// Bytes the server receives at once, at most; 0 for as many as it has room for.
+    /// Maximum number of bytes per receive call of the server; 0 for no limit.
     pub piece: Cell<usize>,
     /// Bytes the server may still send.
     pub window: Cell<usize>,
@@ -257,12 +257,12 @@ pub struct Pipe {
     over: Cell<bool>,
     receiver: RefCell<Option<Waker>>,
     sender: RefCell<Option<Waker>>,
-    /// The most room that the server offered for one receive.
+    /// The largest buffer space, in bytes, that the server has passed to one receive call.
     pub room_max: Cell<usize>,
 }
 
 impl Pipe {
-    /// The host sends.
+    /// Sends bytes to the server.
     pub fn send(&self, bytes: &[u8]) {
         if !self.finished.get() {
             self.to_server.borrow_mut().extend(bytes);
@@ -270,31 +270,31 @@ impl Pipe {
         }
     }
 
-    /// The host takes what was sent.
+    /// Takes the bytes that the server has sent.
     pub fn take(&self) -> Vec<u8> {
         std::mem::take(&mut self.to_host.borrow_mut())
     }
 
-    /// The host will read so many bytes more.
+    /// Opens the host's receive window by `bytes`.
     pub fn open(&self, bytes: usize) {
         self.window.set(self.window.get().saturating_add(bytes));
         wake(&self.sender);
     }
 
-    /// The host sends no more.
+    /// Closes the host's sending direction (FIN).
     pub fn finish(&self) {
         self.finished.set(true);
         wake(&self.receiver);
     }
 
-    /// The host resets the connection.
+    /// Resets the connection (RST).
     pub fn reset(&self) {
         self.broken.set(true);
         wake(&self.receiver);
         wake(&self.sender);
     }
 
-    /// Whether the server has let go of the connection.
+    /// Returns true if the server has closed or dropped the connection.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.over.get()
@@ -350,7 +350,7 @@ impl Stream for PipeEnd {
         }
         let mut sent = 0;
         let mut bytes = pipe.to_host.borrow_mut();
-        // What the host holds is no memory of the server's.
+        // Do not count the host's buffer as server memory.
         allocation_counter::opt_out(|| {
             for buf in bufs {
                 let len = buf.len().min(pipe.window.get() - sent);
@@ -373,7 +373,7 @@ impl Stream for PipeEnd {
     }
 }
 
-/// The mesh of a node with one reactor, which never needs it.
+/// The mesh of a single-reactor node. It is never used to send.
 #[derive(Clone)]
 pub struct Alone;
 

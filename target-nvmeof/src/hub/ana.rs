@@ -1,4 +1,4 @@
-//! ANA groups and the namespaces in them, as hosts see them (Base, section 8.1).
+//! ANA groups and their namespaces, as reported to hosts (Base, section 8.1).
 
 use std::collections::BTreeMap;
 
@@ -10,26 +10,26 @@ use crate::wire::log::{AnaGroup, AnaHeader};
 use super::config::SubsystemState;
 use super::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 
-/// Whether a namespace lies within what Identify Controller promises.
+/// Returns true if the NSID and ANA group ID are within the limits reported in Identify Controller.
 pub(super) fn is_shown(nsid: u32, namespace: &Namespace) -> bool {
     (1..=NAMESPACES_MAX).contains(&nsid) && (1..=ANA_GROUPS_MAX).contains(&namespace.ana_group)
 }
 
-/// The namespaces hosts see, ascending.
+/// Returns the active namespaces in ascending NSID order.
 pub(super) fn shown(subsystem: &Subsystem) -> impl Iterator<Item = (u32, &Namespace)> {
     (subsystem.namespaces.iter().map(|(&nsid, namespace)| (nsid, namespace)))
         .filter(|(nsid, namespace)| is_shown(*nsid, namespace))
 }
 
-/// A group that has namespaces.
+/// An ANA group with at least one namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Group {
     pub state: AnaState,
-    /// Ascending, as Linux demands.
+    /// NSIDs in ascending order, which Linux requires.
     pub nsids: Vec<u32>,
 }
 
-/// The groups that have namespaces. One whose state nobody told is not served here.
+/// Returns the non-empty ANA groups. A group without a configured state is reported as Inaccessible.
 pub(super) fn groups(subsystem: &Subsystem) -> BTreeMap<u32, Group> {
     let mut groups = BTreeMap::new();
     for (nsid, namespace) in shown(subsystem) {
@@ -40,10 +40,10 @@ pub(super) fn groups(subsystem: &Subsystem) -> BTreeMap<u32, Group> {
     groups
 }
 
-/// Bytes of the ANA log page at its largest, as hosts work it out from NANAGRPID and MNAN.
+/// Maximum size of the ANA log page in bytes, as hosts compute it from NANAGRPID and MNAN.
 pub(super) const PAGE_BYTES_MAX: u64 = 16 + 32 * ANA_GROUPS_MAX as u64 + 4 * NAMESPACES_MAX as u64;
 
-/// The ANA log page (Base, section 5.16.1.13).
+/// Builds the ANA log page (Base, section 5.16.1.13).
 pub(super) fn page(subsystem: &Subsystem, state: &SubsystemState, groups_only: bool) -> Vec<u8> {
     let groups = groups(subsystem);
     let header = AnaHeader {

@@ -1,15 +1,15 @@
-//! What a command is answered with.
+//! Results of admin and Fabrics commands.
 
 use crate::wire::Status;
 
-/// A successful answer.
+/// The result of a successful command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Answer {
-    /// Result, DW0.
+    /// Command-specific Dword 0 of the completion.
     pub dw0: u32,
-    /// Result, DW1.
+    /// Command-specific Dword 1 of the completion.
     pub dw1: u32,
-    /// Data for the host, as long as the data plan said, but for zeros at their end.
+    /// Controller-to-host data. The transport zero-pads it to the length in the data plan.
     pub data: Option<Box<[u8]>>,
 }
 
@@ -17,24 +17,24 @@ impl Answer {
     /// Success without a result.
     pub const DONE: Self = Self { dw0: 0, dw1: 0, data: None };
 
-    /// Success with a result.
+    /// Returns success with `dw0` as the result.
     pub const fn value(dw0: u32) -> Self {
         Self { dw0, dw1: 0, data: None }
     }
 
-    /// Success with data: `bytes`, cut to `len`. Where there are fewer the transport sends zeros after them, which take no
-    /// memory however many a host asks for.
+    /// Returns success with `bytes`, truncated to `len`. The transport zero-pads shorter data without
+    /// allocating, so a large requested length costs no memory.
     pub fn data(bytes: &[u8], len: u32) -> Self {
         let len = bytes.len().min(len as usize);
         Self { dw0: 0, dw1: 0, data: Some(bytes[..len].into()) }
     }
 }
 
-/// When a command is answered, and how.
+/// Whether a command completes immediately or is deferred.
 pub(super) enum Reply {
-    /// Now.
+    /// The command completes immediately.
     Now(Answer),
-    /// Later, by an event or a volume, or never.
+    /// The command completes on an asynchronous event or a volume's response, possibly never.
     Later,
 }
 

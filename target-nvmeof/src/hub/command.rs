@@ -1,4 +1,4 @@
-//! Fabrics and admin commands: checks that concern all, and which goes where.
+//! Common validation and dispatch of Fabrics and admin commands.
 
 use ashlar_env::clock::Instant;
 
@@ -11,8 +11,9 @@ use super::{ConnectionId, Effect, Hub, Queue};
 use crate::transport::Transfer;
 
 impl Hub {
-    /// A command of an admin queue, or a Fabrics command of an I/O queue; `data` is what the host sent with it,
-    /// as long as [`data_plan`] said. The completion comes by [`Self::poll_effect`], at once or later.
+    /// Executes a command from an admin queue, or a Fabrics command from an I/O queue. `data` is the
+    /// host-to-controller data, of the length given by [`data_plan`]. The completion is delivered through
+    /// [`Self::poll_effect`], immediately or later.
     pub fn command(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8], now: Instant) {
         let cid = sqe.cid.get();
         match self.execute(connection, sqe, data, now) {
@@ -57,11 +58,11 @@ impl Hub {
         match sqe.fabrics_type() {
             // This connection has a queue already.
             fabrics::CONNECT => Err(Status::COMMAND_SEQUENCE_ERROR),
-            // Properties belong to the admin queue.
+            // Property Get and Property Set are valid only on the admin queue.
             _ if qid != 0 => Err(Status::INVALID_OPCODE),
             fabrics::PROPERTY_GET => self.property_get(cntlid, sqe),
             fabrics::PROPERTY_SET => self.property_set(cntlid, sqe, now),
-            // Authentication is never asked for, and OFCS does not offer Disconnect.
+            // The controller never requires authentication, and OFCS does not advertise Disconnect.
             _ => Err(Status::INVALID_OPCODE),
         }
     }
@@ -83,9 +84,9 @@ impl Hub {
     }
 }
 
-/// Abort (Base, section 5.1): never ends a command, and says so in DW0 bit 0. Every command here ends by
-/// itself, and one told to be aborted that then took effect would be a ghost. Being answered at once, no more
-/// than one is ever outstanding.
+/// Executes Abort (Base, section 5.1), which always reports "not aborted" in DW0 bit 0. Every command
+/// completes on its own, and one reported as aborted could still take effect later. Abort completes
+/// immediately, so at most one is outstanding.
 fn abort() -> Reply {
     const NOT_ABORTED: u32 = 1;
     Answer::value(NOT_ABORTED).into()

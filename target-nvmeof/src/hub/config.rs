@@ -1,4 +1,5 @@
-//! A new configuration: what changed, who must be told, who must go.
+//! Configuration updates: computes the differences, notifies hosts and terminates controllers that lost
+//! access.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,20 +13,20 @@ use super::events::Event;
 use super::shared::Traffic;
 use super::{Hub, ana, discovery};
 
-/// What the hub keeps of a subsystem beyond its configuration.
+/// Runtime state of a subsystem.
 #[derive(Debug, Default)]
 pub(super) struct SubsystemState {
-    /// Changes of ANA groups so far (CHGCNT of the ANA log).
+    /// Number of ANA changes so far (CHGCNT of the ANA log page).
     pub ana_changes: u64,
-    /// The change count at which each group last changed; of groups that have namespaces.
+    /// For each non-empty ANA group, the change count at its last change.
     pub group_changes: BTreeMap<u32, u64>,
-    /// What controllers that have ended moved.
+    /// Accumulated I/O counters of terminated controllers.
     pub retired: Traffic,
-    /// Errors of the medium that controllers that have ended met.
+    /// Accumulated media errors of terminated controllers.
     pub retired_media_errors: u64,
 }
 
-/// What a new configuration changed in one subsystem.
+/// The changes that a configuration update made to one subsystem.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Difference {
     namespaces: BTreeSet<u32>,
@@ -44,7 +45,7 @@ fn difference(before: &Subsystem, after: &Subsystem) -> Difference {
     }
 }
 
-/// The keys whose values differ, or that only one has.
+/// Returns the keys that have different values or are present in only one map.
 fn differing<V: PartialEq>(old: &BTreeMap<u32, V>, new: &BTreeMap<u32, V>) -> BTreeSet<u32> {
     old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).copied().collect()
 }
@@ -67,13 +68,15 @@ impl SubsystemState {
 }
 
 impl Hub {
-    /// Replaces the configuration. Controllers of subsystems that are gone or no longer served where their hosts
-    /// connected, or of hosts that may no longer connect, end; the other hosts are told what changed.
+    /// Replaces the configuration. Terminates a controller if its subsystem was removed or no longer listens
+    /// on the address it connected to, or if its host is no longer allowed. Notifies the other hosts of the
+    /// changes.
     pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
         let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
         self.end_unwelcome(&targets);
         for controller in self.controllers.values() {
-            // A host may make its disk by another controller, which tells of no cache.
+            // The host may set up its block device through another controller, which reports no volatile
+            // cache.
             if self.subsystem_of(controller.cntlid).is_some_and(|it| !it.volatile_cache) {
                 controller.shared.volatile_cache_announced.store(false, Ordering::Relaxed);
             }

@@ -1,4 +1,4 @@
-//! Connect (Base, section 6.3).
+//! The Connect command (Base, section 6.3).
 
 use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
@@ -26,12 +26,12 @@ use super::{
     CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX, ConnectionId, ControllerShared, Granted, Hub, Queue, Refused,
 };
 
-/// DW0 of an invalid parameter in the command, at `offset` of it.
+/// Returns Connect Invalid Parameters for the field at byte `offset` of the SQE.
 const fn in_command(offset: u32) -> Refused {
     Refused { status: Status::CONNECT_PARAMETER, dw0: offset }
 }
 
-/// DW0 of an invalid parameter in the data, at `offset` of it.
+/// Returns Connect Invalid Parameters for the field at byte `offset` of the Connect data.
 const fn in_data(offset: u32) -> Refused {
     Refused { status: Status::CONNECT_PARAMETER, dw0: 1 << 16 | offset }
 }
@@ -49,7 +49,7 @@ impl From<Status> for Refused {
 }
 
 impl Refused {
-    /// The reason in words, for whoever looks after the node.
+    /// Returns a human-readable reason for the operator.
     #[must_use]
     pub fn why(self) -> &'static str {
         match self {
@@ -69,7 +69,7 @@ impl Refused {
     }
 }
 
-/// The names of host and subsystem in the data of a Connect, as they came: nothing of them need be true or printable.
+/// Returns HOSTNQN and SUBNQN from Connect data. Both are untrusted and may contain unprintable characters.
 #[must_use]
 pub fn names_in(data: &[u8]) -> (String, String) {
     let Ok(data) = ConnectData::ref_from_bytes(data) else { return Default::default() };
@@ -89,7 +89,7 @@ pub struct Endpoints {
     pub peer: IpAddr,
 }
 
-/// A Connect whose fields are sound.
+/// A Connect command that has been parsed and validated.
 struct Request<'a> {
     command: ConnectCommand,
     host: HostId,
@@ -105,16 +105,16 @@ impl Request<'_> {
         self.host_nqn.is_empty() && self.host == HostId::default()
     }
 
-    /// Whether `controller` belongs to the requesting host. Hosts without an NQN are told apart by their
-    /// HOSTID, and by their address if they lack that as well.
+    /// Returns true if `controller` belongs to the requesting host. Hosts without an NQN are distinguished by
+    /// HOSTID, or by source address if they have no HOSTID either.
     fn is_host_of(&self, controller: &Controller) -> bool {
         controller.host_nqn == self.host_nqn
             && (!self.host_nqn.is_empty() || controller.host_id_sent == self.host)
             && (!self.is_anonymous() || controller.peer == self.peer)
     }
 
-    /// Returns the key of the host's registrations. An anonymous host is a host of its own on each
-    /// controller; session numbers do not repeat, even across restarts.
+    /// Returns the identifier under which the host registers for reservations. An anonymous host counts as a
+    /// separate host on each controller; session numbers do not repeat, even across restarts.
     fn reservation_host(&self, session: u64) -> HostId {
         const PREFIX: u128 = (u64::from_be_bytes(*b"ASHLanon") as u128) << 64;
         if self.is_anonymous() { HostId((PREFIX | u128::from(session)).to_be_bytes()) } else { self.host }
@@ -139,7 +139,8 @@ fn parse(command: ConnectCommand, data: &[u8], peer: IpAddr) -> Result<Request<'
 }
 
 impl Hub {
-    /// Connect on a connection that has none: the command and its data, of whatever length they came.
+    /// Executes Connect on a connection without a queue. `data` is the Connect data as received; its length
+    /// is validated here.
     ///
     /// # Errors
     /// The status and DW0 to complete the command with.
@@ -176,7 +177,7 @@ impl Hub {
             return Ok(());
         }
         let subsystem = self.targets.subsystems.get(request.subsystem);
-        // Where it is not served it is as if it did not exist.
+        // A subsystem that does not listen on this address is treated as nonexistent.
         let reached =
             |subsystem: &&Subsystem| self.targets.serve_io_at(local) && subsystem.is_reached_at(local);
         let subsystem = subsystem.filter(reached).ok_or(SUBSYSTEM)?;
@@ -241,7 +242,7 @@ impl Hub {
     ) -> Result<Granted, Refused> {
         let entries = queue_entries(&request.command, self.config.limits.io_queue_entries_max)?;
         let controller = self.controllers.get_mut(&request.cntlid).ok_or(CONTROLLER_ID)?;
-        // One answer for all that does not fit, so that nobody learns of other hosts' controllers.
+        // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
         if controller.subsystem != request.subsystem
             || !request.is_host_of(controller)
             || controller.host_id_sent != request.host
@@ -262,8 +263,8 @@ impl Hub {
         Ok(granted)
     }
 
-    /// An id no controller has, or `None` where no more controllers may be made. Ids come in turn, so that one
-    /// just given back does not soon name another controller.
+    /// Allocates an unused CNTLID, or returns `None` if a controller limit is reached. IDs are assigned
+    /// round-robin, so that a released ID is not reused soon.
     fn free_cntlid(&mut self, request: &Request<'_>) -> Option<u16> {
         let of_host = |controller: &&Controller| {
             request.is_host_of(controller) && controller.subsystem == request.subsystem
@@ -273,7 +274,7 @@ impl Hub {
         let discovery = self.controllers.values().filter(|controller| controller.discovery).count();
         if self.controllers.len() >= room
             || self.controllers.values().filter(of_host).count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
-            // Anybody may discover, under any name: that must not keep hosts from their volumes.
+            // Discovery is open to any host NQN, so it must not be able to use up all controllers.
             || request.subsystem == DISCOVERY_NQN && discovery >= room.div_ceil(2)
         {
             return None;

@@ -1,4 +1,4 @@
-//! One controller.
+//! Per-controller state.
 
 use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeMap;
@@ -16,13 +16,13 @@ use super::property::Properties;
 use super::reservation::Notifications;
 use super::{ConnectionId, ControllerShared};
 
-/// A controller: what one admin Connect made.
+/// A controller, created by a Connect for an admin queue.
 #[derive(Debug)]
 pub(super) struct Controller {
     pub cntlid: u16,
     pub subsystem: String,
     pub host_nqn: String,
-    /// The key of the host's registrations: its HOSTID, unless it sent neither that nor an NQN.
+    /// The identifier used for reservations: the HOSTID, unless the host sent neither a HOSTID nor an NQN.
     pub host: HostId,
     /// HOSTID of the admin queue's Connect.
     pub host_id_sent: HostId,
@@ -32,13 +32,13 @@ pub(super) struct Controller {
     /// The address the host connected to.
     pub local: SocketAddr,
     pub connected: Instant,
-    /// Changes with every reset, so that an I/O queue made after it is not taken for one made before.
+    /// Changes on every controller reset, to distinguish I/O queues created before and after it.
     pub session: u64,
     pub shared: Arc<ControllerShared>,
     pub admin: ConnectionId,
     /// The I/O queues, by QID.
     pub io: BTreeMap<u16, ConnectionId>,
-    /// I/O queues the host may have.
+    /// Number of I/O queues allocated to the host (Number of Queues feature).
     pub io_granted: u16,
     pub properties: Properties,
     pub features: Features,
@@ -46,14 +46,14 @@ pub(super) struct Controller {
     pub errors: ErrorLog,
     pub notifications: Notifications,
     pub keep_alive: KeepAlive,
-    /// Identify Controller was read since the controller was enabled.
+    /// True if the host has read Identify Controller since it enabled the controller.
     pub identified: bool,
-    /// Commands that a volume executes (see [`super::Effect::Reserve`]): by CID, whether it asks or sets.
+    /// Outstanding Get and Set Features commands forwarded to a volume ([`super::Effect::Reserve`]), by CID.
     pub reserving: BTreeMap<u16, super::reservation::Persistence>,
 }
 
 impl Controller {
-    /// Forgets what a controller reset forgets (Base, section 3.7.2).
+    /// Clears the state that a Controller Level Reset clears (Base, section 3.7.2).
     pub fn reset(&mut self, session: u64, now: Instant) {
         self.session = session;
         self.events.reset();
@@ -63,9 +63,8 @@ impl Controller {
         self.shared.reset(session);
     }
 
-    /// The host reads Identify Controller, which tells whether there is a volatile cache. Only the first time
-    /// counts: that is when the host's driver makes up its mind whether to flush, and what an administrator's
-    /// tool reads later does not reach it.
+    /// Records the VWC value that the host read in Identify Controller. Only the first read counts: the host
+    /// driver decides then whether to send Flush commands, and does not see later reads by management tools.
     pub fn note_identified(&mut self, has_volatile_cache: bool) {
         if !self.identified {
             self.identified = true;

@@ -1,4 +1,5 @@
-//! The discovery log (Base, section 5.16.1.23): which subsystems a host may connect to, and where.
+//! The Discovery log page (Base, section 5.16.1.23): the subsystems a host may connect to, and their
+//! addresses.
 
 use core::net::{IpAddr, SocketAddr};
 use std::collections::BTreeSet;
@@ -12,13 +13,13 @@ use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
 
 use super::error_log::TRTYPE_TCP;
 
-/// The port number assigned to discovery. Hosts are sent elsewhere for I/O where there is an elsewhere, or
-/// they would make two paths of one.
+/// The well-known discovery port. It is advertised for I/O only if no other port is reachable; otherwise
+/// hosts would set up two paths over the same link.
 const DISCOVERY_PORT: u16 = 8009;
-/// TREQ: nothing is specified of a secure channel; flow control may be off. SECTYPE already says that there
-/// is no secure channel, and nvme-cli 2.3 asks for TLS wherever TREQ says "required" or "not required".
+/// TREQ: secure channel not specified; SQ flow control may be disabled. SECTYPE already reports that there is
+/// no secure channel, and nvme-cli 2.3 requests TLS whenever TREQ is "required" or "not required".
 const TREQ: u8 = 1 << 2;
-/// EFLAGS: the discovery controller keeps connections and tells of changes (EPCSD).
+/// EFLAGS.EPCSD: the discovery controller supports persistent connections and change notifications.
 const EFLAGS_PERSISTENT: u16 = 1 << 1;
 const RECORD_BYTES: u64 = size_of::<DiscoveryRecord>() as u64;
 
@@ -26,15 +27,15 @@ const RECORD_BYTES: u64 = size_of::<DiscoveryRecord>() as u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum Kind {
-    /// Another discovery service.
+    /// A referral to another discovery subsystem.
     Referral = 1,
-    /// A subsystem with namespaces.
+    /// An NVM subsystem.
     Nvm = 2,
-    /// This discovery service.
+    /// The current discovery subsystem.
     Current = 3,
 }
 
-/// A record to be.
+/// A Discovery log page entry before encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     kind: Kind,
@@ -43,7 +44,7 @@ pub(super) struct Record<'a> {
     port_id: u16,
 }
 
-/// Whether any host's records may differ between the two.
+/// Returns true if the Discovery log page of any host may differ between the two configurations.
 pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
     fn shown(targets: &Targets) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>)> {
         targets.subsystems.iter().map(|(nqn, subsystem)| (nqn.as_str(), &subsystem.access, &subsystem.listen))
@@ -51,7 +52,7 @@ pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
     before.ports != after.ports || before.referrals != after.referrals || !shown(before).eq(shown(after))
 }
 
-/// The records for a host that connected to `local`.
+/// Returns the log entries for a host that connected to `local`.
 pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAddr) -> Vec<Record<'a>> {
     let reachable: Vec<_> = (targets.ports.iter())
         .filter_map(|port| address_for(port, port.listen, local).map(|address| (port, address)))
@@ -67,7 +68,7 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
                 for listen in subsystem.addresses_on(port.listen) {
                     let Some(address) = address_for(port, listen, local) else { continue };
                     let record = Record { kind: Kind::Nvm, nqn, address, port_id: port.id };
-                    // All addresses of a port may be advertised as one.
+                    // Several addresses of a port may map to one advertised address.
                     if !records[first..].contains(&record) {
                         records.push(record);
                     }
@@ -87,26 +88,28 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
     records
 }
 
-/// The address to tell a host that connected to `local` for `listen` on `port`; `None` where it cannot reach that.
+/// Returns the address to advertise for `listen` on `port` to a host that connected to `local`, or `None` if
+/// that host cannot reach it.
 fn address_for(port: &Port, listen: SocketAddr, local: SocketAddr) -> Option<SocketAddr> {
     if let Some(advertised) = port.advertise {
         return Some(advertised);
     }
     let (listen, local) = (canonical(listen), canonical(local));
     if listen.ip().is_unspecified() {
-        // A wildcard of one family does not serve the other, but where the host came in by it just now.
+        // A wildcard address serves only its own address family, unless the host has just connected through
+        // it.
         let reached = listen.is_ipv4() == local.is_ipv4() || listen.port() == local.port();
         return reached.then(|| SocketAddr::new(local.ip(), listen.port()));
     }
     (!listen.ip().is_loopback() || local.ip().is_loopback()).then_some(listen)
 }
 
-/// The size of the log with so many records.
+/// Returns the size in bytes of a log page with `records` entries.
 pub(super) const fn log_bytes(records: usize) -> u64 {
     (records as u64 + 1) * RECORD_BYTES
 }
 
-/// At most `len` bytes of the log from `offset`; only the records in that window are made.
+/// Returns up to `len` bytes of the log page from byte `offset`. Encodes only the entries in that range.
 pub(super) fn window(records: &[Record<'_>], generation: u64, offset: u64, len: u32) -> Vec<u8> {
     let first = offset / RECORD_BYTES;
     let end = (offset + u64::from(len)).div_ceil(RECORD_BYTES).min(records.len() as u64 + 1);
@@ -156,7 +159,7 @@ impl Record<'_> {
     }
 }
 
-/// Puts text at the front of a field, cut to leave at least one byte of padding.
+/// Copies `text` to the start of `field`, truncated to leave at least one byte of padding.
 fn put(field: &mut [u8], text: &str) {
     let len = text.len().min(field.len() - 1);
     field[..len].copy_from_slice(&text.as_bytes()[..len]);

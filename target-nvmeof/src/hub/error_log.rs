@@ -1,4 +1,4 @@
-//! The error information log (Base, section 5.16.1.2).
+//! The Error Information log page (Base, section 5.16.1.2).
 
 use std::collections::VecDeque;
 
@@ -10,35 +10,35 @@ use crate::wire::log::ErrorEntry;
 
 use super::{ConnectionId, Hub};
 
-/// Entries kept, the newest (ELPE + 1).
+/// Number of most recent entries retained (ELPE + 1).
 pub(super) const ERROR_ENTRIES_MAX: usize = 64;
 /// TRTYPE of TCP.
 pub(super) const TRTYPE_TCP: u8 = 3;
 const NO_PARAMETER: u16 = 0xFFFF;
 
-/// An I/O command that failed, for the error log.
+/// A failed I/O command, for the error log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IoError {
-    /// The command.
+    /// Command identifier.
     pub cid: u16,
-    /// How it was completed.
+    /// Completion status.
     pub status: Status,
-    /// The first block of its range.
+    /// Starting LBA.
     pub lba: u64,
-    /// Its namespace.
+    /// Namespace identifier.
     pub nsid: u32,
-    /// Its queue.
+    /// Submission queue identifier.
     pub sqid: u16,
 }
 
-/// The errors of one controller.
+/// The error log of one controller.
 #[derive(Debug, Default)]
 pub(super) struct ErrorLog {
-    /// The newest first.
+    /// Entries, newest first.
     entries: VecDeque<ErrorEntry>,
-    /// Errors ever.
+    /// Total number of errors.
     pub count: u64,
-    /// Errors of the medium among them.
+    /// Number of media errors, included in `count`.
     pub media: u64,
 }
 
@@ -62,7 +62,7 @@ impl ErrorLog {
         });
     }
 
-    /// The log page.
+    /// Builds the log page.
     pub fn page(&self) -> Vec<u8> {
         let mut page: Vec<u8> = self.entries.iter().flat_map(|entry| entry.as_bytes()).copied().collect();
         page.resize(ERROR_ENTRIES_MAX * size_of::<ErrorEntry>(), 0);
@@ -71,7 +71,7 @@ impl ErrorLog {
 }
 
 impl Hub {
-    /// An I/O command of this connection failed in a way the error log should tell.
+    /// Records a failed I/O command in the error log of the connection's controller.
     pub fn io_error(&mut self, connection: ConnectionId, entry: IoError, _now: Instant) {
         if let Some(queue) = self.queues.get(&connection) {
             let cntlid = queue.cntlid;

@@ -1,8 +1,9 @@
 //! Asynchronous events (Base, section 5.2).
 //!
-//! Of each kind at most one event waits. It goes out when a request is there; the next of its kind waits until
-//! the host has read the log that tells of it with RAE = 0. An event during that time is not lost: it goes
-//! out afterwards unless the read that ends it covered the whole log, which then showed it.
+//! At most one event of each kind is pending. It is reported once an Asynchronous Event Request is
+//! outstanding. That kind is then masked until the host reads the associated log page with RAE = 0. An event
+//! raised while masked is reported afterwards, unless the unmasking read covered the entire log page and thus
+//! already included the change.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -13,31 +14,31 @@ use crate::wire::log::lid;
 use super::answer::{Outcome, Reply};
 use super::{ConnectionId, Hub, Queue};
 
-/// What a host is told of.
+/// The kinds of asynchronous events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// Namespaces came, went or changed.
+    /// Namespaces were added, removed or changed.
     Namespaces,
-    /// States or members of ANA groups changed.
+    /// The state or membership of an ANA group changed.
     Ana,
-    /// The discovery log changed.
+    /// The Discovery log page changed.
     Discovery,
-    /// A reservation notification waits.
+    /// A Reservation Notification log page is available.
     Reservation,
 }
 
-/// The events a controller may be asked for (OAES and Asynchronous Event Configuration).
+/// Events that an I/O controller supports (OAES and Asynchronous Event Configuration).
 pub(super) const OAES_IO: u32 = 1 << 8 | 1 << 11;
-/// The same of a discovery controller.
+/// Events that a discovery controller supports (OAES and Asynchronous Event Configuration).
 pub(super) const OAES_DISCOVERY: u32 = 1 << 31;
-/// The SMART warnings, bits 7:0: every I/O controller must take them; there is nothing to warn of.
+/// SMART / Health Critical Warnings, bits 7:0. Every I/O controller must accept them; none is ever raised.
 const SMART_WARNINGS: u32 = 0xFF;
 
 const KINDS: [Event; 4] = [Event::Namespaces, Event::Ana, Event::Discovery, Event::Reservation];
 
 impl Event {
-    /// DW0 of the completion: log page, information, type (Base, figure "Asynchronous Event Request -
-    /// Completion Queue Entry Dword 0").
+    /// Returns DW0 of the completion: log page identifier, event information and event type (Base, figure
+    /// "Asynchronous Event Request - Completion Queue Entry Dword 0").
     const fn result(self) -> u32 {
         match self {
             Self::Namespaces => 0x04_00_02,
@@ -56,7 +57,7 @@ impl Event {
         }
     }
 
-    /// The bit of the configuration that lets it through; reservations have a mask of their own.
+    /// Returns the event's enable bit in Asynchronous Event Configuration. Reservations have their own mask.
     const fn bit(self) -> Option<u32> {
         match self {
             Self::Namespaces => Some(1 << 8),
@@ -69,19 +70,19 @@ impl Event {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
-    /// An event waits to be told.
+    /// An event has been raised but not yet reported.
     pending: bool,
-    /// One was told, and its log has not been read since.
+    /// An event was reported, and the host has not read its log page since.
     masked: bool,
 }
 
-/// The events and requests of one controller.
+/// The event state and Asynchronous Event Requests of one controller.
 #[derive(Debug)]
 pub(super) struct Events {
     discovery: bool,
     /// Asynchronous Event Configuration, feature 0Bh.
     pub configuration: u32,
-    /// The requests outstanding: their CIDs, first come first.
+    /// CIDs of the outstanding requests, oldest first.
     requests: VecDeque<u16>,
     slots: [Slot; KINDS.len()],
     pub changed: ChangedNamespaces,
@@ -98,7 +99,7 @@ impl Events {
         }
     }
 
-    /// Sets the configuration.
+    /// Sets Asynchronous Event Configuration. Fails with Invalid Field in Command for unsupported bits.
     pub fn configure(&mut self, value: u32) -> Result<(), Status> {
         let known = if self.discovery { OAES_DISCOVERY } else { OAES_IO | SMART_WARNINGS };
         if value & !known != 0 {
@@ -112,14 +113,14 @@ impl Events {
         event.bit().is_none_or(|bit| self.configuration & bit != 0)
     }
 
-    /// Notes that `event` happened, if the host wants to know.
+    /// Marks `event` as pending if the host has enabled it.
     pub fn raise(&mut self, event: Event) {
         if self.is_enabled(event) {
             self.slots[event as usize].pending = true;
         }
     }
 
-    /// Notes that the log page `log` was read, and whether all of it.
+    /// Unmasks the events of log page `log` after a read. If `whole` is set, also clears pending events.
     pub fn log_read(&mut self, log: u8, whole: bool) {
         for event in KINDS.into_iter().filter(|event| event.log() == log) {
             let slot = &mut self.slots[event as usize];
@@ -128,7 +129,7 @@ impl Events {
         }
     }
 
-    /// The request to complete now, and DW0.
+    /// Returns the CID and DW0 of the next request to complete, if an event can be reported.
     fn next(&mut self) -> Option<(u16, u32)> {
         let ready = |event: &Event| {
             let slot = self.slots[*event as usize];
@@ -140,7 +141,7 @@ impl Events {
         Some((cid, event.result()))
     }
 
-    /// What a controller reset does. The requests stay outstanding: the admin queue lives on.
+    /// Applies a controller reset. Requests stay outstanding, because the admin queue survives the reset.
     pub fn reset(&mut self) {
         self.configuration = 0;
         self.slots = Default::default();
@@ -148,7 +149,7 @@ impl Events {
     }
 }
 
-/// The changed namespaces list (Base, section 5.16.1.5): bounded, whatever changes.
+/// The Changed Namespace List (Base, section 5.16.1.5). Its size is bounded.
 #[derive(Debug, Default)]
 pub(super) struct ChangedNamespaces {
     nsids: BTreeSet<u32>,
@@ -156,7 +157,7 @@ pub(super) struct ChangedNamespaces {
 }
 
 impl ChangedNamespaces {
-    /// Namespaces the log page has room for.
+    /// Maximum number of NSIDs in the log page.
     pub const MAX: usize = 1024;
 
     pub fn add(&mut self, nsid: u32) {
@@ -174,7 +175,7 @@ impl ChangedNamespaces {
         *self = Self::default();
     }
 
-    /// The log page, up to its last entry.
+    /// Builds the log page, up to its last entry.
     pub fn page(&self) -> Vec<u8> {
         if self.overflow {
             return u32::MAX.to_le_bytes().to_vec();
@@ -184,7 +185,7 @@ impl ChangedNamespaces {
 }
 
 impl Hub {
-    /// Asynchronous Event Request (Base, section 5.2).
+    /// Executes an Asynchronous Event Request (Base, section 5.2).
     pub(super) fn async_event_request(&mut self, cntlid: u16, cid: u16) -> Outcome {
         let requests = &mut self.controller_mut(cntlid).events.requests;
         if requests.len() >= usize::from(AERS_MAX) {
@@ -201,7 +202,7 @@ impl Hub {
         }
     }
 
-    /// Completes requests with the events that wait.
+    /// Completes outstanding Asynchronous Event Requests with pending events.
     pub(super) fn deliver_events(&mut self, cntlid: u16) {
         let controller = self.controllers.get_mut(&cntlid).expect("events of a controller that lives");
         if !controller.shared.is_ready() {

@@ -11,12 +11,12 @@ use super::answer::{Answer, Outcome};
 use super::keep_alive::KeepAlive;
 use super::reservation::Persistence;
 
-/// The temperature threshold nothing reaches.
+/// Default over-temperature threshold, which is never reached.
 const NO_OVER_TEMPERATURE: u16 = 0xFFFF;
-/// Bytes of Host Behavior Support with a meaning: ACRE, ETDAS, LBAFEE.
+/// Number of defined bytes in Host Behavior Support: ACRE, ETDAS, LBAFEE.
 const BEHAVIORS: usize = 3;
 
-/// What a host has set. What has no effect here is kept all the same, since hosts read back what they wrote.
+/// Feature values set by the host. Values without effect are stored too, because hosts read them back.
 #[derive(Debug)]
 pub(super) struct Features {
     arbitration: u32,
@@ -28,7 +28,7 @@ pub(super) struct Features {
     timestamp: Clock,
 }
 
-/// The Timestamp feature: counts on from what it was set to.
+/// The Timestamp feature, which advances from the value last set.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     milliseconds: u64,
@@ -69,7 +69,7 @@ impl Clock {
     }
 }
 
-/// What can be done with a feature: DW0 of SEL = 011b. `None` where the controller has no such feature.
+/// Returns a feature's supported capabilities (DW0 for SEL = 011b), or `None` if it is not supported.
 fn capabilities(feature: u8, discovery: bool, volatile_cache: bool) -> Option<u32> {
     const NAMESPACE_SPECIFIC: u32 = 1 << 1;
     const CHANGEABLE: u32 = 1 << 2;
@@ -94,12 +94,13 @@ fn capabilities(feature: u8, discovery: bool, volatile_cache: bool) -> Option<u3
     })
 }
 
-/// The features of I/O controllers, for the log of feature effects.
+/// Returns the features of I/O controllers, for the Feature Identifiers Supported and Effects log page.
 pub(super) fn known_features(volatile_cache: bool) -> impl Iterator<Item = u8> {
     (0..=u8::MAX).filter(move |&feature| capabilities(feature, false, volatile_cache).is_some())
 }
 
-/// THSEL: which of the composite temperature's thresholds; `None` for sensors there are not.
+/// Returns true if THSEL selects the under-temperature threshold. Fails with Invalid Field in Command for a
+/// reserved THSEL or an individual sensor: only the composite temperature exists.
 fn is_under_temperature(cdw11: u32) -> Result<bool, Status> {
     let (sensor, kind) = (cdw11 >> 16 & 0xF, cdw11 >> 20 & 3);
     if !matches!(sensor, 0 | 0xF) || kind > 1 {
@@ -108,7 +109,7 @@ fn is_under_temperature(cdw11: u32) -> Result<bool, Status> {
     Ok(kind == 1)
 }
 
-/// Number of Queues as both halves of DW0, 0's based.
+/// Encodes `granted` as NSQA and NCQA, the two 0's based halves of DW0 of Number of Queues.
 const fn queues(granted: u16) -> u32 {
     let last = granted.saturating_sub(1) as u32;
     last << 16 | last
@@ -121,7 +122,7 @@ impl Hub {
         capabilities(feature, controller.discovery, volatile_cache).ok_or(Status::INVALID_FIELD)
     }
 
-    /// Get Features.
+    /// Executes Get Features.
     pub(super) fn get_features(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
         let feature = sqe.cdw10.get() as u8;
         let capabilities = self.feature_capabilities(cntlid, feature)?;
@@ -130,7 +131,7 @@ impl Hub {
                 self.reservation_persistence(cntlid, sqe, Persistence::Get)
             }
             Select::Current => self.current_feature(cntlid, sqe, feature, now),
-            // Nothing is saved, so the saved value is the default.
+            // No feature is saveable, so the saved value is the default.
             Select::Default | Select::Saved => self.default_feature(cntlid, sqe, feature, now),
             Select::Capabilities => {
                 let data = sqe.sgl.length.get();
@@ -184,7 +185,7 @@ impl Hub {
         Ok(Answer::value(value).into())
     }
 
-    /// Set Features.
+    /// Executes Set Features.
     pub(super) fn set_features(&mut self, cntlid: u16, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
         const SAVE: u32 = 1 << 31;
         let feature = sqe.cdw10.get() as u8;
@@ -205,9 +206,9 @@ impl Hub {
             fid::RESERVATION_PERSISTENCE => {
                 return self.reservation_persistence(cntlid, sqe, Persistence::Set);
             }
-            // The host identifier is Connect's.
+            // The Host Identifier is fixed by Connect.
             fid::HOST_ID => return Err(Status::COMMAND_SEQUENCE_ERROR),
-            // The cache is there or it is not; a host cannot switch it.
+            // The host cannot disable the volatile write cache.
             fid::WRITE_CACHE if value & 1 == 0 => return Err(Status::FEATURE_NOT_CHANGEABLE),
             fid::WRITE_CACHE => {}
             _ => self.controller_mut(cntlid).features.set(feature, value, data)?,
@@ -231,7 +232,7 @@ impl Hub {
 }
 
 impl Features {
-    /// Sets what has no effect but to be read back.
+    /// Sets a feature that is only stored for Get Features and has no other effect.
     fn set(&mut self, feature: u8, value: u32, data: &[u8]) -> Result<(), Status> {
         const DULBE: u32 = 1 << 16;
         match feature {
@@ -255,7 +256,7 @@ impl Features {
     }
 }
 
-/// The host identifier has 128 bits; there is no shorter form on fabrics (EXHID must be 1).
+/// Returns the 128-bit Host Identifier. Fabrics has no 64-bit form, so EXHID must be 1.
 fn host_id(host: &[u8; 16], sqe: &Sqe) -> Outcome {
     if sqe.cdw11.get() & 1 == 0 {
         return Err(Status::INVALID_FIELD);

@@ -1,8 +1,8 @@
-//! The keep-alive timer (Base, section 3.9), traffic-based; and the patience with idle controllers.
+//! The traffic-based Keep Alive Timer (Base, section 3.9), and the timeout for idle controllers.
 //!
-//! Any command restarts the timer. I/O connections set a flag that the timer takes when it runs out, so the
-//! host is given up between one and two timeouts after its last command: hosts that hold commands back for
-//! three timeouts, as they must with traffic-based keep-alive, are safe.
+//! Any command restarts the timer. I/O connections set a flag that the timer checks and clears when it
+//! expires, so a controller is terminated between 1x and 2x KATO after its last command. This is safe for
+//! hosts that wait 3x KATO before retrying commands, as traffic-based keep-alive requires.
 
 use std::time::Duration;
 
@@ -12,27 +12,27 @@ use ashlar_env::clock::Instant;
 
 use super::Hub;
 
-/// The granularity of the timeout in units of 100 ms (KAS): one second.
+/// Timer granularity in units of 100 ms (KAS): 1 s.
 pub(super) const KAS: u16 = 10;
 const GRANULE_MS: u64 = KAS as u64 * 100;
-/// The longest timeout; longer ones are cut to it.
+/// Maximum timeout in milliseconds. Larger values are clamped.
 const TIMEOUT_MS_MAX: u64 = 24 * 3600 * 1000;
-/// How long a controller without keep-alive may be idle where idling has no use: discovery controllers, and
-/// those never enabled or shut down.
+/// Idle timeout for controllers without a KATO that cannot do I/O: discovery controllers, and controllers
+/// that were never enabled or have been shut down.
 const IDLE: Duration = Duration::from_secs(120);
-/// A timer that is looked at so late shows that this node itself stood still; hosts are not to blame.
+/// A timer that fires this late indicates that the node itself was paused, so the host is not at fault.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The timer of one controller.
 #[derive(Debug)]
 pub(super) struct KeepAlive {
-    /// KATO in force, milliseconds; 0 for none.
+    /// Effective KATO in milliseconds; 0 if disabled.
     pub timeout_ms: u32,
-    /// When the host is given up.
+    /// When the timer expires.
     deadline: Instant,
     /// The controller's entry in the hub's timers.
     pub armed: Option<Instant>,
-    /// Got one more timeout because the node stood still, and has not been heard of since.
+    /// True if the timer was extended once because the node was paused, and no command has arrived since.
     spared: bool,
 }
 
@@ -41,7 +41,7 @@ impl KeepAlive {
         Self { timeout_ms: Self::round(asked_ms), deadline: Instant::FAR_FUTURE, armed: None, spared: false }
     }
 
-    /// KATO rounded up to the granularity and cut to the longest.
+    /// Rounds a KATO up to the timer granularity and clamps it to the maximum.
     pub fn round(asked_ms: u32) -> u32 {
         let rounded = u64::from(asked_ms).next_multiple_of(GRANULE_MS);
         rounded.min(TIMEOUT_MS_MAX) as u32
@@ -49,16 +49,16 @@ impl KeepAlive {
 }
 
 impl Hub {
-    /// When to call [`Self::tick`]. May change with every other call.
+    /// Returns when to call [`Self::tick`]. Any other call may change the deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Instant {
         self.timers.first().map_or(Instant::FAR_FUTURE, |&(at, _)| at)
     }
 
-    /// Gives up the hosts whose time is over.
+    /// Terminates the controllers whose timers have expired.
     pub fn tick(&mut self, now: Instant) {
         let paused = now.since(self.next_deadline()) > PAUSE;
-        // Every entry taken is put back in the future or gone for good, so this ends.
+        // The loop terminates: each entry is either re-armed in the future or removed.
         while let Some(&(at, cntlid)) = self.timers.first() {
             if at > now {
                 return;
@@ -79,7 +79,7 @@ impl Hub {
         }
     }
 
-    /// The host was heard of: the timer starts anew.
+    /// Restarts the timer after host activity.
     pub(super) fn note_life(&mut self, cntlid: u16, now: Instant) {
         let controller = self.controller_mut(cntlid);
         let timeout_ms = controller.keep_alive.timeout_ms;
@@ -95,7 +95,7 @@ impl Hub {
         self.arm(cntlid);
     }
 
-    /// Sees to it that the timers have an entry not later than the deadline.
+    /// Ensures that the hub has a timer entry for the controller no later than its deadline.
     fn arm(&mut self, cntlid: u16) {
         let keep_alive = &mut self.controllers.get_mut(&cntlid).expect("armed by its owner").keep_alive;
         let deadline = keep_alive.deadline;

@@ -1,4 +1,4 @@
-//! Get Log Page (Base, section 5.16): the pages that have no file of their own, and the reading of all.
+//! Get Log Page (Base, section 5.16): command handling, and the log pages without a module of their own.
 
 use std::time::Duration;
 
@@ -32,14 +32,14 @@ const PAGES_IO: [u8; 9] = [
 /// Pages of discovery controllers.
 const PAGES_DISCOVERY: [u8; 3] = [lid::SUPPORTED, lid::ERRORS, lid::DISCOVERY];
 
-/// The part of a page that was asked for, and the size of the whole.
+/// The requested part of a log page, and the size of the entire page.
 struct Window {
     bytes: Vec<u8>,
     page_bytes: u64,
 }
 
 impl Hub {
-    /// Get Log Page.
+    /// Executes Get Log Page.
     pub(super) fn get_log_page(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
         let command = sqe.as_get_log_page();
         let controller = self.controller(cntlid);
@@ -77,8 +77,8 @@ impl Hub {
         }
         let page = self.page(controller, sqe, command, now)?;
         let page_bytes = page.len() as u64;
-        // Hosts that read the ANA page piece by piece (nvme-cli) reckon with the size that Identify
-        // Controller lets it grow to. Beyond what it is now there are zeros.
+        // Hosts that read the ANA log page in pieces (nvme-cli) assume the maximum size derived from Identify
+        // Controller. Bytes beyond the current size read as zeros.
         let offset_max = if command.lid == lid::ANA { ana::PAGE_BYTES_MAX } else { page_bytes };
         if offset > offset_max {
             return Err(Status::INVALID_FIELD);
@@ -88,7 +88,7 @@ impl Hub {
         Ok(Window { bytes: page[start as usize..end as usize].to_vec(), page_bytes })
     }
 
-    /// A whole page.
+    /// Builds an entire log page.
     fn page(
         &self,
         controller: &Controller,
@@ -122,7 +122,7 @@ impl Hub {
         })
     }
 
-    /// A read with RAE = 0 clears the event, and what the page showed where it shows things once.
+    /// Handles a read with RAE = 0: clears the event and, for clear-on-read log pages, the entries returned.
     fn note_read(&mut self, cntlid: u16, command: &GetLogPage, page_bytes: u64) {
         let controller = self.controller_mut(cntlid);
         let end = command.offset.saturating_add(command.bytes);
@@ -132,7 +132,7 @@ impl Hub {
             lid::CHANGED_NAMESPACES if end >= controller.events.changed.page().len() as u64 => {
                 controller.events.changed.clear();
             }
-            // Count, kind and namespace lie in the first 16 bytes.
+            // The count, type and NSID are in the first 16 bytes.
             lid::RESERVATION if command.offset == 0 && end >= 16 && controller.notifications.pop() => {
                 controller.events.raise(Event::Reservation);
             }
@@ -140,8 +140,9 @@ impl Hub {
         }
     }
 
-    /// SMART and health (Base, section 5.16.1.3), of the subsystem since this node started: hosts come and go
-    /// with each connection, and so do controllers. There is no temperature, and no spare that could run out.
+    /// Builds the SMART / Health Information log page (Base, section 5.16.1.3). Counters cover the subsystem
+    /// since node startup, because a controller lasts only as long as its connection. No temperature is
+    /// reported, and Available Spare is constant.
     fn smart(&self, controller: &Controller, now: Instant) -> Vec<u8> {
         const UNIT_BYTES: u64 = 512 * 1000;
         let hours = now.since(self.started).as_secs() / Duration::from_secs(3600).as_secs();
@@ -167,7 +168,7 @@ impl Hub {
     }
 }
 
-/// A page of 32-bit entries, by index.
+/// Builds a page of `entries` 32-bit values from (index, value) pairs.
 fn table(entries: usize, set: impl IntoIterator<Item = (usize, u32)>) -> Vec<u8> {
     let mut page = vec![0; entries * 4];
     for (index, value) in set {
@@ -176,13 +177,13 @@ fn table(entries: usize, set: impl IntoIterator<Item = (usize, u32)>) -> Vec<u8>
     page
 }
 
-/// Supported log pages (Base, section 5.16.1.1).
+/// Builds the Supported Log Pages log page (Base, section 5.16.1.1).
 fn supported(pages: &[u8]) -> Vec<u8> {
     const LSUPP: u32 = 1;
     table(256, pages.iter().map(|&lid| (usize::from(lid), LSUPP)))
 }
 
-/// Firmware slots (Base, section 5.16.1.4): one, active.
+/// Builds the Firmware Slot Information log page (Base, section 5.16.1.4), with one active slot.
 fn firmware(revision: &str) -> Vec<u8> {
     let mut page = vec![0; 512];
     page[0] = 1;
@@ -190,10 +191,10 @@ fn firmware(revision: &str) -> Vec<u8> {
     page
 }
 
-/// Commands supported and their effects (Base, section 5.16.1.6): admin commands, then I/O commands.
+/// Builds the Commands Supported and Effects log page (Base, section 5.16.1.6): admin, then I/O commands.
 fn effects() -> Vec<u8> {
     const CSUPP: u32 = 1;
-    /// Changes the contents of blocks.
+    /// Logical Block Content Change.
     const LBCC: u32 = 1 << 1;
     const IO: usize = 256;
     let admin = [
@@ -222,7 +223,7 @@ fn effects() -> Vec<u8> {
     table(1024, entries)
 }
 
-/// Features supported and their effects (Base, section 5.16.1.19).
+/// Builds the Feature Identifiers Supported and Effects log page (Base, section 5.16.1.19).
 fn feature_effects(volatile_cache: bool) -> Vec<u8> {
     const FSUPP: u32 = 1;
     table(256, known_features(volatile_cache).map(|feature| (usize::from(feature), FSUPP)))

@@ -1,17 +1,18 @@
-//! The hub: all controllers of all subsystems of a node.
+//! The hub: the controller manager for all subsystems of a node.
 //!
-//! One object on one reactor, without I/O: connections, wherever they live, hand it their Connect, Fabrics and
-//! admin commands and carry out the effects it gives. I/O commands never come here. The time is an argument;
-//! [`Hub::next_deadline`] says when to call [`Hub::tick`].
+//! The hub is a sans-IO object on one reactor. Connections on any reactor forward their Connect, Fabrics and
+//! admin commands to it and apply the effects it returns. I/O commands bypass it. The caller passes in the
+//! time; [`Hub::next_deadline`] returns when to call [`Hub::tick`].
 //!
-//! **Invariants.** A controller lives exactly as long as the connection of its admin queue; ending it closes
-//! all its connections and sets [`ControllerShared::dead`] first. Every command is completed once, but for
-//! Asynchronous Event Requests (completed by an event or never) and commands of closed connections. What a
-//! host can make the hub hold is bounded: controllers, queues, events, notifications and errors.
+//! **Invariants.** A controller lives exactly as long as its admin queue's connection. Terminating it first
+//! sets [`ControllerShared::dead`], then closes all its connections. Every command completes exactly once,
+//! except Asynchronous Event Requests (completed by an event, or never) and commands on closed connections.
+//! All state that a host can create is bounded: controllers, queues, events, notifications and errors.
 //!
-//! **Why VS is 1.4.** Linux needs no more of anything served here, and ESXi 7.0U3 was made when there was no
-//! 2.0. What is newer than 1.4 is announced by bits of its own (Copy, for one, in ONCS), which is what hosts
-//! look at; the structures and logs that 2.0 demands are answered as well, for hosts that ask all the same.
+//! **Why VS is 1.4.** Linux needs no later version for any implemented feature, and ESXi 7.0U3 predates NVMe
+//! 2.0. Newer features have their own capability bits (for example Copy in ONCS), which are what hosts check.
+//! The data structures and log pages that 2.0 requires are also supported, for hosts that request them
+//! anyway.
 
 mod ana;
 mod answer;
@@ -58,108 +59,110 @@ pub use plan::{QueueKind, data_plan};
 pub use report::ControllerReport;
 pub use shared::ControllerShared;
 
-/// A connection of this node, for the node's life.
+/// Identifies a connection; unique until the node restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
-    /// The reactor it belongs to.
+    /// The reactor that owns the connection.
     pub reactor: ReactorId,
-    /// Its number there, never reused.
+    /// Sequence number on that reactor, never reused.
     pub number: u64,
 }
 
-/// What the hub is made with.
+/// Configuration of the hub.
 #[derive(Clone, Debug)]
 pub struct HubConfig {
-    /// What is bounded to what.
+    /// Resource limits.
     pub limits: Limits,
-    /// The smallest controller id to give; no other node of the cluster gives one of the same range.
+    /// Lowest CNTLID to assign. The ranges of different cluster nodes do not overlap.
     pub cntlid_min: u16,
-    /// The largest controller id to give, at most FFEFh.
+    /// Highest CNTLID to assign, at most FFEFh.
     pub cntlid_max: u16,
-    /// The model hosts see (MN), at most 40 printable ASCII characters.
+    /// Model Number (MN), at most 40 printable ASCII characters.
     pub model: String,
-    /// The firmware revision hosts see (FR), at most 8 printable ASCII characters.
+    /// Firmware Revision (FR), at most 8 printable ASCII characters.
     pub firmware: String,
-    /// The first session number; above every one this node gave before. The generation of the discovery log
-    /// starts here as well, so that it rises over a restart.
+    /// The first session number, greater than any that this node has assigned before. It also seeds the
+    /// Discovery log page's generation counter, so that the counter increases across restarts.
     pub first_session: u64,
 }
 
-/// The largest NSID and the largest number of namespaces of a subsystem (NN, MNAN). With [`ANA_GROUPS_MAX`]
-/// the ANA log stays within the smallest transfer limit, as Linux demands. Namespaces above are not shown.
+/// Maximum NSID and number of namespaces per subsystem (NN, MNAN). Together with [`ANA_GROUPS_MAX`] it keeps
+/// the ANA log page within the smallest MDTS, which Linux requires. Namespaces with higher NSIDs are not
+/// reported.
 pub const NAMESPACES_MAX: u32 = 4096;
 /// The largest ANA group id and number of ANA groups of a subsystem (ANAGRPMAX, NANAGRPID).
 pub const ANA_GROUPS_MAX: u32 = 2048;
 const _: () = assert!(ana::PAGE_BYTES_MAX <= 128 << 10);
-/// Controllers that one host may have in one subsystem: more paths than anybody wires.
+/// Maximum number of controllers per host and subsystem; exceeds any realistic number of paths.
 pub const CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX: usize = 64;
 
-/// What the holder of the hub must do.
+/// An action that the hub's owner must perform.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Send a completion. The transport fills in the queue head.
+    /// Send a completion. The transport fills in SQHD.
     Complete {
-        /// to whom
+        /// The connection to send on.
         connection: ConnectionId,
-        /// the command
+        /// Command identifier.
         cid: u16,
-        /// the completion
+        /// Completion queue entry.
         cqe: Cqe,
-        /// what goes to the host before it, with zeros after it to be as long as [`data_plan`] said
+        /// Data to send before the completion, zero-padded to the length given by [`data_plan`].
         data: Option<Box<[u8]>>,
     },
-    /// Close the connection, sending nothing more. [`Hub::disconnected`] need not follow.
+    /// Close the connection without sending anything more. Calling [`Hub::disconnected`] is then optional.
     Close {
-        /// which
+        /// The connection to close.
         connection: ConnectionId,
     },
-    /// Execute a reservation action on a volume (feature 83h asks for it) and answer by [`Hub::reserved`].
+    /// Execute a reservation action on a volume (for feature 83h) and pass the result to [`Hub::reserved`].
     Reserve {
-        /// whose command
+        /// The connection that received the command.
         connection: ConnectionId,
-        /// the command
+        /// Command identifier.
         cid: u16,
-        /// on which volume
+        /// The volume to act on.
         volume: VolumeId,
-        /// for whom
+        /// The host and session that issued the command.
         issuer: Issuer,
-        /// what
+        /// The action to execute.
         action: ReservationAction,
     },
 }
 
-/// A queue that Connect made.
+/// A queue created by a successful Connect.
 #[derive(Clone, Debug)]
 pub struct Granted {
     /// The subsystem's NQN.
     pub subsystem: String,
-    /// The host, as reservations know it. Hosts with an NQN that leave HOSTID zero share one registration. A
-    /// host with neither gets an identifier that no other controller has.
+    /// The host's identifier for reservations. Hosts with an NQN that leave HOSTID zero share one
+    /// registration. A host with neither gets an identifier unique to the controller.
     pub host: HostId,
     /// The host's NQN; may be empty on targets that allow any host.
     pub host_nqn: String,
-    /// The controller.
+    /// Controller ID.
     pub cntlid: u16,
-    /// The queue; 0 is the admin queue.
+    /// Queue ID; 0 is the admin queue.
     pub qid: u16,
-    /// Commands the host may have outstanding on it.
+    /// Maximum number of outstanding commands on the queue.
     pub queue_entries: u16,
-    /// Completions carry FFFFh as the queue head, and the SUCCESS flag may be used.
+    /// True if SQ flow control is disabled: SQHD is FFFFh, and the C2HData SUCCESS flag may be used.
     pub sq_flow_control_disabled: bool,
-    /// The session that I/O commands of this queue carry as [`Issuer::session`]; unique in the node's life.
+    /// The [`Issuer::session`] of this queue's I/O commands; never reused by the node.
     pub session: u64,
-    /// A controller of the discovery subsystem.
+    /// True for a discovery controller.
     pub discovery: bool,
-    /// What the controller shares with its queues.
+    /// State shared between the controller and its queues.
     pub shared: Arc<ControllerShared>,
-    /// DW0 of Connect's completion: CNTLID in bits 15:0. Bits 17:16 (ATR, ASCR) would tell the host that
-    /// authentication must follow.
+    /// DW0 of the Connect response: CNTLID in bits 15:0. Bits 17:16 (ATR, ASCR), which would request
+    /// authentication, are clear.
     pub dw0: u32,
 }
 
 impl Granted {
-    /// Whether the controller of an I/O queue has ended, or was reset since: nothing of the queue may take effect any more. The
-    /// host may know before the queue's connection is told to close.
+    /// Returns true if the controller was terminated or reset after this I/O queue was created. No command of
+    /// the queue may take effect after that. The host may learn of it before the queue's connection is told
+    /// to close.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.shared.is_dead() || self.shared.session.load(Ordering::Acquire) != self.session
@@ -169,20 +172,20 @@ impl Granted {
 /// Why Connect failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The status.
+    /// Completion status.
     pub status: Status,
-    /// DW0 of the completion: which parameter is invalid.
+    /// DW0 of the completion, which identifies the invalid parameter.
     pub dw0: u32,
 }
 
-/// Where a connection belongs.
+/// The controller and queue ID of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Queue {
     cntlid: u16,
     qid: u16,
 }
 
-/// See the module.
+/// The controller manager. See the module documentation.
 #[derive(Debug)]
 pub struct Hub {
     config: HubConfig,
@@ -191,7 +194,7 @@ pub struct Hub {
     subsystems: BTreeMap<String, SubsystemState>,
     controllers: BTreeMap<u16, Controller>,
     queues: BTreeMap<ConnectionId, Queue>,
-    /// One entry per controller with a timer: when to look at it, not later than its deadline.
+    /// One entry per controller with a running timer: the time to check it, no later than its deadline.
     timers: BTreeSet<(Instant, u16)>,
     effects: VecDeque<Effect>,
     cntlid_next: u16,
@@ -202,10 +205,10 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// A hub without targets.
+    /// Creates a hub without targets.
     ///
     /// # Panics
-    /// If the range of controller ids is empty, or reaches into the reserved ones (0, FFF0h and above).
+    /// If the CNTLID range is empty or includes reserved values (0, FFF0h and above).
     #[must_use]
     pub fn new(config: HubConfig, now: Instant) -> Self {
         assert!(
@@ -227,8 +230,8 @@ impl Hub {
         }
     }
 
-    /// A connection is gone, however it ended: an admin queue takes its controller along, an I/O queue ends alone.
-    /// Harmless where the hub closed it itself or never knew it.
+    /// Handles the loss of a connection. Losing an admin queue terminates its controller; losing an I/O queue
+    /// removes only that queue. Does nothing if the hub closed the connection itself or does not know it.
     pub fn disconnected(&mut self, connection: ConnectionId) {
         match self.queues.remove(&connection) {
             None => {}
@@ -239,7 +242,7 @@ impl Hub {
         }
     }
 
-    /// The next thing to do. May give more after any other call.
+    /// Returns the next pending effect. Any other call may queue more.
     pub fn poll_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
@@ -264,7 +267,7 @@ impl Hub {
             self.timers.remove(&(at, cntlid));
         }
         for &connection in controller.io.values().chain([&controller.admin]) {
-            // The connection that is gone already was taken out of the map before.
+            // A connection that has already disconnected is no longer in the map.
             if self.queues.remove(&connection).is_some() {
                 self.close(connection);
             }
@@ -275,7 +278,7 @@ impl Hub {
         }
     }
 
-    /// Closes the controller's I/O queues; the controller stays.
+    /// Closes the controller's I/O queues without terminating the controller.
     fn close_io_queues(&mut self, cntlid: u16) {
         let io = std::mem::take(&mut self.controller_mut(cntlid).io);
         for connection in io.into_values() {

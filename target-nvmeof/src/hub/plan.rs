@@ -1,4 +1,5 @@
-//! How many bytes a command moves, and which way: known from the command alone, before any data is taken.
+//! The data plan: a command's transfer length and direction, derived from the SQE before any data is
+//! accepted.
 
 use crate::limits::Limits;
 use crate::transport::Transfer;
@@ -8,22 +9,22 @@ use crate::wire::identify::IDENTIFY_BYTES;
 use crate::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT};
 use crate::wire::{Sqe, Status, sqe};
 
-/// What a connection is at the moment.
+/// The current role of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueueKind {
     /// Before Connect.
     Unconnected,
     /// An admin queue.
     Admin,
-    /// An I/O queue, of which the hub sees Fabrics commands only.
+    /// An I/O queue. Only its Fabrics commands reach the hub.
     Io,
 }
 
-/// What data an admin or Fabrics command moves. The length its SGL gives is checked against the command and
-/// the largest transfer.
+/// Returns the data transfer of an admin or Fabrics command. Validates the SGL length against the command and
+/// MDTS.
 ///
 /// # Errors
-/// The status to complete the command with, without taking its data.
+/// The status to complete the command with, without accepting its data.
 pub fn data_plan(sqe: &Sqe, queue: QueueKind, limits: &Limits) -> Result<Transfer, Status> {
     let plan = match sqe.opcode {
         sqe::admin::FABRICS => fabrics(sqe)?,
@@ -79,7 +80,7 @@ fn fabrics(sqe: &Sqe) -> Result<Transfer, Status> {
     }
 }
 
-/// Bytes of the feature's data; 0 where its value is in the command or completion.
+/// Returns the size in bytes of the feature's data structure, or 0 if the value is in the SQE or CQE.
 fn feature_bytes(sqe: &Sqe) -> u32 {
     match sqe.cdw10.get() as u8 {
         fid::TIMESTAMP => TIMESTAMP_BYTES,
@@ -92,7 +93,7 @@ fn feature_bytes(sqe: &Sqe) -> u32 {
 
 fn get_features(sqe: &Sqe) -> Transfer {
     let bytes = feature_bytes(sqe);
-    // What can be done with a feature is told in DW0 alone; the host may give a buffer all the same.
+    // Supported capabilities are returned in DW0 only, but the host may still supply a buffer.
     let unasked = Select::of(sqe.cdw10.get()) == Some(Select::Capabilities) && sqe.sgl.length.get() == 0;
     if bytes == 0 || unasked { Transfer::None } else { Transfer::ToHost(bytes) }
 }

@@ -1,14 +1,14 @@
-//! Properties (Base, section 3.1.3) and the life of a controller that CC governs (Base, section 3.5).
+//! Properties (Base, section 3.1.3) and the controller state machine driven by CC (Base, section 3.5).
 //!
 //! ```text
-//!               EN = 1, fields sound             SHN != 0
+//!               EN = 1, fields valid             SHN != 0
 //!   Disabled ------------------------> Ready ---------------> ShutDown
 //!    ^    \                              |                       |
-//!    |     +--- EN = 1, fields not ---> Failed                   |
+//!    |     +--- EN = 1, invalid ------> Failed                   |
 //!    +------------- EN = 0 <-------------+-----------------------+
 //! ```
 //!
-//! SHN together with EN = 0 shuts down as well.
+//! Setting SHN together with EN = 0 also shuts the controller down.
 
 use ashlar_env::clock::Instant;
 
@@ -49,7 +49,7 @@ enum State {
     ShutDown,
 }
 
-/// What a write to CC did.
+/// The state transition caused by a write to CC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     None,
@@ -71,7 +71,7 @@ impl Properties {
         Self { configuration: 0, state: State::Disabled, discovery }
     }
 
-    /// CSTS. Every other bit is zero at all times, so it never looks like a device that is gone (all ones).
+    /// Returns CSTS. Unused bits are always zero, so the value never looks like a removed device (all ones).
     pub fn status(&self) -> u32 {
         match self.state {
             State::Disabled => 0,
@@ -108,13 +108,13 @@ impl Properties {
     }
 
     fn is_sound(&self, value: u32) -> bool {
-        // Discovery controllers have no I/O queues whose entries could have a size.
+        // Discovery controllers have no I/O queues, so IOSQES and IOCQES do not apply.
         let entry_sizes = self.discovery || value & cc::ENTRY_SIZES == cc::ENTRY_SIZES_WANTED;
         entry_sizes && value & (cc::COMMAND_SETS | cc::PAGE_SIZE | cc::ARBITRATION) == 0
     }
 }
 
-/// CAP (Base, section 3.1.3.1).
+/// Returns CAP (Base, section 3.1.3.1).
 fn capabilities(limits: &Limits) -> u64 {
     let mqes = u64::from(limits.io_queue_entries_max - 1);
     let contiguous_queues = 1 << 16;
@@ -124,7 +124,7 @@ fn capabilities(limits: &Limits) -> u64 {
 }
 
 impl Hub {
-    /// Property Get (Base, section 6.5).
+    /// Executes Property Get (Base, section 6.5).
     pub(super) fn property_get(&self, cntlid: u16, sqe: &Sqe) -> Outcome {
         let command = sqe.as_property();
         let properties = &self.controller(cntlid).properties;
@@ -138,7 +138,7 @@ impl Hub {
         Ok(Answer { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())
     }
 
-    /// Property Set (Base, section 6.6): CC only.
+    /// Executes Property Set (Base, section 6.6). Only CC is writable.
     pub(super) fn property_set(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
         let command = sqe.as_property();
         if command.attributes & 7 != 0 || command.offset.get() != property::CONFIGURATION {
@@ -150,7 +150,7 @@ impl Hub {
             Change::Enabled => controller.set_ready(true),
             Change::ShutDown => controller.set_ready(false),
             Change::Reset => {
-                // The queues' commands may still be running: what comes after the reset is another session.
+                // Commands of the old queues may still be in flight, so the reset starts a new session.
                 let session = self.new_session();
                 self.controller_mut(cntlid).reset(session, now);
                 self.close_io_queues(cntlid);

@@ -1,4 +1,4 @@
-//! What an operator sees of the controllers.
+//! Controller status for operators.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use ashlar_env::reservation::HostId;
 
 use super::{ControllerShared, Hub};
 
-/// One controller.
+/// Status of one controller.
 #[derive(Clone, Debug)]
 pub struct ControllerReport {
     /// The subsystem's NQN.
@@ -16,24 +16,24 @@ pub struct ControllerReport {
     pub host_nqn: String,
     /// The host's identifier.
     pub host: HostId,
-    /// The controller's number.
+    /// Controller ID.
     pub cntlid: u16,
-    /// Its session.
+    /// Current session number.
     pub session: u64,
-    /// A controller of the discovery subsystem.
+    /// True for a discovery controller.
     pub discovery: bool,
-    /// Its I/O queues.
+    /// Number of connected I/O queues.
     pub io_queues: u16,
-    /// The keep-alive timeout in force, milliseconds; 0 for none.
+    /// Effective keep-alive timeout in milliseconds; 0 if disabled.
     pub keep_alive_ms: u32,
-    /// Since when it is connected.
+    /// When the host connected.
     pub connected: Instant,
-    /// Whether it is ready, and its counters.
+    /// Ready state and I/O counters.
     pub shared: Arc<ControllerShared>,
 }
 
 impl Hub {
-    /// All controllers, by their numbers.
+    /// Returns the status of all controllers, ordered by CNTLID.
     #[must_use]
     pub fn report(&self) -> Vec<ControllerReport> {
         (self.controllers.values())

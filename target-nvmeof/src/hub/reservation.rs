@@ -1,5 +1,5 @@
-//! What hosts learn of reservations by way of their controllers: notifications (Base, section 5.16.1.24 and
-//! feature 82h, section 5.27.1.26) and persistence through power loss (feature 83h, section 5.27.1.27).
+//! Per-controller reservation support: notifications (Base, section 5.16.1.24; feature 82h, section
+//! 5.27.1.26) and Persist Through Power Loss (feature 83h, section 5.27.1.27).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,14 +16,14 @@ use super::answer::{Answer, Outcome, Reply};
 use super::events::Event;
 use super::{ConnectionId, Effect, Hub, ana};
 
-/// NSID for all namespaces.
+/// The broadcast NSID.
 pub(super) const NSID_ALL: u32 = u32::MAX;
-/// Notifications kept for a controller; what comes on top is counted, so that the host sees the gap.
+/// Maximum queued notifications per controller. Further ones are dropped but counted, so the host sees a gap.
 const NOTIFICATIONS_MAX: usize = 64;
 /// Bits 3:1 of the notification mask, one per kind.
 const MASK_BITS: u8 = 0b1110;
 
-/// What a command of feature 83h asked for.
+/// Whether a command reads or writes feature 83h (Reservation Persistence).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Persistence {
     /// Get Features.
@@ -32,12 +32,12 @@ pub(super) enum Persistence {
     Set,
 }
 
-/// The notifications that wait for a controller's host.
+/// The queued reservation notifications of one controller.
 #[derive(Debug, Default)]
 pub(super) struct Notifications {
     waiting: VecDeque<(u64, u32, NoticeKind)>,
     count: u64,
-    /// Masks that are not 0, by NSID (feature 82h).
+    /// Non-zero notification masks, by NSID (feature 82h).
     masks: BTreeMap<u32, u8>,
 }
 
@@ -50,7 +50,7 @@ const fn code(kind: NoticeKind) -> u8 {
 }
 
 impl Notifications {
-    /// Adds one, unless it is masked; says whether it did.
+    /// Records a notification. Returns false if it is masked.
     fn add(&mut self, nsid: u32, kind: NoticeKind) -> bool {
         if self.mask(nsid) & 1 << code(kind) != 0 {
             return false;
@@ -62,7 +62,7 @@ impl Notifications {
         true
     }
 
-    /// The log page: the oldest that waits, or zeros.
+    /// Builds the log page: the oldest queued notification, or zeros if there is none.
     pub fn page(&self) -> Vec<u8> {
         let mut page = ReservationNotification::new_zeroed();
         if let Some(&(count, nsid, kind)) = self.waiting.front() {
@@ -74,13 +74,13 @@ impl Notifications {
         page.as_bytes().to_vec()
     }
 
-    /// Drops the one the log page showed; says whether more wait.
+    /// Removes the oldest notification. Returns true if more are queued.
     pub fn pop(&mut self) -> bool {
         self.waiting.pop_front();
         !self.waiting.is_empty()
     }
 
-    /// The mask of a namespace.
+    /// Returns the notification mask of a namespace.
     pub fn mask(&self, nsid: u32) -> u8 {
         self.masks.get(&nsid).copied().unwrap_or(0)
     }
@@ -93,14 +93,14 @@ impl Notifications {
         }
     }
 
-    /// Forgets what concerns a namespace that is gone.
+    /// Drops the mask of a removed namespace.
     pub fn forget(&mut self, nsid: u32) {
         self.masks.remove(&nsid);
     }
 }
 
 impl Hub {
-    /// Tells the hosts concerned what became of their registrations and reservations.
+    /// Notifies the affected hosts of changes to their registrations and reservations.
     pub fn reservation_notices(&mut self, notices: &[Notice], _now: Instant) {
         for notice in notices {
             let concerned: Vec<u16> = (self.controllers.values())
@@ -148,7 +148,8 @@ impl Hub {
         Ok(Answer::DONE.into())
     }
 
-    /// Get or Set Features 83h: the volume keeps it, so the answer comes by [`Self::reserved`].
+    /// Executes Get or Set Features 83h. The volume stores the value, so the command completes in
+    /// [`Self::reserved`].
     pub(super) fn reservation_persistence(&mut self, cntlid: u16, sqe: &Sqe, what: Persistence) -> Outcome {
         let volume = self.active_namespace(cntlid, sqe.nsid.get())?.volume.id;
         let cid = sqe.cid.get();
@@ -169,7 +170,7 @@ impl Hub {
         Ok(Reply::Later)
     }
 
-    /// The answer to [`Effect::Reserve`]: the volume's outcome, or the status its error maps to.
+    /// Completes the command behind an [`Effect::Reserve`] with the volume's outcome or error status.
     pub fn reserved(
         &mut self,
         connection: ConnectionId,

@@ -1,33 +1,34 @@
-//! What a controller shares with the connections of its queues, on whatever reactors they are.
+//! Controller state shared with the connections of its queues, across reactors.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_env::clock::Instant;
 
-/// How long hosts certainly wait for a command: Linux does for 30 s, unless told otherwise.
+/// Time for which hosts can be assumed to wait for a command. The Linux default timeout is 30 s.
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(25);
-/// A host that was heard of since has given nothing up yet.
+/// A host that has sent traffic within this interval has not yet abandoned any command.
 const MOMENT: Duration = Duration::from_millis(200);
 
-/// State and counters of one controller. All accesses are relaxed but for
-/// [`Self::dead`], [`Self::session`] and [`Self::ready`].
+/// State and counters of one controller. All accesses are relaxed, except to [`Self::dead`],
+/// [`Self::session`] and [`Self::ready`].
 #[derive(Debug, Default)]
 pub struct ControllerShared {
-    /// CC.EN = 1 and CSTS.RDY = 1, no shutdown asked for: I/O commands may run. Else: 0/0Ch.
+    /// True if CC.EN = 1, CSTS.RDY = 1 and no shutdown was requested. Otherwise I/O commands fail with
+    /// Command Sequence Error (0/0Ch).
     pub ready: AtomicBool,
-    /// The controller has ended. Nothing of it may take effect any more.
+    /// True once the controller is terminated. None of its commands may take effect after that.
     pub dead: AtomicBool,
-    /// The session that it is in: another after every reset.
+    /// The current session number, which changes on every reset.
     pub session: AtomicU64,
-    /// Set by connections when commands arrive, taken by the keep-alive timer (CTRATT.TBKAS).
+    /// Set by connections when commands arrive, cleared by the keep-alive timer (CTRATT.TBKAS).
     pub traffic: AtomicBool,
-    /// When the host was last heard of on any queue: nanoseconds of the node's clock.
+    /// Time of the host's latest traffic on any queue, in nanoseconds on the node's clock.
     pub(super) heard: AtomicU64,
-    /// The keep-alive timeout in force, milliseconds; 0 for none.
+    /// Effective keep-alive timeout in milliseconds; 0 if disabled.
     pub(super) keep_alive_ms: AtomicU32,
-    /// The host was told of a volatile write cache (VWC) when it first asked. Else it sends no flushes, so writes
-    /// to a volume with such a cache must be made durable before they complete.
+    /// True if the host's first Identify Controller reported a volatile write cache (VWC). Otherwise the host
+    /// sends no Flush commands, so writes to a volume with such a cache must be durable before they complete.
     pub volatile_cache_announced: AtomicBool,
     /// Read commands (and Compare) completed.
     pub read_commands: AtomicU64,
@@ -40,30 +41,31 @@ pub struct ControllerShared {
 }
 
 impl ControllerShared {
-    /// Whether I/O commands may run.
+    /// Returns true if I/O commands may execute.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Relaxed)
     }
 
-    /// Whether the controller has ended.
+    /// Returns true if the controller has been terminated.
     #[must_use]
     pub fn is_dead(&self) -> bool {
         self.dead.load(Ordering::Acquire)
     }
 
-    /// Commands arrived.
+    /// Records that commands have arrived.
     pub fn note_traffic(&self, now: Instant) {
         self.traffic.store(true, Ordering::Relaxed);
         self.heard.store(now.0, Ordering::Relaxed);
     }
 
-    /// Whether the host may soon take the controller for lost, or has done so, and send by another path what it has under way here;
-    /// `oldest`: since when it has the oldest command.
+    /// Returns true if the host may have failed over, or may do so soon, and retry its outstanding commands
+    /// on another path. `oldest` returns the start time of the oldest outstanding command.
     ///
-    /// Hosts do so when a keep-alive command has had no answer for the timeout, and few of them wait until the timer of this side has
-    /// run out as well, which takes up to twice as long. A quarter of the timeout is left for what travels slowly. They also do when
-    /// another command has had no answer for too long. Of a host without keep-alive nobody can know.
+    /// Hosts fail over when a Keep Alive command is unanswered for KATO. Few also wait for the controller's
+    /// timer, which takes up to 2x KATO. The threshold of 3/4 KATO leaves a margin for network delay. Hosts
+    /// also fail over when any other command times out. Returns false if keep-alive is disabled, because the
+    /// host's state is then unknown.
     pub fn is_silent(&self, now: Instant, oldest: impl FnOnce() -> Instant) -> bool {
         let timeout = Duration::from_millis(self.keep_alive_ms.load(Ordering::Relaxed).into());
         let silence = now.since(Instant(self.heard.load(Ordering::Relaxed)));
@@ -75,21 +77,21 @@ impl ControllerShared {
         self.ready.store(ready, Ordering::Release);
     }
 
-    /// A reset: what came before is of another session.
+    /// Applies a controller reset, which starts a new session.
     pub(super) fn reset(&self, session: u64) {
-        // In this order: who sees that it is not ready sees why.
+        // Order matters: a reader that sees `ready` cleared must also see the new session.
         self.session.store(session, Ordering::Release);
         self.set_ready(false);
     }
 
     pub(super) fn end(&self) {
-        // In this order: who sees that it is not ready sees why.
+        // Order matters: a reader that sees `ready` cleared must also see `dead`.
         self.dead.store(true, Ordering::Release);
         self.set_ready(false);
     }
 }
 
-/// Sums of the counters.
+/// I/O counters summed over controllers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Traffic {
     pub read_commands: u64,

@@ -1,5 +1,5 @@
-//! What an I/O command asks for (NVM, section 3). Each is parsed twice from its entry, which is cheaper than keeping
-//! the result: [`transfer`] when it arrives, [`operation`] when its data are there.
+//! I/O command parsing (NVM, section 3). Each SQE is parsed twice, which is cheaper than storing the result:
+//! by [`transfer`] on arrival, and by [`operation`] once its data has been received.
 
 use ashlar_env::Buf;
 use ashlar_env::disk::Durability;
@@ -22,7 +22,7 @@ struct DsmRange {
     attributes: U32,
     /// Bytes 7:4: length in blocks, not 0's based.
     blocks: U32,
-    /// Bytes 15:8: first block.
+    /// Bytes 15:8: starting LBA.
     first: U64,
 }
 
@@ -32,7 +32,7 @@ struct DsmRange {
 struct CopyRange {
     /// Bytes 7:0: reserved.
     reserved: U64,
-    /// Bytes 15:8: first block.
+    /// Bytes 15:8: starting LBA.
     first: U64,
     /// Bytes 17:16: length in blocks, 0's based.
     blocks: U16,
@@ -50,10 +50,11 @@ const DSM_DEALLOCATE: u32 = 1 << 2;
 const DEAC: u32 = 1 << 25;
 /// Force unit access, bit 30 of dword 12.
 const FUA: u32 = 1 << 30;
-/// Protection information field, bits 29:26 of dword 12. No namespace here has protection information.
+/// Protection information field, bits 29:26 of dword 12. No namespace has protection information.
 const PRINFO: u32 = 0xF << 26;
 
-/// What the command transfers. The checks are those that its entry alone allows: opcode, fields, range.
+/// Returns the command's data transfer. Validates everything that needs only the SQE: opcode, fields and
+/// range.
 ///
 /// # Errors
 /// The status to complete the command with.
@@ -78,7 +79,7 @@ pub fn transfer(sqe: &Sqe, volume: &VolumeInfo, max_transfer_bytes: u32) -> Resu
     }
 }
 
-/// The operation, given the data from the host, if there are any.
+/// Builds the volume operation for a command and its host-to-controller data, if any.
 ///
 /// # Errors
 /// The status to complete the command with.
@@ -105,7 +106,7 @@ pub fn operation(sqe: &Sqe, volume: &VolumeInfo, data: Option<Buf>) -> Result<Op
     })
 }
 
-/// SLBA (dwords 10 and 11) and NLB (dword 12, bits 15:0, 0's based) as a range within the namespace.
+/// Parses SLBA (dwords 10 and 11) and NLB (dword 12, bits 15:0, 0's based) into a range within the namespace.
 fn range(sqe: &Sqe, volume: &VolumeInfo) -> Result<BlockRange, Status> {
     if sqe.cdw12.get() & PRINFO != 0 && sqe.opcode != io::WRITE_ZEROES {
         return Err(Status::INVALID_FIELD);
@@ -127,13 +128,14 @@ fn data_len(sqe: &Sqe, volume: &VolumeInfo, max_transfer_bytes: u32) -> Result<u
     if len > max_transfer_bytes { Err(Status::INVALID_FIELD) } else { Ok(len) }
 }
 
-/// Number of ranges of Dataset Management and Copy: bits 7:0, 0's based, of dword 10 and 12.
+/// Returns the number of ranges, from 0's based bits 7:0 of dword 10 (Dataset Management) or 12 (Copy).
 fn ranges(sqe: &Sqe) -> u32 {
     let dword = if sqe.opcode == io::COPY { sqe.cdw12 } else { sqe.cdw10 };
     (dword.get() & 0xFF) + 1
 }
 
-/// A list of `needed` bytes. The host may send more: Linux always sends room for 256 ranges.
+/// Returns the transfer of a range list of `needed` bytes. The host may send up to `most` bytes: Linux always
+/// sends a buffer for 256 ranges.
 fn list(sqe: &Sqe, needed: u32, most: u32) -> Result<Transfer, Status> {
     let given = sqe.sgl.length.get();
     if (needed..=most).contains(&given) {
@@ -155,14 +157,15 @@ fn dsm_ranges(sqe: &Sqe, volume: &VolumeInfo, data: &[u8]) -> Result<Box<[BlockR
             checked.push(range);
         }
     }
-    // Without the deallocate attribute the ranges are hints, and this target takes none.
+    // Without the Deallocate attribute the ranges are only hints, which this target ignores.
     if sqe.cdw11.get() & DSM_DEALLOCATE == 0 {
         checked.clear();
     }
     Ok(checked.into_boxed_slice())
 }
 
-/// Copy descriptor format, bits 11:8 of dword 12: format 0 only. No protection information (bits 29:26, 15:12).
+/// Validates dword 12 of Copy: descriptor format 0 (bits 11:8), no protection information (bits 29:26 and
+/// 15:12) and the number of ranges.
 fn copy_format(sqe: &Sqe) -> Result<(), Status> {
     let dword = sqe.cdw12.get();
     if dword >> 8 & 0xF != 0 || dword & PRINFO != 0 || dword >> 12 & 0xF != 0 {
@@ -188,14 +191,14 @@ fn copy(sqe: &Sqe, volume: &VolumeInfo, data: &[u8], durability: Durability) -> 
     }
     let to = sqe.cdw10_11();
     let target = within(to, total, volume)?;
-    // It is done in parts, so that a later one would read what an earlier one has written.
+    // The copy runs in parts, so with an overlap a later part would read what an earlier part has written.
     if sources.iter().any(|source| source.overlaps(target)) {
         return Err(Status::INVALID_FIELD);
     }
     Ok(Operation::Copy { sources: sources.into_boxed_slice(), to: Lba(to), durability })
 }
 
-/// Whether the command changes data, for ANA, write protection and statistics.
+/// Returns true if the opcode modifies data. Used for ANA, write protection and statistics.
 #[must_use]
 pub const fn is_write(opcode: u8) -> bool {
     matches!(opcode, io::WRITE | io::WRITE_ZEROES | io::DATASET_MANAGEMENT | io::COPY)

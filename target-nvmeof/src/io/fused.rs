@@ -1,7 +1,7 @@
-//! Fused compare-and-write (NVM, section 2.1.1; Base, section 3.4.2).
+//! Fused Compare and Write (NVM, section 2.1.1; Base, section 3.4.2).
 //!
-//! The two commands are paired as their capsules arrive, so that data of other commands that arrive late cannot come
-//! between; the first is held until both have their data. Every pair gets two completions.
+//! The two commands are paired when their capsules arrive, so that late data for other commands cannot
+//! separate them. The first is held until both have their data. Every pair gets two completions.
 
 use ashlar_env::Buf;
 
@@ -17,51 +17,52 @@ pub struct Fused {
     pairs: Vec<[Half; 2]>,
 }
 
-/// A command of a pair.
+/// One command of a fused pair.
 #[derive(Debug)]
 pub struct Half {
-    /// Which.
+    /// The command's slot.
     pub slot: Slot,
-    /// What it brought; `None` while it is on its way.
+    /// The command's data; `None` until it has been received.
     pub data: Option<Buf>,
 }
 
-/// What an arriving command means for fusing.
+/// How an arriving command is handled with respect to fusing.
 #[derive(Debug)]
 pub enum Arrival {
-    /// it is not fused
+    /// The command is not fused.
     Single,
-    /// it is held for its pair
+    /// The command is held until its pair is complete.
     Held,
-    /// it is refused, and so is the first of the pair that it completes, if there is one
+    /// The command is rejected, together with the first command of its pair, if any.
     Refused {
-        /// for both
+        /// The status for both commands.
         status: Status,
-        /// the first command
+        /// The first command of the pair.
         first: Option<Half>,
     },
 }
 
-/// A pair whose data are complete.
+/// A fused pair whose data has been received.
 #[derive(Debug)]
 pub struct Ready {
     /// The Compare.
     pub first: Slot,
     /// The Write.
     pub second: Slot,
-    /// What the Compare brought.
+    /// Data of the Compare.
     pub expected: Buf,
-    /// What the Write brought.
+    /// Data of the Write.
     pub data: Buf,
 }
 
 impl Fused {
-    /// A first command that the arriving command leaves without its second: to be ended with 0/0Ah.
+    /// Removes and returns a pending first command if `arriving` is not a second one. The caller completes it
+    /// with Command Aborted due to Missing Fused Command (0/0Ah).
     pub fn orphan(&mut self, arriving: &Sqe) -> Option<Half> {
         if arriving.fuse() == Fuse::Second { None } else { self.first.take() }
     }
 
-    /// Takes note of a command that arrived in `slot`; `sqe_of` finds the entry of the first command.
+    /// Registers the command that arrived in `slot`. `sqe_of` looks up the SQE of the first command.
     pub fn arrive<'a>(&mut self, slot: Slot, sqe: &Sqe, sqe_of: impl Fn(Slot) -> &'a Sqe) -> Arrival {
         let refused = |status, first| Arrival::Refused { status, first };
         match sqe.fuse() {
@@ -93,13 +94,13 @@ impl Fused {
         }
     }
 
-    /// Whether `slot` is held here.
+    /// Returns true if the command in `slot` is held for fusing.
     #[must_use]
     pub fn holds(&self, slot: Slot) -> bool {
         self.first.iter().chain(self.pairs.iter().flatten()).any(|half| half.slot == slot)
     }
 
-    /// The data of a command held here have come. The pair, once both have theirs.
+    /// Stores the data of a held command. Returns the pair once both commands have their data.
     pub fn data(&mut self, slot: Slot, data: Buf) -> Option<Ready> {
         let mut halves = self.first.iter_mut().chain(self.pairs.iter_mut().flatten());
         halves.find(|half| half.slot == slot)?.data = Some(data);
@@ -109,7 +110,8 @@ impl Fused {
         Some(Ready { first: first.slot, second: second.slot, expected: first.data?, data: second.data? })
     }
 
-    /// The command in `slot` failed before it could execute. The other one of its pair, if it has arrived.
+    /// Removes the command in `slot`, which failed before execution. Returns the other command of its pair,
+    /// if that has arrived.
     pub fn fail(&mut self, slot: Slot) -> Option<Half> {
         if self.first.as_ref().is_some_and(|first| first.slot == slot) {
             self.first = None;

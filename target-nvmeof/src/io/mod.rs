@@ -1,4 +1,4 @@
-//! I/O commands: from submission queue entries to operations on a volume, and from outcomes to completions.
+//! I/O commands: translates SQEs into volume operations, and their outcomes into completions.
 
 pub mod command;
 pub mod fused;

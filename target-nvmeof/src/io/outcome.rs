@@ -1,11 +1,11 @@
-//! How operations end, in NVMe's words: the one place where volume errors become status codes.
+//! The single mapping from volume errors to NVMe status codes.
 
 use ashlar_env::volume::VolumeError;
 
 use crate::view::AnaState;
 use crate::wire::{Cqe, Status};
 
-/// The status of a failed operation.
+/// Returns the status for a failed operation.
 #[must_use]
 pub fn status(error: &VolumeError) -> Status {
     match error {
@@ -17,20 +17,20 @@ pub fn status(error: &VolumeError) -> Status {
         VolumeError::Invalid | VolumeError::TooManyRegistrants => Status::INVALID_FIELD,
         VolumeError::Unsupported => Status::INVALID_OPCODE,
         VolumeError::Aborted => Status::ABORTED_PREEMPT,
-        // A generic error on a path the host thinks healthy would reach its file system.
+        // The host would pass a generic error on a seemingly healthy path up to its file system.
         VolumeError::NotHere => Status::ANA_INACCESSIBLE,
         VolumeError::ReadFault => Status::UNRECOVERED_READ,
         VolumeError::WriteFault => Status::WRITE_FAULT,
     }
 }
 
-/// A completion without results; the transport fills in the identifier.
+/// Builds a CQE without command-specific results. The transport fills in the CID.
 #[must_use]
 pub fn completion(status: Status) -> Cqe {
     Cqe::new(0, status, 0, 0)
 }
 
-/// Whether a namespace in this state takes I/O on this path, else the status to refuse it with.
+/// Checks that a namespace in ANA state `state` accepts I/O on this path.
 ///
 /// # Errors
 /// A path-related status, which makes the host use another path.

@@ -16,7 +16,8 @@ const EXTENDED: u32 = 1;
 /// Bytes of the report's header and of each entry, in the extended form.
 const REPORT_UNIT_BYTES: usize = 64;
 
-/// What a reservation command transfers: fixed structures, and for a report what the host asks for.
+/// Returns the data transfer of a reservation command: a fixed structure, or the requested length of a
+/// report.
 ///
 /// # Errors
 /// The status to complete the command with.
@@ -38,7 +39,7 @@ pub fn transfer(sqe: &Sqe, max_transfer_bytes: u32) -> Result<Transfer, Status> 
     }
 }
 
-/// The action a reservation command asks for.
+/// Parses a reservation command into an action.
 ///
 /// # Errors
 /// The status to complete the command with.
@@ -46,7 +47,7 @@ pub fn action(sqe: &Sqe, data: Option<&[u8]>) -> Result<ReservationAction, Statu
     let dword = sqe.cdw10.get();
     let ignore_key = dword & IGNORE_KEY != 0;
     if sqe.opcode == io::RESERVATION_REPORT {
-        // Host identifiers have 128 bits here, which only the extended form can tell.
+        // Host Identifiers are 128 bits, which only the extended data structure can hold.
         let extended = sqe.cdw11.get() & EXTENDED != 0;
         return if extended { Ok(ReservationAction::Report) } else { Err(Status::HOST_ID_INCONSISTENT) };
     }
@@ -96,13 +97,13 @@ fn register(
     }
 }
 
-/// RTYPE, bits 15:8 of dword 10.
+/// Parses RTYPE, bits 15:8 of dword 10.
 fn kind(dword: u32) -> Result<ReservationType, Status> {
     ReservationType::from_code((dword >> 8) as u8).ok_or(Status::INVALID_FIELD)
 }
 
-/// A report in the extended form (Base, figure "Reservation Status Extended Data Structure"), cut to `len` bytes. The number of
-/// registrants is the full one in any case.
+/// Encodes a report (Base, figure "Reservation Status Extended Data Structure"), truncated to `len` bytes.
+/// Truncation does not change the registrant count in the header.
 pub fn report_bytes(report: &ReservationReport, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; REPORT_UNIT_BYTES * (1 + report.registrants.len())];
     bytes[0..4].copy_from_slice(&report.generation.to_le_bytes());
@@ -112,7 +113,7 @@ pub fn report_bytes(report: &ReservationReport, len: usize) -> Vec<u8> {
     for (entry, registrant) in
         bytes[REPORT_UNIT_BYTES..].chunks_mut(REPORT_UNIT_BYTES).zip(&report.registrants)
     {
-        // Registrations belong to hosts; which controllers a host has is no part of the state.
+        // CNTLID is FFFFh: registrations belong to hosts, and the state does not track their controllers.
         entry[0..2].copy_from_slice(&u16::MAX.to_le_bytes());
         entry[2] = u8::from(registrant.holder);
         entry[8..16].copy_from_slice(&registrant.key.to_le_bytes());

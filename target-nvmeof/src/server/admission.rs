@@ -1,4 +1,4 @@
-//! How many connections there may be: in all, and per source address while they have not finished Connect.
+//! Connection limits: in total, and per source address for connections that have not completed Connect.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::limits::Limits;
 
-/// Counts the connections of a node. It lives on the reactor that accepts.
+/// Counts the node's connections. Lives on the accepting reactor.
 pub struct Admission {
     all: Arc<AtomicU32>,
     all_max: u32,
@@ -15,14 +15,14 @@ pub struct Admission {
     fresh_max: u32,
 }
 
-/// A connection's share of the limits, given back when it is dropped, on whichever reactor.
+/// A connection's permit against the limits. Dropping it, on any reactor, releases the permit.
 pub struct Ticket {
     all: Arc<AtomicU32>,
     fresh: Option<Arc<AtomicU32>>,
 }
 
 impl Admission {
-    /// No connections yet.
+    /// Creates the counters, with no connections.
     #[must_use]
     pub fn new(limits: &Limits) -> Self {
         Self {
@@ -33,7 +33,7 @@ impl Admission {
         }
     }
 
-    /// A ticket for one more connection from `address`, if the limits allow.
+    /// Returns a ticket for a new connection from `address`, or `None` if a limit is reached.
     pub fn admit(&mut self, address: IpAddr) -> Option<Ticket> {
         self.fresh.retain(|_, count| count.load(Ordering::Relaxed) > 0);
         let fresh = Arc::clone(self.fresh.entry(address).or_default());
@@ -46,7 +46,7 @@ impl Admission {
         Some(Ticket { all: Arc::clone(&self.all), fresh: Some(fresh) })
     }
 
-    /// How many connections there are.
+    /// Returns the number of connections.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.all.load(Ordering::Relaxed)
@@ -54,7 +54,7 @@ impl Admission {
 }
 
 impl Ticket {
-    /// Connect succeeded: the connection no longer counts as fresh.
+    /// Releases the per-address permit after Connect has succeeded.
     pub fn connected(&mut self) {
         if let Some(fresh) = self.fresh.take() {
             fresh.fetch_sub(1, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! One connection: a task that turns received bytes into commands, commands into operations or requests to the hub,
-//! and results into bytes to send; as much as there is by each system call.
+//! The per-connection task. It parses received bytes into commands, dispatches them to volumes or the hub,
+//! and sends the results, batching as much as possible into each system call.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -32,16 +32,17 @@ use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
 
-/// How long a host may take to close after a terminate request.
+/// How long to wait for the host to close the connection after a C2HTermReq.
 const LINGER: Duration = Duration::from_secs(5);
-/// Receives of one turn while lingering.
+/// Maximum number of receive calls per time slice while lingering.
 const LINGER_RECEIVES: usize = 16;
-/// How often it is looked whether a silent host was heard of by another queue.
+/// Interval for checking whether an unresponsive host has sent traffic on another queue.
 const SILENCE_LOOK: Duration = Duration::from_millis(50);
-/// While the hub has commands with more data than this, no more are taken: its answers take memory that no pool bounds.
+/// Backpressure threshold in bytes for the data of commands outstanding at the hub. The hub's responses use
+/// heap memory that no buffer pool bounds.
 const HUB_BYTES: usize = 64 << 10;
 
-/// What the hub tells a connection, until the connection takes it.
+/// Replies from the hub that the connection has not yet processed.
 #[derive(Default)]
 pub(super) struct Inbox {
     replies: RefCell<VecDeque<Reply>>,
@@ -68,11 +69,11 @@ impl Inbox {
     }
 }
 
-/// How far the connection has come.
+/// The connection's lifecycle stage.
 enum Stage<V> {
-    /// Connect has not come, or was refused.
+    /// No Connect has arrived yet, or it was rejected.
     Fresh,
-    /// The hub decides on the Connect in this slot.
+    /// The hub is processing the Connect in this slot.
     Connecting(Slot),
     /// An admin queue.
     Admin(Arc<Granted>),
@@ -80,7 +81,7 @@ enum Stage<V> {
     Io(Arc<Granted>, Box<IoQueue<V>>),
 }
 
-/// A future kept over many turns.
+/// A future that is stored across polls.
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
 struct Connection<E: Env, V: Volume, M, X> {
@@ -91,22 +92,22 @@ struct Connection<E: Env, V: Volume, M, X> {
     inbox: Rc<Inbox>,
     stage: Stage<V>,
     life: Rc<Life>,
-    /// Data bytes of the commands that the hub has.
+    /// Total data length in bytes of the commands outstanding at the hub.
     hub_bytes: usize,
     /// True until the hub confirms [`Request::Abandon`]. A completion of the abandoned request may be in
     /// flight until then, and must not complete the command that reuses its CID.
     abandoning: bool,
     ticket: Ticket,
-    /// The hub or the node wants the connection gone.
+    /// True once the hub or the node has asked the connection to close.
     closing: bool,
     why: Option<Closed>,
     timer: Option<(Instant, Boxed<()>)>,
-    /// A buffer that is waited for: how large, and for whom.
+    /// A pending buffer allocation, with its size in bytes and the holder it is charged to.
     buffer: Option<((usize, Holder), Boxed<BufMut>)>,
     seat: Seat,
 }
 
-/// Serves a connection to its end.
+/// Serves a connection until it ends.
 pub(super) async fn serve<E, V, M, X>(
     server: Server<E, V, M, X>,
     stream: E::Stream,
@@ -156,12 +157,12 @@ pub(super) async fn serve<E, V, M, X>(
     if let Stage::Io(_, queue) = &stage {
         queue.give_up();
     }
-    // Replies that nobody will read, and data that came for nothing, have the buffers that operations wait for.
+    // Unsent replies and unused write data hold buffers that in-flight operations may be waiting for.
     drop((transport, stage, buffer));
-    // Nothing of a queue that the host was told is gone may take effect later: its operations end first.
+    // Drain in-flight operations first: none may take effect after the host learns that the queue is gone.
     poll_fn(|cx| {
         while let Poll::Ready(Some((_, ended))) = slots.poll_next(cx) {
-            // Whom a reservation concerns is told, though the host that changed it hears no more.
+            // Notify the affected hosts even though the issuing host gets no completion.
             if let Ok(Outcome::Reservation { notices, .. }) = ended
                 && !notices.is_empty()
             {
@@ -182,8 +183,8 @@ pub(super) async fn serve<E, V, M, X>(
     server.forget(id);
 }
 
-/// Reads and forgets what a host still sends that was told of its error, until it closes. To close at once would
-/// make the kernel answer those bytes with a reset, and the host would lose the terminate request.
+/// Discards incoming bytes after a C2HTermReq until the host closes or `LINGER` expires. Closing immediately
+/// would make the kernel answer those bytes with a TCP reset, and the host would lose the C2HTermReq.
 async fn linger<E: Env>(env: &E, stream: &E::Stream) {
     let mut timer = std::pin::pin!(env.sleep_until(env.now().plus(LINGER)));
     let mut scratch = [0; 2048];
@@ -208,7 +209,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Does what there is to do; ready when the connection is over.
+    /// Runs one time slice. Returns `Ready` when the connection has ended.
     fn turn<F: Future<Output = Ended>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -242,13 +243,13 @@ where
             let left = self.transport.pending_bytes();
             if alive && stopped && !self.transport.is_congested() {
                 if left > turn.batch_bytes {
-                    // The socket takes no more for now: that keeps nothing else waiting.
+                    // The socket is full. That must not block other work.
                     turn.batch_bytes = self.transport.sending_bytes_max();
                 }
                 continue;
             }
             if alive && turn.is_over() {
-                // The next turn goes on here, and sends what is left with what comes to it.
+                // Yield. The next time slice resumes here and batches the unsent replies with new ones.
                 self.server.inner.env.step_back(cx);
                 break;
             }
@@ -269,7 +270,7 @@ where
         self.poll_timer(cx)
     }
 
-    /// Starts the reads that waited for room. True if there were any.
+    /// Starts reads deferred by backpressure. Returns true if any were started.
     fn start_deferred<F: Future<Output = Ended>>(
         &mut self,
         cx: &mut Context<'_>,
@@ -283,19 +284,19 @@ where
         queue.start_deferred(link, execute, turn)
     }
 
-    /// Whether a connection that must end has nothing left to do.
+    /// Returns true if the connection is closing and has no work left.
     fn is_drained<F: Future>(&self, slots: &Slots<F>) -> bool {
         let waits = matches!(&self.stage, Stage::Io(_, queue) if queue.has_deferred());
         self.closing && !waits && slots.is_empty() && !self.transport.has_output()
     }
 
-    /// Whether the hub has to answer before more is taken in. That ends with the turn at the earliest: where events were left,
-    /// no bytes are received after them.
+    /// Returns true if input is paused until the hub replies. The result never turns false within a time
+    /// slice, so no bytes are received while earlier events are unprocessed.
     fn waits_for_hub(&self) -> bool {
         self.hub_bytes > HUB_BYTES || self.abandoning || matches!(self.stage, Stage::Connecting(_))
     }
 
-    /// Receives once. False when the connection broke.
+    /// Receives once. Returns `Ready(false)` if the connection has failed.
     fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> Poll<bool> {
         if self.closing || self.transport.is_congested() || self.waits_for_hub() {
             return Poll::Pending;
@@ -330,7 +331,7 @@ where
         }
     }
 
-    /// Sends all that the socket takes. False when the connection broke.
+    /// Sends until the socket is full or no output is left. Returns false if the connection has failed.
     fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> bool {
         while self.transport.has_output() {
             let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
@@ -386,7 +387,7 @@ where
         }
     }
 
-    /// An event of a command that the hub answers.
+    /// Handles a transport event for an admin or Fabrics command.
     fn control_event(&mut self, event: Event, now: Instant) {
         match event {
             Event::Command(slot) => {
@@ -464,7 +465,7 @@ where
                 Reply::Abandoned => self.abandoning = false,
                 Reply::Close => {
                     self.closing = true;
-                    // Where the node stops nothing waits any more; a queue that ends is not to wait for limits.
+                    // A closing queue must not wait for rate limits, for example during node shutdown.
                     if let Stage::Io(_, queue) = &self.stage {
                         queue.give_up();
                     }
@@ -498,7 +499,7 @@ where
             return Stage::Admin(granted);
         }
         let Some(namespaces) = self.server.inner.exports.subsystem(&granted.subsystem) else {
-            // The subsystem went while the host connected; the hub will close the connection.
+            // The subsystem was removed during Connect; the hub will close the connection.
             self.closing = true;
             return Stage::Admin(granted);
         };
@@ -513,7 +514,7 @@ where
         Stage::Io(granted, queue)
     }
 
-    /// Tells the hub and the counters what the turn brought.
+    /// Publishes the counters, reservation notices and errors of this time slice.
     fn report(&mut self) {
         let Stage::Io(_, queue) = &mut self.stage else { return };
         queue.flush_counts(&self.server.inner.stats);
@@ -527,7 +528,7 @@ where
         }
     }
 
-    /// Waits for the buffer that the transport wants. True when it got one.
+    /// Polls for the buffers that the transport needs. Returns true if it supplied at least one.
     fn poll_buffer(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         let mut given = false;
         while let Some(len) = self.transport.wants_buffer() {

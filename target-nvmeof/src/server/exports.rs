@@ -1,4 +1,4 @@
-//! What a reactor serves: the volumes of each subsystem, by namespace identifier.
+//! A reactor's exports: the volumes of each subsystem, by NSID.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub struct Exports<V> {
     counts: RefCell<BTreeMap<VolumeId, Rc<VolumeCounter>>>,
 }
 
-/// The namespaces of one subsystem. Connections keep a reference; the contents follow the configuration.
+/// The namespaces of one subsystem. Connections hold a reference; configuration changes update it in place.
 pub struct Namespaces<V> {
     by_id: RefCell<BTreeMap<u32, Export<V>>>,
 }
@@ -26,20 +26,20 @@ pub struct Namespaces<V> {
 pub struct Export<V> {
     /// The volume.
     pub volume: V,
-    /// What is done to it through this reactor.
+    /// The volume's I/O counters on this reactor.
     pub counter: Rc<VolumeCounter>,
     ana: AnaState,
 }
 
 impl<V: Volume> Exports<V> {
-    /// Nothing yet.
+    /// Creates an empty export table.
     #[must_use]
     pub fn new() -> Self {
         Self { subsystems: RefCell::default(), counts: RefCell::default() }
     }
 
-    /// Follows the configuration. `open` gives this reactor's handle of a volume; a namespace whose volume it does
-    /// not have is left out.
+    /// Applies a configuration. `open` returns this reactor's handle for a volume; a namespace is omitted if
+    /// it returns `None`.
     pub fn update(&self, targets: &Targets, open: impl Fn(VolumeId) -> Option<V>) {
         let mut subsystems = self.subsystems.borrow_mut();
         let mut counts = self.counts.borrow_mut();
@@ -63,19 +63,19 @@ impl<V: Volume> Exports<V> {
         }
     }
 
-    /// What was done to each volume through this reactor's connections.
+    /// Returns the per-volume I/O counters of this reactor.
     #[must_use]
     pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
         self.counts.borrow().iter().map(|(&id, counts)| (id, counts.get())).collect()
     }
 
-    /// Drops the counts of a volume that is gone. One that is only detached keeps them, and goes on counting when it
+    /// Drops the counters of a deleted volume. A detached volume retains its counters, which continue when it
     /// is attached again.
     pub fn forget(&self, volume: VolumeId) {
         self.counts.borrow_mut().remove(&volume);
     }
 
-    /// This reactor's handle of a volume that some subsystem exports.
+    /// Returns this reactor's handle for a volume, if any subsystem exports it.
     #[must_use]
     pub fn volume(&self, id: VolumeId) -> Option<V> {
         let subsystems = self.subsystems.borrow();
@@ -87,7 +87,7 @@ impl<V: Volume> Exports<V> {
         subsystems.values().find_map(find)
     }
 
-    /// The namespaces of the subsystem with this NQN.
+    /// Returns the namespaces of the subsystem `nqn`.
     #[must_use]
     pub fn subsystem(&self, nqn: &str) -> Option<Rc<Namespaces<V>>> {
         self.subsystems.borrow().get(nqn).cloned()
@@ -106,7 +106,7 @@ impl<V: Volume> Namespaces<V> {
         self.by_id.borrow().values().for_each(|export| use_it(&export.volume));
     }
 
-    /// Any of the volumes.
+    /// Returns an arbitrary volume of the subsystem, or `None` if it has none.
     pub fn any(&self) -> Option<V> {
         self.by_id.borrow().values().next().map(|export| export.volume.clone())
     }
@@ -114,7 +114,8 @@ impl<V: Volume> Namespaces<V> {
     /// Calls `use_it` with namespace `nsid`.
     ///
     /// # Errors
-    /// 0/0Bh where there is no such namespace, a path error where its state forbids I/O here.
+    /// Invalid Namespace or Format (0/0Bh) if there is no such namespace; a path-related status if its ANA
+    /// state does not allow I/O on this path.
     pub fn with<R>(&self, nsid: u32, use_it: impl FnOnce(&Export<V>) -> R) -> Result<R, Status> {
         let by_id = self.by_id.borrow();
         let export = by_id.get(&nsid).ok_or(Status::INVALID_NAMESPACE)?;

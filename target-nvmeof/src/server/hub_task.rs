@@ -1,4 +1,5 @@
-//! The hub on its reactor: requests in, effects out to the connections' reactors, and its timers.
+//! Drives the hub on its reactor: delivers requests, routes effects to the connections' reactors, and runs
+//! timers.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -18,11 +19,11 @@ use super::usage::Overdue;
 use super::{Accepted, Server};
 use crate::hub::{ConnectionId, ControllerReport, Effect, Hub, HubConfig};
 
-/// The hub and what wakes its timer task.
+/// The hub and the waker of its timer task.
 pub(super) struct HubTask {
     pub hub: RefCell<Hub>,
     pub overdue: Overdue,
-    /// Until when the timer task sleeps.
+    /// The deadline that the timer task is sleeping until.
     armed: Cell<Instant>,
     waker: RefCell<Option<Waker>>,
 }
@@ -50,7 +51,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Lets `act` work on the hub, if it lives here, and carries out what comes of it.
+    /// Calls `act` on the hub, if it is on this reactor, and applies the resulting effects.
     pub(super) fn with_hub(&self, act: impl FnOnce(&mut Hub, Instant)) {
         let Some(task) = &self.inner.hub else { return };
         let mut hub = task.hub.borrow_mut();
@@ -74,7 +75,7 @@ where
         }
     }
 
-    /// Executes a reservation action that an admin command asked for, and tells the hub.
+    /// Executes a reservation action for an admin command and passes the result to the hub.
     fn reserve(
         &self,
         connection: ConnectionId,

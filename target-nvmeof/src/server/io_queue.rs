@@ -1,4 +1,4 @@
-//! The commands of an I/O queue between the transport and the volumes.
+//! I/O queue processing: connects the transport to the volumes.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,30 +29,31 @@ use crate::transport::{Admission, SENDING_BYTES_MAX, Slot, Transport};
 use crate::wire::sqe::io;
 use crate::wire::{Sqe, Status};
 
-/// How an operation on a volume ends.
+/// The result of a volume operation.
 pub(super) type Ended = Result<Outcome, VolumeError>;
 
-/// An I/O queue: what its commands wait for.
+/// The state of an I/O queue's outstanding commands.
 pub(super) struct IoQueue<V> {
     granted: Arc<Granted>,
     issuer: Issuer,
     life: Rc<Life>,
-    /// Changes that have not begun are held back.
+    /// Set while modifying operations that have not started are paused.
     held: RefCell<Option<Hold>>,
     namespaces: Rc<Namespaces<V>>,
-    /// Which volume the command in each slot is for. Another may have its number when its data come.
+    /// The volume that each slot's command addressed on arrival. The NSID may be reassigned before its data
+    /// arrives.
     addressed: Vec<Option<VolumeId>>,
     max_transfer_bytes: u32,
     fused: Fused,
-    /// Commands to be ended with a status as soon as their data are here.
+    /// Commands to fail with the given status once their data has been received.
     doomed: Vec<(Slot, Status)>,
-    /// Reads to be started when there is room for what they bring, oldest first.
+    /// Reads deferred until their data fits within the send limit, oldest first.
     deferred: VecDeque<Slot>,
-    /// Bytes that the reads in execution will bring.
+    /// Total length in bytes of the reads in flight.
     reading_bytes: usize,
-    /// What executes in each place of the slots of futures, and since when; [`Instant::FAR_FUTURE`] where nothing does.
+    /// The command and start time of each future slot; [`Instant::FAR_FUTURE`] for an unused slot.
     owners: Vec<(Owner, Instant)>,
-    /// What to tell the hub.
+    /// Reservation notices to forward to the hub.
     pub notices: Vec<Notice>,
     pub errors: Vec<IoError>,
     pub counts: IoCounts,
@@ -64,18 +65,18 @@ enum Owner {
     Pair(Slot, Slot),
 }
 
-/// An operation that was begun.
+/// A started operation: either already complete or in flight.
 enum Begun<F> {
     Ended(Outcome),
     Runs(F),
 }
 
-/// Bytes that a command will bring, if it is a read.
+/// Returns the transfer length in bytes of a Read, or 0 for any other command.
 pub(super) fn read_bytes(sqe: &Sqe) -> usize {
     if sqe.opcode == io::READ { sqe.sgl.length.get() as usize } else { 0 }
 }
 
-/// The same of what is in execution.
+/// Returns the transfer length in bytes of an in-flight Read, or 0 for any other operation.
 fn owner_bytes(owner: Owner, transport: &Transport) -> usize {
     match owner {
         Owner::Single(slot) => read_bytes(transport.sqe(slot)),
@@ -115,21 +116,22 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Ends what waits for limits and has not begun, and what is long after the part at hand.
+    /// Aborts operations that are waiting for rate limits. Long operations stop after their current part.
     pub fn give_up(&self) {
         self.life.given_up.set(true);
         self.namespaces.for_each(|volume| volume.give_up(self.issuer));
         self.hold(false);
     }
 
-    /// To be called before anything of the queue may begin: what waited for limits, and the next part of what is long, must not where
-    /// the host may have sent it by another path meanwhile, and have written more there.
+    /// Pauses, resumes or aborts the queue's operations according to the host's liveness. Call it before any
+    /// of them can start. A throttled operation, or the next part of a long one, must not start if the host
+    /// may have retried it on another path and written newer data since.
     pub fn follow_host(&self, now: Instant) {
         if self.life.given_up.get() {
             return;
         }
         if self.granted.has_ended() {
-            // The connection will be told to close; that takes its time.
+            // The hub's close request is on its way, but may take some time.
             return self.give_up();
         }
         let oldest = || self.owners.iter().map(|(_, began)| *began).min().unwrap_or(now);
@@ -143,12 +145,12 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Whether changes are held back until the host is heard of.
+    /// Returns true if modifying operations are paused until the host sends traffic again.
     pub fn is_held(&self) -> bool {
         self.held.borrow().is_some()
     }
 
-    /// A command arrived.
+    /// Handles a newly arrived command.
     pub fn arrive<F: Future<Output = Ended>>(
         &mut self,
         slot: Slot,
@@ -160,8 +162,8 @@ impl<V: Volume> IoQueue<V> {
             self.end_half(first, Status::ABORTED_MISSING_FUSED, link);
         }
         let ready = self.granted.shared.ready.load(Ordering::Acquire);
-        // The controller has ended, and so is this connection about to: to hear nothing makes a host try again
-        // elsewhere, or later; a status would tell it that the command has failed for good.
+        // The controller has ended and this connection is about to close. Without a completion the host
+        // retries, on another path or later; an error status would fail the command permanently.
         if self.granted.has_ended() {
             return;
         }
@@ -200,14 +202,14 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Whether a read may be started. What reads bring lies in buffers of the reactor that other hosts need, too, until
-    /// this host has taken it: one that is slow to take its share has no more than that.
+    /// Returns true if a read may start. Read data occupies the reactor's shared buffers until the host has
+    /// received it, so the limit keeps a slow host from starving other hosts.
     fn has_room<F>(&self, read: &Sqe, link: &Link<'_, '_, '_, F>) -> bool {
         let held = self.reading_bytes + link.transport.pending_bytes();
         held == 0 || held + read.sgl.length.get() as usize <= SENDING_BYTES_MAX
     }
 
-    /// Starts the reads that there is room for now, as many as fit the turn. True if there were any.
+    /// Starts deferred reads, within the send limit and the time slice. Returns true if any were started.
     pub fn start_deferred<F: Future<Output = Ended>>(
         &mut self,
         link: &mut Link<'_, '_, '_, F>,
@@ -227,18 +229,18 @@ impl<V: Volume> IoQueue<V> {
         any
     }
 
-    /// Whether reads wait for room.
+    /// Returns true if any reads are deferred.
     pub fn has_deferred(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    /// The data of a command came with a wrong digest.
+    /// Fails a command whose data digest was wrong.
     pub fn bad_data<F>(&mut self, slot: Slot, link: &mut Link<'_, '_, '_, F>) {
         let doom = self.take_doom(slot);
         self.fail(slot, doom.unwrap_or(Status::TRANSIENT_TRANSPORT), link);
     }
 
-    /// A command has what it needs.
+    /// Starts a command whose data, if any, has been received.
     pub fn ready<F: Future<Output = Ended>>(
         &mut self,
         slot: Slot,
@@ -249,7 +251,7 @@ impl<V: Volume> IoQueue<V> {
         if let Some(status) = self.take_doom(slot) {
             return self.end(slot, status, link);
         }
-        // Nothing of a controller that has ended may take effect any more: its data came too late.
+        // The data arrived too late: no command of a terminated or reset controller may take effect.
         if self.granted.has_ended() {
             return;
         }
@@ -277,14 +279,14 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// What the volume is, if the command came for it and not for one that had its number before.
+    /// Returns the volume's properties. Fails if the NSID was reassigned after the command arrived.
     fn info_for(&self, slot: Slot, volume: &V) -> Result<VolumeInfo, Status> {
         let info = volume.info();
         let is_it = self.addressed[usize::from(slot.0)] == Some(info.id);
         if is_it { Ok(info) } else { Err(Status::INVALID_NAMESPACE) }
     }
 
-    /// A host that was not told of the volatile cache will not flush it: its writes are durable at once.
+    /// Forces FUA if no volatile write cache was reported to the host, because such a host never flushes.
     fn harden(&self, mut operation: Operation) -> Operation {
         if let Operation::Write { durability, .. }
         | Operation::WriteZeroes { durability, .. }
@@ -335,7 +337,7 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Takes what the volumes have finished, as much as fits the turn.
+    /// Completes finished volume operations until the time slice is used up.
     pub fn poll_ended<F: Future<Output = Ended>>(&mut self, link: &mut Link<'_, '_, '_, F>, turn: &mut Turn) {
         while !turn.is_over()
             && let Poll::Ready(Some((id, ended))) = link.slots.poll_next(link.cx)
@@ -350,7 +352,7 @@ impl<V: Volume> IoQueue<V> {
         let (owner, began) =
             std::mem::replace(&mut self.owners[id.index()], (Owner::Single(Slot(0)), Instant::FAR_FUTURE));
         self.reading_bytes -= owner_bytes(owner, link.transport);
-        // The queue ends. To hear nothing makes a host try again, where a status would tell it of a failure.
+        // The queue is closing. Without a completion the host retries; a status would report a failure.
         if self.life.is_over() && matches!(ended, Err(VolumeError::Aborted)) {
             return;
         }
@@ -383,7 +385,7 @@ impl<V: Volume> IoQueue<V> {
                 self.counts.reads += 1;
                 self.counts.read_bytes += data.len() as u64;
                 let nsid = link.transport.sqe(slot).nsid.get();
-                // A namespace that was detached meanwhile counts no more.
+                // I/O to a namespace that has since been detached is not counted.
                 let _ = self.namespaces.with(nsid, |export| export.counter.read(data.len() as u64, took));
                 link.transport.complete(slot, completion(Status::SUCCESS), Some(data), link.now);
             }
@@ -400,7 +402,7 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// Completes a command that brings nothing back.
+    /// Completes a command that returns no data.
     fn end<F>(&mut self, slot: Slot, status: Status, link: &mut Link<'_, '_, '_, F>) {
         let sqe = link.transport.sqe(slot);
         match sqe.opcode {
@@ -421,7 +423,7 @@ impl<V: Volume> IoQueue<V> {
     }
 
     fn note_error<F>(&mut self, slot: Slot, status: Status, link: &Link<'_, '_, '_, F>) {
-        // Misses of compare-and-write and reservation conflicts are how hosts take turns, not faults.
+        // Miscompares and reservation conflicts are part of normal locking between hosts, not faults.
         let ordinary = matches!(
             status,
             Status::COMPARE_FAILURE | Status::ABORTED_FAILED_FUSED | Status::RESERVATION_CONFLICT
@@ -438,7 +440,7 @@ impl<V: Volume> IoQueue<V> {
         }
     }
 
-    /// A command failed before it could execute; the other half of its pair, if it has one, falls with it.
+    /// Fails a command before execution, and aborts the other command of its fused pair, if any.
     fn fail<F>(&mut self, slot: Slot, status: Status, link: &mut Link<'_, '_, '_, F>) {
         if self.fused.holds(slot)
             && let Some(other) = self.fused.fail(slot)
@@ -448,7 +450,7 @@ impl<V: Volume> IoQueue<V> {
         self.end(slot, status, link);
     }
 
-    /// Ends a fused command now, or when its data are here.
+    /// Completes a fused command with `status`, immediately or once its data has been received.
     fn end_half<F>(&mut self, half: Half, status: Status, link: &mut Link<'_, '_, '_, F>) {
         if half.data.is_some() {
             self.end(half.slot, status, link);
@@ -462,7 +464,7 @@ impl<V: Volume> IoQueue<V> {
         Some(self.doomed.swap_remove(at).1)
     }
 
-    /// Writes the counts of this turn where they are summed.
+    /// Adds the counts of this time slice to the reactor's and the controller's totals.
     pub fn flush_counts(&mut self, stats: &super::stats::IoStats) {
         let counts = std::mem::take(&mut self.counts);
         if counts == IoCounts::default() {
@@ -478,10 +480,10 @@ impl<V: Volume> IoQueue<V> {
     }
 }
 
-/// Errors told to the hub per turn of a connection, at most: enough for the error log.
+/// Maximum number of errors reported to the hub per time slice; enough for the error log.
 const ERRORS_PER_TURN: usize = 8;
 
-/// What the commands of a queue travel by.
+/// The parts of the connection that an I/O queue borrows to process commands.
 pub(super) struct Link<'a, 'b, 'c, F> {
     pub transport: &'a mut Transport,
     pub slots: &'a mut Slots<F>,

@@ -1,4 +1,4 @@
-//! What reactors tell each other about the target.
+//! The target's messages between reactors.
 
 use std::sync::Arc;
 
@@ -10,79 +10,79 @@ use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
 pub enum Message<A> {
-    /// to any reactor: a connection to serve
+    /// Hands an accepted connection to a reactor.
     Adopt {
-        /// the connection
+        /// The connection.
         accepted: A,
-        /// its share of the limits
+        /// Its permit against the connection limits.
         ticket: Ticket,
     },
-    /// to the hub's reactor
+    /// A request, sent to the hub's reactor.
     Request(Request),
-    /// to a connection's reactor, by the connection's number there
+    /// A reply, sent to a connection's reactor with the connection's number on that reactor.
     Reply(u64, Reply),
 }
 
-/// What a connection asks of the hub.
+/// A request from a connection to the hub.
 pub enum Request {
-    /// a Connect command
+    /// A Connect command.
     Connect {
-        /// whose
+        /// The requesting connection.
         connection: ConnectionId,
-        /// the connection's addresses
+        /// The connection's addresses.
         endpoints: Endpoints,
-        /// the command
+        /// Submission queue entry.
         sqe: Box<Sqe>,
-        /// its data
+        /// Connect data.
         data: Box<[u8]>,
     },
-    /// an admin or Fabrics command
+    /// An admin or Fabrics command.
     Command {
-        /// whose
+        /// The requesting connection.
         connection: ConnectionId,
-        /// the command
+        /// Submission queue entry.
         sqe: Box<Sqe>,
-        /// its data
+        /// Host-to-controller data.
         data: Box<[u8]>,
     },
-    /// the host has reused the CID of an Asynchronous Event Request; answered by [`Reply::Abandoned`]
+    /// The host has reused the CID of an Asynchronous Event Request. Answered by [`Reply::Abandoned`].
     Abandon {
-        /// whose
+        /// The requesting connection.
         connection: ConnectionId,
-        /// the request
+        /// CID of the abandoned request.
         cid: u16,
     },
-    /// a connection ended
+    /// A connection has ended.
     Disconnected {
-        /// which
+        /// The connection.
         connection: ConnectionId,
     },
-    /// hosts to be told of reservations
+    /// Reservation notices to deliver to hosts.
     Notices(Box<[Notice]>),
-    /// an I/O command failed
+    /// An I/O command has failed.
     IoError {
-        /// whose
+        /// The connection that received the command.
         connection: ConnectionId,
-        /// which, and how
+        /// The command and its status.
         error: IoError,
     },
 }
 
-/// What the hub tells a connection.
+/// A message from the hub to a connection.
 pub enum Reply {
-    /// the answer to Connect; with its data, where it is refused
+    /// The result of Connect. A rejection includes the Connect data.
     Connected(Result<Arc<Granted>, (Refused, Box<[u8]>)>),
-    /// a command is complete
+    /// A command has completed.
     Complete {
-        /// which
+        /// Command identifier.
         cid: u16,
-        /// how
+        /// Completion queue entry.
         cqe: Cqe,
-        /// what goes to the host first
+        /// Data to send before the completion.
         data: Option<Arc<[u8]>>,
     },
-    /// no completion of the abandoned request follows this reply
+    /// No completion of the abandoned request follows this reply.
     Abandoned,
-    /// the connection must end
+    /// The connection must close.
     Close,
 }

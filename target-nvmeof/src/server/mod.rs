@@ -1,8 +1,9 @@
-//! The glue between the sans-IO parts and the environment: it moves bytes and messages, and decides nothing.
+//! Connects the sans-IO parts to the environment. It moves bytes and messages, and makes no protocol
+//! decisions.
 //!
-//! One [`Server`] per reactor. Connections are accepted on one reactor and spread over all in turn. The
-//! [`Hub`](crate::hub::Hub) lives on one reactor; connections reach it by messages. A connection is one task that
-//! owns its socket, its [`Transport`](crate::transport::Transport) and the operations it has in flight.
+//! There is one [`Server`] per reactor. One reactor accepts connections and distributes them round-robin. The
+//! [`Hub`](crate::hub::Hub) lives on one reactor; connections reach it by messages. Each connection is one
+//! task that owns its socket, its [`Transport`](crate::transport::Transport) and its in-flight operations.
 
 pub mod admission;
 mod connection;
@@ -43,12 +44,12 @@ use message::{Message, Reply, Request};
 use outbox::Outbox;
 use stats::IoStats;
 
-/// How long the acceptor waits when the process is out of descriptors.
+/// Backoff of the acceptor when the process is out of file descriptors.
 const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
-/// The target on one reactor. Cloning shares it.
+/// The target on one reactor. Clones share the same state.
 ///
-/// `M` is the node's message type, of which the target's messages are a part; `X` the mesh that carries it.
+/// `M` is the node's message type, which includes the target's messages; `X` is the mesh that carries it.
 pub struct Server<E: Env, V: Volume, M, X> {
     inner: Rc<Inner<E, V, M, X>>,
 }
@@ -77,7 +78,7 @@ struct Inner<E: Env, V: Volume, M, X> {
     turns: RefCell<Turns>,
 }
 
-/// Carries notices to the hosts of other protocols.
+/// Forwards reservation notices to the targets of other protocols.
 type Carrier = Rc<dyn Fn(&[Notice])>;
 
 type Accepted<E> = <E as Net>::Accepted;
@@ -89,7 +90,7 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// The target on the reactor of `env`. `hub` is given on the reactor `hub_at`, where the hub lives.
+    /// Creates the target on the reactor of `env`. Pass `hub` only on reactor `hub_at`, which runs the hub.
     pub fn new(env: E, mesh: X, limits: Limits, hub_at: ReactorId, hub: Option<HubConfig>) -> Self {
         let outbox = Outbox::new(mesh, &env);
         let hub = hub.map(|config| HubTask::new(config, env.now()));
@@ -119,68 +120,69 @@ where
         server
     }
 
-    /// Counters of the I/O of this reactor.
+    /// Returns this reactor's I/O counters.
     #[must_use]
     pub fn stats(&self) -> Arc<IoStats> {
         Arc::clone(&self.inner.stats)
     }
 
-    /// Has the connections from now on take turns with those of others that were told of the same.
+    /// Makes new connections share time slices with the connections of other servers that use the same
+    /// `turns`.
     pub fn share_turns(&self, turns: &Turns) {
         self.inner.turns.replace(turns.clone());
     }
 
-    /// Says who is told of hosts whose Connect is refused on this reactor.
+    /// Sets the callback for rejected Connect commands on this reactor.
     pub fn on_refused(&self, told: OnRefused) {
         self.inner.on_refused.set(told);
     }
 
-    /// Follows the configuration; `open` gives this reactor's handle of a volume.
+    /// Applies a configuration. `open` returns this reactor's handle for a volume.
     pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         self.inner.exports.update(targets, open);
         self.with_hub(|hub, now| hub.set_targets(Arc::clone(targets), now));
     }
 
-    /// The live controllers, where the hub is here.
+    /// Returns the live controllers, or an empty list if the hub is on another reactor.
     #[must_use]
     pub fn controllers(&self) -> Vec<ControllerReport> {
         self.inner.hub.as_ref().map(HubTask::report).unwrap_or_default()
     }
 
-    /// What was done to each volume through this reactor's connections.
+    /// Returns the per-volume I/O counters of this reactor.
     #[must_use]
     pub fn volume_counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
         self.inner.exports.counts()
     }
 
-    /// A volume was deleted, and no subsystem exports it any more: what was counted of it goes, too.
+    /// Drops the counters of a deleted volume that no subsystem exports any more.
     pub fn forget_volume(&self, volume: VolumeId) {
         self.inner.exports.forget(volume);
         self.with_hub(|hub, _| hub.forget_volume(volume));
     }
 
-    /// Sets what carries notices of commands that came to this reactor to the hosts of other protocols. It must not
-    /// wait.
+    /// Sets the callback that forwards this reactor's reservation notices to the hosts of other protocols. It
+    /// must not block.
     pub fn carry_notices(&self, carrier: impl Fn(&[Notice]) + 'static) {
         self.inner.carrier.replace(Some(Rc::new(carrier)));
     }
 
-    /// Tells hosts of what a command of another protocol did to reservations. Those that are no host here are passed
-    /// over.
+    /// Notifies NVMe hosts of reservation changes made through another protocol. Ignores notices for unknown
+    /// hosts.
     pub fn tell(&self, notices: &[Notice]) {
         self.request(Request::Notices(notices.into()));
     }
 
-    /// How many connections this reactor serves.
+    /// Returns the number of connections on this reactor.
     #[must_use]
     pub fn connections(&self) -> usize {
         self.inner.connections.borrow().len()
     }
 
-    /// Listens at `address` and starts to accept.
+    /// Listens on `address`, starts accepting connections and returns the bound address.
     ///
     /// # Errors
-    /// When the address is not to be had.
+    /// If the address cannot be bound.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, NetError> {
         let listener = self.inner.env.listen(address)?;
         let address = listener.local_addr();
@@ -188,7 +190,8 @@ where
         Ok(address)
     }
 
-    /// Stops accepting and closes every connection here once what it has in flight is done.
+    /// Stops accepting, and closes each connection on this reactor once its in-flight commands have
+    /// completed.
     pub fn drain(&self) {
         self.inner.draining.set(true);
         for inbox in self.inner.connections.borrow().values() {
@@ -196,7 +199,7 @@ where
         }
     }
 
-    /// Takes a message that the mesh brought for the target.
+    /// Handles a message for the target from the mesh.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
         match message {
             Message::Adopt { accepted, ticket } => self.adopt(accepted, ticket),
@@ -221,7 +224,7 @@ where
         }
     }
 
-    /// Gives an accepted connection to the next reactor in turn, or drops it where the limits forbid it.
+    /// Assigns an accepted connection to a reactor round-robin, or drops it if a connection limit is reached.
     fn place(&self, accepted: Accepted<E>, peer: SocketAddr, at: SocketAddr) {
         let address: IpAddr = peer.ip().to_canonical();
         let Some(ticket) = self.inner.admission.borrow_mut().admit(address) else {
@@ -254,7 +257,7 @@ where
         self.inner.env.spawn(task);
     }
 
-    /// Tells hosts of what a command did to reservations, whatever protocol they use.
+    /// Notifies the hosts of all protocols of reservation changes.
     fn tell_all(&self, notices: Box<[Notice]>) {
         self.tell_others(&notices);
         self.request(Request::Notices(notices));
@@ -271,7 +274,7 @@ where
         self.inner.connections.borrow_mut().remove(&id.number);
     }
 
-    /// Asks the hub.
+    /// Sends a request to the hub.
     fn request(&self, request: Request) {
         if self.inner.hub.is_some() {
             self.request_arrived(request);

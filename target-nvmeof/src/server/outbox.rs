@@ -1,5 +1,5 @@
-//! Messages to other reactors that must neither be lost nor overtake each other: what a full link does not take
-//! waits here. It is bounded by what may be outstanding: a few messages per connection and command.
+//! Lossless, ordered delivery of messages to other reactors. Messages queue here while a link is full. The
+//! queue is bounded by the outstanding work: a few messages per connection and command.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::spawn::Spawn;
 
-/// See the module. Cloning shares it.
+/// The queue of messages to other reactors. Clones share the same state.
 pub struct Outbox<M, X> {
     inner: Rc<Inner<M, X>>,
 }
@@ -28,7 +28,7 @@ impl<M, X> Clone for Outbox<M, X> {
 }
 
 impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
-    /// An outbox over `mesh`, and a task that empties it.
+    /// Creates an outbox over `mesh` and spawns the task that drains it.
     pub fn new(mesh: X, spawn: &impl Spawn) -> Self {
         let waiting = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
         let inner = Rc::new(Inner { mesh, waiting: RefCell::new(waiting), pump: RefCell::new(None) });
@@ -37,17 +37,17 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
         outbox
     }
 
-    /// The reactor this is on.
+    /// Returns the local reactor's ID.
     pub fn here(&self) -> ReactorId {
         self.inner.mesh.here()
     }
 
-    /// How many reactors there are.
+    /// Returns the number of reactors.
     pub fn reactors(&self) -> u16 {
         self.inner.mesh.reactors()
     }
 
-    /// Sends `message` to `to`, at once or as soon as the link has room.
+    /// Sends `message` to `to`, immediately or as soon as the link has capacity.
     pub fn send(&self, to: ReactorId, message: M) {
         let queue = &mut self.inner.waiting.borrow_mut()[usize::from(to.0)];
         let message = if queue.is_empty() { self.inner.mesh.try_send(to, message) } else { Err(message) };

@@ -1,5 +1,5 @@
-//! Operations over long ranges, in parts. One that its host has given up ends after the part at hand: the rest of it would take
-//! effect after what the host has written since by another queue.
+//! Splits operations on long ranges into parts. An operation that the host has abandoned stops after the
+//! current part, because the remainder could overwrite data that the host has since written on another queue.
 
 use std::cell::{Cell, OnceCell};
 use std::iter::Peekable;
@@ -14,17 +14,18 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError, Volume
 use super::io_queue::Ended;
 use crate::hub::Granted;
 
-/// How much is zeroed or freed by one operation, in bytes: so much a volume does as one, in order with all that comes later.
+/// Bytes zeroed or deallocated per part. A volume executes this much as one operation, ordered before all
+/// later ones.
 const PART_BYTES: u64 = 64 << 20;
-/// The same of what is copied.
+/// Bytes copied per part.
 const COPY_PART_BYTES: u64 = 128 << 10;
 
-/// Whether anybody wants what the commands of a queue do.
+/// Tracks whether a queue's commands may still take effect.
 #[derive(Default)]
 pub(super) struct Life {
     /// The queue, once it is connected.
     pub queue: OnceCell<Arc<Granted>>,
-    /// The queue ends, and what waits for limits was ended.
+    /// True once the queue is closing and its throttled operations have been aborted.
     pub given_up: Cell<bool>,
 }
 
@@ -34,7 +35,7 @@ impl Life {
     }
 }
 
-/// Executes an operation of a queue.
+/// Executes a queue's operation, in parts if it is long.
 pub(super) async fn execute<V: Volume>(
     volume: V,
     issuer: Issuer,
@@ -56,7 +57,7 @@ pub(super) async fn execute<V: Volume>(
     volume.execute(issuer, operation).await
 }
 
-/// The blocks of a part: whole granules of those in which the volume frees.
+/// Returns the part size in blocks, a multiple of the volume's unmap granularity.
 fn step(info: &VolumeInfo) -> u64 {
     let granule = u64::from(info.unmap_granularity_blocks.max(1));
     granule * ((PART_BYTES >> info.block_size.shift()) / granule).max(1)
@@ -82,7 +83,7 @@ async fn each_part<V: Volume>(
         Operation::WriteZeroes { range, free, durability } => (Box::from([range]), Some((free, durability))),
         _ => return Err(VolumeError::Invalid),
     };
-    // Whole granules, so that all of them are freed.
+    // Split at granule boundaries, so that every granule is deallocated.
     let mut pieces = ranges.iter().flat_map(|range| range.pieces(step)).peekable();
     while let Some(range) = pieces.next() {
         if life.is_over() {
@@ -98,7 +99,7 @@ async fn each_part<V: Volume>(
     Ok(Outcome::Done)
 }
 
-/// Copies what does not overlap where it goes.
+/// Executes a Copy in parts. The sources must not overlap the destination.
 async fn copy<V: Volume>(
     volume: V,
     issuer: Issuer,
@@ -122,7 +123,8 @@ async fn copy<V: Volume>(
     Ok(Outcome::Done)
 }
 
-/// `first` and those after it that are no more than `step` blocks with it: a list of short ranges counts as few operations.
+/// Returns `first` and the following ranges that fit into `step` blocks with it, so that a list of short
+/// ranges needs few operations.
 fn with_short(
     first: BlockRange,
     others: &mut Peekable<impl Iterator<Item = BlockRange>>,

@@ -1,8 +1,8 @@
-//! Counters of a reactor's I/O: written by the reactor once per batch, read by whoever makes metrics.
+//! Per-reactor I/O counters. The reactor updates them once per batch; the metrics exporter reads them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Sums since the start.
+/// Totals since startup.
 #[derive(Debug, Default)]
 pub struct IoStats {
     reads: AtomicU64,
@@ -15,7 +15,7 @@ pub struct IoStats {
     refused: AtomicU64,
 }
 
-/// The counters at one moment, or the counts of one batch.
+/// A snapshot of the counters, or the counts of one batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IoCounts {
     /// Read commands completed.
@@ -26,7 +26,7 @@ pub struct IoCounts {
     pub others: u64,
     /// Bytes sent to hosts by reads.
     pub read_bytes: u64,
-    /// Bytes taken from hosts by writes.
+    /// Bytes received from hosts by writes.
     pub written_bytes: u64,
     /// I/O commands that failed, of any kind.
     pub failed: u64,
@@ -60,7 +60,7 @@ impl IoStats {
         add(&self.refused, n);
     }
 
-    /// The counters now.
+    /// Returns a snapshot of the counters.
     #[must_use]
     pub fn snapshot(&self) -> IoCounts {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

@@ -1,17 +1,17 @@
-//! The commands of a connection: a table by slot, and which command identifiers are in use.
+//! A connection's command table, indexed by slot, and the set of command identifiers in use.
 
 use ashlar_env::BufMut;
 
 use super::Slot;
 use crate::wire::Sqe;
 
-/// How many commands a host may send before Connect has succeeded; only Connect itself makes sense.
+/// Maximum number of outstanding commands before Connect has succeeded. Only Connect itself is valid then.
 const BEFORE_CONNECT: u16 = 2;
 
 pub(super) struct Commands {
     entries: Vec<Entry>,
     free: Vec<u16>,
-    /// A bit per command identifier, once the queue is connected; before, the table is searched.
+    /// Bitmap of the CIDs in use. Before the queue is connected, the table is searched instead.
     in_use: Option<Box<[u64; 1024]>>,
 }
 
@@ -22,14 +22,15 @@ pub(super) struct Entry {
 
 pub(super) enum State {
     Free,
-    /// The capsule brought `inline` bytes of data, with a right digest or not.
+    /// The capsule has arrived with `inline` bytes of data; `digest_ok` is the result of the data digest
+    /// check.
     Arrived {
         inline: u32,
         digest_ok: bool,
     },
-    /// In-capsule data wait for a buffer.
+    /// In-capsule data is waiting for a buffer.
     WaitInline,
-    /// An R2T waits for a buffer.
+    /// The R2T is deferred until a buffer is available.
     WaitBuffer {
         len: u32,
     },
@@ -43,11 +44,11 @@ pub(super) enum State {
     Parked,
 }
 
-/// Why a command cannot be taken.
+/// Why a command cannot be accepted.
 pub(super) enum Refused {
-    /// The queue has no entry left.
+    /// The queue is full.
     Full,
-    /// Its identifier is in use.
+    /// The CID is already in use.
     InUse,
 }
 
@@ -102,13 +103,13 @@ impl Commands {
         &mut self.entries[usize::from(slot.0)]
     }
 
-    /// Searches the table: for the few commands of admin queues.
+    /// Finds a command by CID with a linear search. Intended for admin queues, which have few commands.
     pub fn find(&self, cid: u16) -> Option<Slot> {
         let is_it = |entry: &Entry| !matches!(entry.state, State::Free) && entry.sqe.cid.get() == cid;
         self.entries.iter().position(is_it).map(|at| Slot(at as u16))
     }
 
-    /// The entry a transfer tag names, if there is one.
+    /// Returns the entry for a transfer tag (TTAG), or `None` if the tag is out of range.
     pub fn by_tag(&self, tag: u16) -> Option<&Entry> {
         self.entries.get(usize::from(tag))
     }

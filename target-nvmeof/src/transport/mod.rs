@@ -1,24 +1,26 @@
-//! One TCP connection, sans-IO (TCP specification, section 3): bytes in, command and data events out; completions
-//! in, bytes out. It knows PDUs, digests and transfers, not what a command means.
+//! Sans-IO state machine of one NVMe/TCP connection (TCP specification, section 3). It turns received bytes
+//! into command and data events, and completions into bytes to send. It handles PDUs, digests and data
+//! transfers, but does not interpret commands.
 //!
-//! The caller loops: fill [`Transport::recv_slices`] and say so by [`Transport::received`]; drain
-//! [`Transport::next_event`]; for each command call [`Transport::admit`] with what it transfers, or
-//! [`Transport::complete`] it at once; hand over buffers while [`Transport::wants_buffer`] asks; send
-//! [`Transport::send_slices`] and say so by [`Transport::sent`]; call [`Transport::handle_timeout`] at
+//! The caller loops: fill [`Transport::recv_slices`] and call [`Transport::received`]; drain
+//! [`Transport::next_event`]; for each command, call [`Transport::admit`] with its data transfer or
+//! [`Transport::complete`] it immediately; supply buffers while [`Transport::wants_buffer`] requests them;
+//! send [`Transport::send_slices`] and call [`Transport::sent`]; call [`Transport::handle_timeout`] at
 //! [`Transport::deadline`].
 //!
-//! **Memory.** Before Connect succeeds a connection holds [`STAGING_BYTES_BEFORE_CONNECT`] for received bytes, two to three
-//! times that for completions that the host leaves unread, one buffer of 4 KiB at most, and under 2 KiB beside. So does an admin
-//! queue with [`STAGING_BYTES_ADMIN`], and it has the data of its completions beside. An I/O queue: its staging buffer, about 150
-//! bytes per queue entry, 8 KiB to recognise command identifiers in use, and pool buffers: at most [`RECEIVING_BYTES_MAX`] for data
-//! that the host still owes, and those of its commands in execution or waiting to be sent; the caller sees to it that
-//! reads in execution and replies together have no more than [`SENDING_BYTES_MAX`]. What all connections of a host may
-//! have of the pool together is the pool's to say ([`ashlar_env::buf::Holder`]).
+//! **Memory.** Before Connect succeeds, a connection holds [`STAGING_BYTES_BEFORE_CONNECT`] for received
+//! bytes, 2x to 3x that for completions the host has not read, at most one 4 KiB buffer, and under 2 KiB of
+//! other state. An admin queue has the same bounds with [`STAGING_BYTES_ADMIN`], plus the data of its
+//! completions. An I/O queue holds its staging buffer, about 150 bytes per queue entry, an 8 KiB bitmap of
+//! CIDs in use, and pool buffers: at most [`RECEIVING_BYTES_MAX`] for outstanding R2Ts, plus those of
+//! commands that are executing or waiting to be sent. The caller keeps in-flight reads and unsent replies
+//! within [`SENDING_BYTES_MAX`] in total. The pool limits the combined usage of all connections of a host
+//! ([`ashlar_env::buf::Holder`]).
 //!
 //! ```text
 //! command:  Free -> Arrived -+-> Executing -> Free            no data, or data to the host
-//!                            +-> Executing                    in-capsule data, buffer at hand
-//!                            +-> WaitBuffer -> Executing      in-capsule data, pool exhausted (reading stops)
+//!                            +-> Executing                    in-capsule data, buffer available
+//!                            +-> WaitBuffer -> Executing      in-capsule data, pool empty (receive stalls)
 //!                            +-> WaitBuffer -> Receiving -> Executing       R2T sent, H2CData arriving
 //! ```
 
@@ -44,80 +46,79 @@ pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{Reply, Sender};
 use staging::Staging;
 
-/// Bytes that may be staged before Connect succeeds: the largest capsule and its digests.
+/// Staging buffer size in bytes before Connect succeeds: the largest capsule and its digests.
 pub const STAGING_BYTES_BEFORE_CONNECT: usize = 8704;
-/// Bytes staged on an admin queue.
+/// Staging buffer size in bytes of an admin queue.
 pub const STAGING_BYTES_ADMIN: usize = 16 << 10;
-/// Bytes staged on an I/O queue: some 30 writes of 4 KiB by one system call.
+/// Staging buffer size in bytes of an I/O queue: about 30 writes of 4 KiB per system call.
 pub const STAGING_BYTES_IO: usize = 128 << 10;
-/// Buffer bytes of commands whose data the host has been asked for, at most.
+/// Maximum total size in bytes of the buffers for outstanding R2Ts.
 pub const RECEIVING_BYTES_MAX: u32 = 8 << 20;
-/// While more reply bytes than this wait to be sent on an I/O queue, no further command is taken. No read is started that
-/// would bring in more than this, beside what waits, unless it is the only one.
+/// Backpressure threshold in bytes of an I/O queue. No command is accepted while more reply bytes than this
+/// are unsent. A read that would exceed it, counting unsent replies, starts only if it is the only one.
 pub const SENDING_BYTES_MAX: usize = 4 << 20;
-/// From this on a command's data are received by system calls of their own, into their buffer, without a copy. Of 16 KiB, on
-/// loopback, the calls cost more than the copy.
+/// Transfers of at least this many bytes are received directly into their buffer, with separate system calls
+/// and no copy. At 16 KiB on loopback the extra calls cost more than the copy.
 const LARGE_BYTES: u32 = 64 << 10;
-/// How long a PDU may take from its first byte to its last, how long a host may leave an R2T unanswered, and
-/// how long it may leave our bytes unread.
+/// Timeout for a stalled host: one that leaves a PDU incomplete, an R2T unanswered, or sent bytes unread.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a terminate request may take to leave.
+/// Timeout for sending a C2HTermReq.
 const LINGER: Duration = Duration::from_secs(5);
 
 const _: () = assert!(STAGING_BYTES_BEFORE_CONNECT > 72 + 4 + 256 + IN_CAPSULE_BYTES as usize + 4);
 
-/// The number of a command of this connection, from its arrival to its completion.
+/// A command's index in the connection's command table, valid from arrival to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u16);
 
-/// What a command transfers, by its own fields; the SGL must agree.
+/// The data transfer that a command's fields imply. The SGL must match it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transfer {
-    /// nothing
+    /// No data.
     None,
-    /// so many bytes to the host
+    /// Controller to host, with the length in bytes.
     ToHost(u32),
-    /// so many bytes from the host
+    /// Host to controller, with the length in bytes.
     FromHost(u32),
 }
 
-/// What happened on the connection.
+/// An event on the connection.
 #[derive(Debug)]
 pub enum Event {
-    /// A command arrived, in the order the host sent it. Its SQE is [`Transport::sqe`].
+    /// A command has arrived; commands are reported in submission order. [`Transport::sqe`] returns its SQE.
     Command(Slot),
-    /// The data of an admitted command are here.
+    /// All data of an admitted command has been received.
     Data(Slot, Buf),
-    /// The data of an admitted command came with a wrong digest: complete it with 0/22h.
+    /// An admitted command's data digest was wrong. Complete it with Transient Transport Error (0/22h).
     BadData(Slot),
     /// The host has reused this identifier of a parked command ([`Transport::park`]). That command is gone
     /// and must not be completed; the new one is the next event.
     Abandoned(u16),
-    /// Nothing more will be received. Send what is left, then close.
+    /// Nothing more will be received. Send the remaining output, then close.
     Closed(Closed),
 }
 
 /// Why a connection ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Closed {
-    /// the host closed it
+    /// The host closed the connection.
     ByHost,
-    /// the host sent a terminate request
+    /// The host sent an H2CTermReq.
     HostTerminated,
-    /// the host broke the protocol; a terminate request tells it so
+    /// The host violated the protocol and is sent a C2HTermReq.
     ProtocolError(FatalError),
-    /// the host was too slow
+    /// The host timed out.
     TimedOut,
 }
 
 /// Whether an admitted command may start.
 #[derive(Debug)]
 pub enum Admission {
-    /// now; with its data, if it takes any
+    /// The command may start now, with its data, if any.
     Ready(Option<Buf>),
-    /// when [`Event::Data`] comes
+    /// The command may start on [`Event::Data`].
     Waiting,
-    /// never: complete it with this status
+    /// The command is rejected. Complete it with this status.
     Refused(Status),
 }
 
@@ -132,11 +133,11 @@ enum Phase {
     Closing,
 }
 
-/// See the module.
+/// The state machine of one NVMe/TCP connection. See the module documentation.
 pub struct Transport {
     phase: Phase,
     buffers: BufPool,
-    /// The same for data in capsules.
+    /// Buffer pool handle with the urgent quota, for in-capsule data.
     pressing_buffers: BufPool,
     staging: Staging,
     receive: Receive,
@@ -144,15 +145,15 @@ pub struct Transport {
     sender: Sender,
     /// Commands that wait for a buffer before their R2T, oldest first.
     waiting: VecDeque<Slot>,
-    /// A command whose in-capsule data just got their buffer.
+    /// A command whose in-capsule data has just been copied into a buffer.
     inline_ready: Option<(Slot, Buf)>,
     /// Buffer bytes of commands in `Receiving`.
     receiving_bytes: u32,
-    /// How many of them have [`LARGE_BYTES`] or more.
+    /// Number of commands in `Receiving` with a transfer of at least [`LARGE_BYTES`].
     receiving_large: usize,
     header_digest: bool,
     data_digest: bool,
-    /// While more reply bytes than this wait to be sent, no further command is taken.
+    /// No command is accepted while more reply bytes than this are unsent.
     sending_bytes_max: usize,
     max_transfer_bytes: u32,
     step_timeout: Duration,
@@ -160,21 +161,21 @@ pub struct Transport {
     times: Times,
 }
 
-/// Since when something is owed; `None` where nothing is.
+/// Timeout state. A field is `None` while its timeout is not running.
 #[derive(Default)]
 struct Times {
-    /// By when the present step before Connect must be done, or the last bytes be sent.
+    /// Deadline of the current handshake step, or for sending the final output when closing.
     step_deadline: Option<Instant>,
-    /// When the unfinished PDU began.
+    /// When the incomplete PDU began to arrive.
     pdu_since: Option<Instant>,
-    /// When the host last sent data it owes.
+    /// When the host last made progress on an outstanding R2T.
     data_since: Option<Instant>,
-    /// When the host last took bytes while there were some.
+    /// When sending last made progress while output was pending.
     unread_since: Option<Instant>,
 }
 
 impl Transport {
-    /// A connection just accepted.
+    /// Creates the transport for a newly accepted connection.
     #[must_use]
     pub fn new(limits: &Limits, buffers: BufPool, now: Instant) -> Self {
         let step_deadline = Some(now.plus(limits.handshake_timeout));
@@ -200,9 +201,9 @@ impl Transport {
         }
     }
 
-    /// Connect succeeded: room for a queue of `entries`, and, where the host turned flow control of the submission
-    /// queue off (`no_flow_control`), completions say so and successful reads need none. `io` tells I/O from admin
-    /// queues.
+    /// Sizes the connection for a queue of `entries` after Connect has succeeded. If the host disabled SQ
+    /// flow control (`no_flow_control`), SQHD is FFFFh and successful reads need no response capsule. `io` is
+    /// true for an I/O queue.
     pub fn connected(&mut self, entries: u16, no_flow_control: bool, io: bool) {
         if self.phase == Phase::Connecting {
             self.phase = Phase::Running;
@@ -219,46 +220,46 @@ impl Transport {
         self.sender.connected(entries, no_flow_control);
     }
 
-    /// The command in `slot`.
+    /// Returns the SQE of the command in `slot`.
     #[must_use]
     pub fn sqe(&self, slot: Slot) -> &Sqe {
         &self.commands.get(slot).sqe
     }
 
-    /// The command that the host numbered `cid`.
+    /// Returns the slot of the outstanding command with identifier `cid`.
     #[must_use]
     pub fn find(&self, cid: u16) -> Option<Slot> {
         self.commands.find(cid)
     }
 
-    /// How many commands have arrived and are not completed.
+    /// Returns the number of outstanding commands.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         self.commands.outstanding()
     }
 
-    /// Whether the connection takes no more commands for now because replies wait to be sent.
+    /// Returns true if unsent replies exceed the limit, so that no commands are accepted.
     #[must_use]
     pub fn is_congested(&self) -> bool {
         self.pending_bytes() > self.sending_bytes_max
     }
 
-    /// Bytes of replies beyond which the connection is congested.
+    /// Returns the number of unsent reply bytes above which the connection is congested.
     #[must_use]
     pub fn sending_bytes_max(&self) -> usize {
         self.sending_bytes_max
     }
 
-    /// Bytes of replies that wait to be sent.
+    /// Returns the number of unsent reply bytes.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.sender.pending_bytes()
     }
 
-    /// Decides how the data of a command that just arrived travel, and begins the transfer.
+    /// Validates the SGL of a newly arrived command and starts its data transfer.
     ///
     /// # Panics
-    /// If the command is not the one that [`Event::Command`] named last.
+    /// If `slot` is not the one from the latest [`Event::Command`].
     pub fn admit(&mut self, slot: Slot, transfer: Transfer, now: Instant) -> Admission {
         let entry = self.commands.get(slot);
         let State::Arrived { inline, digest_ok } = entry.state else { panic!("a command is admitted once") };
@@ -294,7 +295,7 @@ impl Transport {
         *state = State::Parked;
     }
 
-    /// Sends the R2Ts for which there are buffers.
+    /// Sends R2Ts for waiting commands while buffers are available.
     fn request_waiting(&mut self, now: Instant) {
         while let Some(len) = self.wants_r2t_buffer()
             && let Some(buf) = self.buffers.try_alloc(len)
@@ -303,13 +304,13 @@ impl Transport {
         }
     }
 
-    /// Base, section 4.1.2 and TCP, section 3.4.1: which SGL goes with which transfer.
+    /// Validates the SGL against the transfer (Base, section 4.1.2; TCP, section 3.4.1).
     fn check_sgl(&self, sqe: &Sqe, inline: u32, transfer: Transfer) -> Result<Transfer, Refusal> {
         use crate::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT};
         let refuse = |status| Err(Refusal::Status(status));
         match sqe.psdt() {
             1 => {}
-            // Metadata by a segment of descriptors: SGLS does not offer it, and there is no metadata.
+            // MPTR would point to an SGL segment. SGLS does not advertise that, and there is no metadata.
             2 if sqe.mptr.get() == 0 => {}
             _ => return refuse(Status::INVALID_FIELD),
         }
@@ -334,7 +335,7 @@ impl Transport {
         }
     }
 
-    /// The size of the buffer that the oldest waiting command needs, while reading or an R2T depends on it.
+    /// Returns the size in bytes of the buffer that in-capsule data or the next R2T is waiting for, if any.
     #[must_use]
     pub fn wants_buffer(&self) -> Option<usize> {
         match self.receive {
@@ -343,7 +344,7 @@ impl Transport {
         }
     }
 
-    /// Where to get that buffer.
+    /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
         let is_pressing = matches!(self.receive, Receive::Capsule { wants_buffer: true, .. });
@@ -358,7 +359,7 @@ impl Transport {
         (fits && self.phase != Phase::Closing).then_some(len as usize)
     }
 
-    /// Hands over the buffer that [`Self::wants_buffer`] asked for.
+    /// Supplies the buffer requested by [`Self::wants_buffer`].
     pub fn give_buffer(&mut self, buf: BufMut, now: Instant) {
         if let Receive::Capsule { slot, len, wants_buffer: true, .. } = self.receive {
             if buf.len() == len {
@@ -369,7 +370,7 @@ impl Transport {
         }
     }
 
-    /// TCP, section 3.4.4: asks for all of a command's data by one R2T.
+    /// Requests all of a command's data with a single R2T (TCP, section 3.4.4).
     fn request_data(&mut self, buf: BufMut, now: Instant) {
         let slot = self.waiting.pop_front().expect("a command waits for the buffer");
         let len = buf.len() as u32;
@@ -384,7 +385,7 @@ impl Transport {
         self.push(Reply::R2t { cid, slot: slot.0, len }, now);
     }
 
-    /// Completes a command; `data` goes to the host first, with zeros after it where it is shorter than the command's SGL.
+    /// Completes a command. `data` is sent first, zero-padded to the command's SGL length.
     pub fn complete(&mut self, slot: Slot, mut cqe: Cqe, data: Option<Buf>, now: Instant) {
         let entry = self.commands.release(slot);
         match entry.state {
@@ -411,7 +412,7 @@ impl Transport {
         self.sender.push(reply);
     }
 
-    /// Ends the connection with a terminate request (TCP, section 3.5).
+    /// Terminates the connection with a C2HTermReq (TCP, section 3.5).
     fn terminate(&mut self, fatal: FatalError, fei: u32, now: Instant) {
         if self.closed.is_none() {
             // law: allows to_vec, because the connection ends
@@ -429,24 +430,25 @@ impl Transport {
         self.times = Times { step_deadline: Some(now.plus(LINGER)), ..Times::default() };
     }
 
-    /// The bytes to send next, gathered into `slices`; returns how many slices. None are left when it is 0.
+    /// Gathers the next bytes to send into `slices`. Returns the number of slices, or 0 if there is no
+    /// output.
     pub fn send_slices<'a>(&'a mut self, slices: &mut [std::io::IoSlice<'a>]) -> usize {
         self.sender.gather(slices)
     }
 
-    /// Whether bytes wait to be sent.
+    /// Returns true if there is unsent output.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.sender.has_pending()
     }
 
-    /// `n` bytes of [`Self::send_slices`] were sent.
+    /// Records that `n` bytes of [`Self::send_slices`] were sent.
     pub fn sent(&mut self, n: usize, now: Instant) {
         self.sender.advance(n);
         self.times.unread_since = self.sender.has_pending().then_some(now);
     }
 
-    /// When [`Self::handle_timeout`] must be called next. Changes after any call.
+    /// Returns when to call [`Self::handle_timeout`]. Any other call may change the deadline.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let times = &self.times;
@@ -455,7 +457,7 @@ impl Transport {
         stall.into_iter().chain(times.step_deadline).min().unwrap_or(Instant::FAR_FUTURE)
     }
 
-    /// Closes the connection if the host is late.
+    /// Closes the connection if its deadline has passed.
     pub fn handle_timeout(&mut self, now: Instant) {
         if now >= self.deadline() {
             self.sender.clear();
@@ -465,7 +467,7 @@ impl Transport {
         }
     }
 
-    /// Whether all is over: nothing more is received and nothing is left to send.
+    /// Returns true if the connection is closed and has no output left.
     #[must_use]
     pub fn is_over(&self) -> bool {
         self.closed.is_some() && !self.sender.has_pending()

@@ -1,5 +1,5 @@
-//! The receiving half: PDUs out of bytes. Every header is checked field by field before anything is done with it;
-//! a violation ends the connection with the fatal error status and the offset of the field.
+//! The receive path: parses bytes into PDUs. Every header field is validated before use. A violation
+//! terminates the connection with a Fatal Error Status and the offset of the field.
 
 use std::io::IoSliceMut;
 
@@ -16,33 +16,33 @@ use crate::limits::{IN_CAPSULE_BYTES, MAX_H2C_DATA_BYTES};
 use crate::wire::pdu::{CapsuleCmd, DataPdu, FatalError, Header, IcReq, IcResp, flags, kind};
 use crate::wire::{Cqe, Status};
 
-/// Where in the stream of PDUs the connection is.
+/// The parser's position in the PDU stream.
 #[derive(Clone, Copy)]
 pub(super) enum Receive {
     /// At the start of a PDU.
     Header,
-    /// At the start of a staged capsule, `plen` bytes long, which was announced; its `len` bytes of data lie `at`.
-    /// It stays until its data have a buffer, if they need one (`wants_buffer`).
+    /// At the start of a staged capsule of `plen` bytes whose command has been reported. Its `len` data bytes
+    /// are at offset `at`. It stays staged while that data waits for a buffer (`wants_buffer`).
     Capsule { slot: Slot, at: usize, len: usize, plen: usize, wants_buffer: bool },
-    /// In the data of an H2CData PDU; `crc` is that of the data so far.
+    /// In the data of an H2CData PDU; `crc` covers the data received so far.
     Payload { slot: Slot, remaining: u32, crc: u32 },
-    /// Before the data digest of an H2CData PDU whose data have the CRC `crc`.
+    /// Before the data digest of an H2CData PDU; `crc` is the expected value.
     DataDigest { slot: Slot, crc: u32 },
-    /// Behind an H2CData PDU.
+    /// At the end of an H2CData PDU.
     PayloadEnd { slot: Slot },
-    /// Nothing more is received; whether [`Event::Closed`] was given.
+    /// Nothing more is received. `told` is true once [`Event::Closed`] has been returned.
     Over { told: bool },
 }
 
 enum Step {
     Event(Event),
-    /// The PDU was dealt with.
+    /// The PDU was handled without an event.
     Again,
-    /// The PDU is not whole yet.
+    /// The PDU is incomplete.
     More,
 }
 
-/// A header that breaks a rule: the fatal error status and information to send.
+/// A protocol violation: the Fatal Error Status (FES) and Fatal Error Information (FEI) to send.
 struct Violation(FatalError, u32);
 
 const fn field(offset: u32) -> Violation {
@@ -51,17 +51,17 @@ const fn field(offset: u32) -> Violation {
 
 const DIGEST_BYTES: usize = 4;
 
-/// The header of a PDU with data that were asked for, in bytes; no other is shorter.
+/// Size in bytes of an H2CData header. No other PDU header is shorter.
 const HEADER_BYTES: usize = size_of::<DataPdu>();
 
-/// From this on, what is left of a payload counts as large, in bytes.
+/// A remaining payload of at least this many bytes counts as large.
 const DIRECT_BYTES_LARGE: usize = 16 << 10;
-/// Bytes staged behind a large payload, at most.
+/// Maximum number of bytes staged after a large payload.
 const STAGED_BEHIND_LARGE: usize = 2048;
 
 impl Transport {
-    /// Where the next bytes received belong, in order: into a command's buffer, then into the staging buffer.
-    /// Both empty when nothing is to be received now.
+    /// Returns the buffers for the next receive call, in order: a command's data buffer, then the staging
+    /// buffer. Both are empty if nothing should be received now.
     pub fn recv_slices(&mut self) -> [IoSliceMut<'_>; 2] {
         let before_data = if self.receiving_large > 0 { self.bytes_before_data() } else { usize::MAX };
         let mut direct: &mut [u8] = &mut [];
@@ -76,15 +76,15 @@ impl Transport {
             }
             _ => {}
         }
-        // Behind a large payload comes another, as a rule: little of its data is to be staged.
+        // A large payload is usually followed by another, so stage as little of the next one as possible.
         let behind = if direct.len() >= DIRECT_BYTES_LARGE { STAGED_BEHIND_LARGE } else { usize::MAX };
         let spare = self.staging.spare();
         let behind = behind.min(before_data).min(spare.len());
         [IoSliceMut::new(direct), IoSliceMut::new(&mut spare[..behind])]
     }
 
-    /// How much may be staged, beside what goes to a command's buffer, without any data of an H2CData PDU being among it:
-    /// they would have to be copied.
+    /// Returns how many bytes can be staged without including H2CData payload, which would have to be copied.
+    /// Bytes received directly into a command's buffer do not count.
     fn bytes_before_data(&self) -> usize {
         let next = HEADER_BYTES + if self.header_digest { DIGEST_BYTES } else { 0 };
         let trailer = if self.data_digest { DIGEST_BYTES } else { 0 };
@@ -104,7 +104,7 @@ impl Transport {
         }
     }
 
-    /// `n` bytes were received into [`Self::recv_slices`]; none means that the host has finished sending.
+    /// Records that `n` bytes were received into [`Self::recv_slices`]. 0 means end of stream.
     pub fn received(&mut self, n: usize, now: Instant) {
         if self.closed.is_some() {
             return;
@@ -122,7 +122,7 @@ impl Transport {
         self.staging.filled(n - direct);
     }
 
-    /// The next event. `None` means: receive more, or hand over the buffer asked for.
+    /// Returns the next event, or `None` if the transport needs more bytes or a requested buffer.
     pub fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
             if let Some((slot, data)) = self.inline_ready.take() {
@@ -193,7 +193,7 @@ impl Transport {
         }
     }
 
-    /// `n` bytes of an H2CData PDU are in the command's buffer.
+    /// Accounts for `n` bytes of H2CData payload placed in the command's buffer.
     fn payload_arrived(&mut self, n: usize, now: Instant) {
         let Receive::Payload { slot, remaining, mut crc } = self.receive else {
             unreachable!("payload arrives inside an H2CData PDU")
@@ -214,7 +214,7 @@ impl Transport {
         };
     }
 
-    /// After an H2CData PDU: the event, if the command now has all its data.
+    /// Returns the data event if the H2CData PDU that just ended completed the command's transfer.
     fn transfer_progress(&mut self, slot: Slot, now: Instant) -> Option<Event> {
         let entry = self.commands.get_mut(slot);
         let State::Receiving { buf, received, digest_ok } = &entry.state else {
@@ -234,7 +234,7 @@ impl Transport {
         Some(if digest_ok { Event::Data(slot, buf.freeze()) } else { Event::BadData(slot) })
     }
 
-    /// The data of the capsule at hand go into a buffer, as soon as there is one.
+    /// Copies the current capsule's data into a buffer, or waits for one if none is available.
     pub(super) fn take_inline(&mut self) -> Admission {
         let Receive::Capsule { slot, len, wants_buffer, .. } = &mut self.receive else {
             unreachable!("a capsule is at hand while its command is admitted")
@@ -258,13 +258,13 @@ impl Transport {
         buf.freeze()
     }
 
-    /// Takes one PDU's header, and all of it unless it is H2CData, off the staging buffer.
+    /// Parses the next staged PDU: only the header for H2CData, otherwise the entire PDU.
     fn next_pdu(&mut self, now: Instant) -> Result<Step, Violation> {
         let Ok((header, _)) = Header::read_from_prefix(self.staging.staged()) else { return Ok(Step::More) };
         match header.kind {
             kind::IC_REQ => self.ic_req(&header, now),
             kind::H2C_TERM => {
-                // Whatever it says, the host is going; a terminate request is never answered, nor read to its end.
+                // The host is disconnecting. An H2CTermReq is never answered, so the rest of it is not read.
                 self.close(Closed::HostTerminated, now);
                 Ok(Step::Again)
             }
@@ -277,7 +277,7 @@ impl Transport {
         }
     }
 
-    /// TCP, sections 3.1 and 3.6.2.1: the host opens the connection.
+    /// Handles an ICReq, which initializes the connection (TCP, sections 3.1 and 3.6.2.1).
     fn ic_req(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
         const BYTES: usize = size_of::<IcReq>();
         if self.phase != Phase::Initial {
@@ -324,7 +324,7 @@ impl Transport {
         Ok(Step::Again)
     }
 
-    /// The digest flags must say what was negotiated (TCP, section 3.6.1).
+    /// Checks that the digest flags match the negotiated settings (TCP, section 3.6.1).
     fn check_flags(&self, header: &Header, data_len: u32, allowed: u8) -> Result<(), Violation> {
         let header_digest = header.flags & flags::HDGST != 0;
         let data_digest = header.flags & flags::DDGST != 0;
@@ -348,8 +348,8 @@ impl Transport {
         Ok(())
     }
 
-    /// How many bytes of data a PDU carries, from its lengths alone, and where they begin. The offset must be
-    /// a multiple of 4 and lie behind header and digest.
+    /// Returns the offset and length in bytes of a PDU's data, computed from its common header. PDO must be a
+    /// multiple of 4 and lie beyond the header and header digest.
     fn data_of(&self, header: &Header, hlen: usize) -> Result<(usize, u32), Violation> {
         let digest = if self.header_digest { DIGEST_BYTES } else { 0 };
         let (plen, first) = (header.plen.get() as usize, hlen + digest);
@@ -370,7 +370,7 @@ impl Transport {
         }
     }
 
-    /// TCP, section 3.6.2.5: a command, perhaps with data.
+    /// Handles a CapsuleCmd PDU, with optional in-capsule data (TCP, section 3.6.2.5).
     fn capsule(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
         const HLEN: usize = size_of::<CapsuleCmd>();
         if usize::from(header.hlen) != HLEN {
@@ -415,7 +415,7 @@ impl Transport {
         }
     }
 
-    /// TCP, section 3.6.2.7: data that an R2T asked for. Sums are safe from overflow: they are made in 64 bits.
+    /// Handles an H2CData header (TCP, section 3.6.2.7). Offsets are added in 64 bits to avoid overflow.
     fn h2c_data(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
         const HLEN: usize = size_of::<DataPdu>();
         if usize::from(header.hlen) != HLEN {

@@ -1,4 +1,4 @@
-//! The sending half: replies into PDUs, many to a batch, and a batch into one scatter-gather list.
+//! The send path: encodes replies into batches of PDUs, each sent as one scatter-gather list.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -11,18 +11,18 @@ use zerocopy::little_endian::{U16, U32};
 use crate::wire::Cqe;
 use crate::wire::pdu::{CapsuleResp, DataPdu, FatalError, Header, IcResp, R2t, TermReq, flags, kind};
 
-/// Replies encoded into one batch, at most.
+/// Maximum number of replies per batch.
 const BATCH_REPLIES: usize = 32;
-/// With more replies than this waiting, batches are of [`BATCH_REPLIES_DEEP`]: many large sends in a row run ahead
-/// of the host and out of the processor's cache. Reads of 4 KiB on loopback: at depth 32 batches of 32 are 1.15 times
-/// as fast as batches of 16, at depth 128 on one connection 0.65 times.
+/// Above this many queued replies, batches shrink to [`BATCH_REPLIES_DEEP`], because consecutive large sends
+/// outrun the host and overflow the CPU cache. For 4 KiB reads on loopback, batches of 32 reach 1.15x the
+/// throughput of batches of 16 at queue depth 32, but 0.65x at queue depth 128 on one connection.
 const DEEP_REPLIES: usize = 48;
 /// See [`DEEP_REPLIES`].
 const BATCH_REPLIES_DEEP: usize = 16;
-/// Slices of a batch, at most: for each reply its header, its data and its data digest.
+/// Maximum number of slices per batch: header, data and data digest for each reply.
 pub const BATCH_SLICES: usize = 3 * BATCH_REPLIES;
 
-/// Something to tell the host. Behind the data of a command come as many zeros as it says.
+/// A reply to the host. In `Done`, `zeroes` zero bytes follow the data.
 pub(super) enum Reply {
     Initialize(Box<IcResp>),
     R2t { cid: u16, slot: u16, len: u32 },
@@ -38,20 +38,20 @@ pub(super) struct Sender {
     batch: Batch,
     header_digest: bool,
     data_digest: bool,
-    /// Data begin at a multiple of this in their PDU, in bytes; a power of two or not, up to 128.
+    /// PDU data alignment in bytes (from HPDA): up to 128, not necessarily a power of two.
     data_align: usize,
-    /// Entries of the submission queue; 0 where its head is not reported.
+    /// Number of submission queue entries; 0 if SQHD is not reported.
     queue_entries: u16,
     queue_head: u16,
     no_flow_control: bool,
 }
 
-/// PDUs on their way: their headers in one arena, and the order of headers and data.
+/// PDUs being sent: an arena with their headers, and the sequence of header and data slices.
 #[derive(Default)]
 struct Batch {
     heads: Vec<u8>,
     slices: Vec<Slice>,
-    /// The first slice that is not sent, and how much of it is.
+    /// Index of the first slice that is not fully sent; `sent` is the number of its bytes already sent.
     at: usize,
     sent: usize,
     bytes_left: usize,
@@ -77,7 +77,7 @@ impl Sender {
         self.batch.slices.reserve(BATCH_SLICES);
     }
 
-    /// The head of the submission queue advances with each command taken from it.
+    /// Advances the submission queue head by one command.
     pub fn command_arrived(&mut self) {
         self.queue_head = (self.queue_head + 1).checked_rem(self.queue_entries).unwrap_or(0);
     }
@@ -93,7 +93,8 @@ impl Sender {
         self.batch.bytes_left > 0 || !self.queue.is_empty()
     }
 
-    /// Replies count for the memory they take, also those without data: a host may leave any number unread.
+    /// Returns the unsent bytes. Queued replies count with their memory size even without data, because a
+    /// host could otherwise leave an unbounded number unread.
     pub fn pending_bytes(&self) -> usize {
         self.batch.bytes_left + self.queued_bytes + self.queue.len() * size_of::<Reply>()
     }
@@ -158,7 +159,7 @@ impl Sender {
         let mut needs_response = true;
         if let Some(data) = data {
             self.queued_bytes -= data.len();
-            // TCP, section 3.3.2.1: no response capsule where it would tell nothing.
+            // Omit the response capsule if it would carry no information (TCP, section 3.3.2.1).
             needs_response =
                 !self.no_flow_control || cqe.status.get() != 0 || cqe.dw0.get() | cqe.dw1.get() != 0;
             self.c2h_data(cqe.cid, data, zeroes, !needs_response);
@@ -170,7 +171,7 @@ impl Sender {
         }
     }
 
-    /// All of a command's data in one PDU.
+    /// Encodes all of a command's data as one C2HData PDU.
     fn c2h_data(&mut self, cid: U16, data: Buf, zeroes: usize, success: bool) {
         let len = data.len() + zeroes;
         let first = 24 + self.digest_bytes() as usize;
@@ -210,7 +211,7 @@ impl Batch {
         (self.at, self.sent, self.bytes_left) = (0, 0, 0);
     }
 
-    /// A header, with its digest where `digest` is set.
+    /// Appends a header, followed by its digest if `digest` is set.
     fn head(&mut self, bytes: &[u8], digest: bool) {
         self.plain(bytes);
         if digest {
@@ -237,7 +238,7 @@ impl Batch {
         self.slices.push(Slice::Data(data));
     }
 
-    /// TCP, section 3.6.2.4; it never carries digests.
+    /// Appends a C2HTermReq (TCP, section 3.6.2.4), which never carries digests.
     fn terminate(&mut self, fatal: FatalError, fei: u32, offending: &[u8]) {
         let plen = size_of::<TermReq>() + offending.len();
         let header = Header { kind: kind::C2H_TERM, flags: 0, hlen: 24, pdo: 0, plen: U32::new(plen as u32) };
@@ -268,7 +269,7 @@ impl Batch {
             }
             n -= left;
             self.sent = 0;
-            // Gives the data's buffer back at once.
+            // Release the data buffer immediately.
             self.slices[self.at] = Slice::Head { start: 0, end: 0 };
             self.at += 1;
         }

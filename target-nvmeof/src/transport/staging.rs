@@ -1,5 +1,5 @@
-//! Received bytes that are not consumed yet: a linear buffer, so that a PDU's header and a small capsule are always
-//! contiguous.
+//! The staging buffer for received, unconsumed bytes. It is linear, so that a PDU header or a small capsule
+//! is always contiguous.
 
 use ashlar_env::copies::{self, CopyPath};
 
@@ -31,12 +31,12 @@ impl Staging {
         &self.bytes[self.start..self.end]
     }
 
-    /// The first bytes, `max` at most.
+    /// Returns the first staged bytes, up to `max`.
     pub fn front(&self, max: usize) -> &[u8] {
         &self.staged()[..self.len().min(max)]
     }
 
-    /// Room for more, at least as much as the largest capsule lacks.
+    /// Returns the free space, compacting the buffer as needed so that the largest capsule can be completed.
     pub fn spare(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -49,7 +49,7 @@ impl Staging {
         &mut self.bytes[self.end..]
     }
 
-    /// `n` bytes were put into the spare room.
+    /// Records that `n` bytes were received into the free space.
     pub fn filled(&mut self, n: usize) {
         assert!(n <= self.bytes.len() - self.end, "no more is received than there was room for");
         self.end += n;

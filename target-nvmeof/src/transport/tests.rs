@@ -1,4 +1,4 @@
-//! The transport against a host made of bytes.
+//! Transport tests, driven by raw PDU bytes.
 
 use ashlar_codec::crc32c;
 use ashlar_env::buf::PoolPlan;
@@ -16,7 +16,7 @@ use bytes::Digests;
 
 const NOW: Instant = Instant(1);
 
-/// All that a connection may carry.
+/// All combinations of header and data digests.
 const ALL: [Digests; 4] =
     [Digests::of_field(0), Digests::of_field(1), Digests::of_field(2), Digests::of_field(3)];
 
@@ -31,7 +31,7 @@ fn transport() -> Transport {
     Transport::new(&Limits::default(), pool, NOW)
 }
 
-/// Feeds bytes in pieces of `step` and collects the events, admitting each command for `transfer`.
+/// Feeds `bytes` in pieces of `step` bytes, admits each command with `transfer`, and returns the events.
 fn feed(transport: &mut Transport, mut bytes: &[u8], step: usize, transfer: Transfer) -> Vec<Event> {
     let mut events = Vec::new();
     while !bytes.is_empty() {
@@ -62,7 +62,7 @@ fn feed(transport: &mut Transport, mut bytes: &[u8], step: usize, transfer: Tran
     events
 }
 
-/// All bytes to send, in sends of `step` bytes.
+/// Returns all pending output, sending `step` bytes at a time.
 fn drain(transport: &mut Transport, step: usize) -> Vec<u8> {
     let mut sent = Vec::new();
     while transport.has_output() {
@@ -92,7 +92,7 @@ fn writes_and_reads_at_every_split() {
         for step in [1, 2, 3, 7, 71, 72, 73, 1000, 100_000] {
             let mut transport = connected(host);
             let data: Vec<u8> = (0..4096).map(|n| (n * 7 + n / 256) as u8).collect();
-            // In the capsule.
+            // In-capsule data.
             let capsule = bytes::capsule(host, &sqe(0xF001, io::WRITE, SGL_IN_CAPSULE, 4096), &data);
             let events = feed(&mut transport, &capsule, step, Transfer::FromHost(4096));
             let [Event::Data(slot, got), Event::Command(_)] = &events[..] else { panic!("{events:?}") };
@@ -118,7 +118,7 @@ fn writes_and_reads_at_every_split() {
             assert_eq!((*done, &got[..]), (slot, &big[..]));
             transport.complete(slot, Cqe::new(0, Status::SUCCESS, 0, 0), None, NOW);
             drain(&mut transport, step);
-            // A read of what was written; of a part of it, after which come zeros.
+            // Read the data back: first all of it, then a short buffer that the transport zero-pads.
             for len in [16384, 100] {
                 let capsule = bytes::capsule(host, &sqe(8, io::READ, SGL_TRANSPORT, 16384), &[]);
                 let events = feed(&mut transport, &capsule, step, Transfer::ToHost(16384));
@@ -141,7 +141,8 @@ fn writes_and_reads_at_every_split() {
     }
 }
 
-/// At every split, with any digests, whatever comes between: what was asked for is not copied, what a capsule brings once.
+/// R2T data is never copied and in-capsule data is copied once, for any segmentation, digest setting and
+/// interleaving.
 #[test]
 fn data_that_were_asked_for_are_not_copied() {
     for host in ALL {
@@ -250,7 +251,7 @@ fn a_silent_peer_is_closed() {
 }
 
 proptest::proptest! {
-    /// Whatever arrives after a handshake, whole or in pieces: no panic, and the connection ends or lives on.
+    /// Arbitrary input after the handshake, however it is segmented, must not cause a panic.
     #[test]
     fn arbitrary_bytes(
         host in 0..4usize,

@@ -13,11 +13,11 @@ pub struct Cqe {
     pub dw0: U32,
     /// Bytes 7:4: command specific.
     pub dw1: U32,
-    /// Bytes 9:8: submission queue head pointer; FFFFh where flow control is off.
+    /// Bytes 9:8: submission queue head pointer; FFFFh if SQ flow control is disabled.
     pub sq_head: U16,
     /// Bytes 11:10: submission queue identifier; reserved in Fabrics.
     pub sq_id: U16,
-    /// Bytes 13:12: the command this completes, as the host numbered it.
+    /// Bytes 13:12: identifier of the completed command.
     pub cid: U16,
     /// Bytes 15:14: status in bits 15:1; the phase bit is reserved in Fabrics.
     pub status: U16,
@@ -26,7 +26,7 @@ pub struct Cqe {
 const _: () = assert!(size_of::<Cqe>() == 16);
 
 impl Cqe {
-    /// The completion of `cid` with `status` and the results `dw0` and `dw1`. The transport sets the queue head.
+    /// Builds the completion of `cid` with `status` and the results `dw0` and `dw1`. The transport sets SQHD.
     #[must_use]
     pub const fn new(cid: u16, status: Status, dw0: u32, dw1: u32) -> Self {
         Self {

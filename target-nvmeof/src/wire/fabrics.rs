@@ -1,4 +1,4 @@
-//! Fabrics commands (Base, section 6): the command's dwords 10 to 15 by name, and Connect's data.
+//! Fabrics commands (Base, section 6): the layouts of dwords 10 to 15, and the Connect data.
 
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -15,7 +15,7 @@ pub struct ConnectCommand {
     pub queue_id: U16,
     /// Bytes 45:44: SQSIZE, the entries of the queue, 0's based.
     pub queue_size: U16,
-    /// Byte 46: CATTR; bit 2 switches submission queue flow control off.
+    /// Byte 46: CATTR; bit 2 disables SQ flow control.
     pub attributes: u8,
     /// Byte 47: reserved.
     pub reserved: u8,
@@ -27,10 +27,10 @@ pub struct ConnectCommand {
 
 const _: () = assert!(size_of::<ConnectCommand>() == 24);
 
-/// CATTR bit 2: the host wants no submission queue flow control.
+/// CATTR bit 2: the host requests that SQ flow control be disabled.
 pub const CATTR_DISABLE_SQ_FLOW_CONTROL: u8 = 1 << 2;
 
-/// Connect's data (Base, section 6.3), 1024 bytes.
+/// Connect command data (Base, section 6.3), 1024 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct ConnectData {
@@ -50,9 +50,9 @@ pub struct ConnectData {
 
 const _: () = assert!(size_of::<ConnectData>() == CONNECT_DATA_BYTES as usize);
 
-/// The length of Connect's data.
+/// Length of the Connect data in bytes.
 pub const CONNECT_DATA_BYTES: u32 = 1024;
-/// CNTLID of a Connect that takes any controller (the dynamic controller model).
+/// CNTLID with which Connect requests any controller (the dynamic controller model).
 pub const CONTROLLER_ANY: u16 = 0xFFFF;
 
 /// Property Get and Property Set, bytes 63:40 of the command (Base, sections 6.5 and 6.6).
@@ -90,21 +90,21 @@ impl Sqe {
         self.as_bytes().last_chunk().expect("a command has 64 bytes")
     }
 
-    /// The command as a Connect.
+    /// Interprets the command as a Connect.
     #[must_use]
     pub fn as_connect(&self) -> ConnectCommand {
         zerocopy::transmute!(*self.command_specific())
     }
 
-    /// The command as a Property Get or Property Set.
+    /// Interprets the command as a Property Get or Property Set.
     #[must_use]
     pub fn as_property(&self) -> PropertyCommand {
         zerocopy::transmute!(*self.command_specific())
     }
 }
 
-/// The text of a NUL-terminated field, where it is terminated, is UTF-8, has no control characters and is at
-/// most 223 bytes long, as an NQN must be (Base, section 4.5).
+/// Parses an NQN field (Base, section 4.5). Returns `None` unless it is NUL-terminated UTF-8 of 1 to 223
+/// bytes without control characters.
 #[must_use]
 pub fn nqn(field: &[u8; 256]) -> Option<&str> {
     const NQN_BYTES_MAX: usize = 223;

@@ -47,7 +47,7 @@ pub const HOST_ID_BYTES: u32 = 16;
 pub struct Timestamp {
     /// 0: milliseconds, little-endian.
     pub milliseconds: [u8; 6],
-    /// 6: bit 0: the clock may have stood still; bits 3:1: 0 counted from reset, 1 set by the host.
+    /// 6: bit 0: the timer may have stopped counting; bits 3:1: origin, 0 for reset, 1 for Set Features.
     pub attributes: u8,
     /// 7: reserved.
     pub reserved: u8,
@@ -58,18 +58,18 @@ const _: () = assert!(size_of::<Timestamp>() == TIMESTAMP_BYTES as usize);
 /// SEL of Get Features, CDW10 bits 10:8 (Base, section 5.15).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Select {
-    /// 000b: the value in force.
+    /// 000b: the current value.
     Current,
-    /// 001b: the value after a reset.
+    /// 001b: the default value.
     Default,
-    /// 010b: the value saved; the default where none can be.
+    /// 010b: the saved value, or the default if the feature is not saveable.
     Saved,
-    /// 011b: what can be done with the feature.
+    /// 011b: the supported capabilities.
     Capabilities,
 }
 
 impl Select {
-    /// SEL of CDW10; `None` where reserved.
+    /// Parses SEL from CDW10. Returns `None` for a reserved value.
     #[must_use]
     pub const fn of(cdw10: u32) -> Option<Self> {
         Some(match cdw10 >> 8 & 7 {

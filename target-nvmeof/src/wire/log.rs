@@ -29,27 +29,27 @@ pub mod lid {
     pub const RESERVATION: u8 = 0x80;
 }
 
-/// Get Log Page, taken apart (Base, section 5.16).
+/// The decoded fields of a Get Log Page command (Base, section 5.16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GetLogPage {
     /// LID, CDW10 bits 7:0.
     pub lid: u8,
     /// LSP, CDW10 bits 14:8: specific to the page.
     pub specific: u8,
-    /// RAE, CDW10 bit 15: the event stays as it is.
+    /// RAE, CDW10 bit 15: retain the asynchronous event.
     pub retain_event: bool,
-    /// NUMD + 1 dwords of CDW10 bits 31:16 and CDW11 bits 15:0, in bytes: 4 to 16 GiB.
+    /// Transfer length in bytes, 4 B to 16 GiB, from NUMD (CDW10 bits 31:16 and CDW11 bits 15:0).
     pub bytes: u64,
-    /// LPO, CDW12 and CDW13: where to begin, in bytes.
+    /// LPO, CDW12 and CDW13: log page offset in bytes.
     pub offset: u64,
-    /// OT, CDW14 bit 23: the offset counts entries.
+    /// OT, CDW14 bit 23: the offset is an entry index.
     pub offset_is_index: bool,
     /// CSI, CDW14 bits 31:24.
     pub csi: u8,
 }
 
 impl Sqe {
-    /// The command as a Get Log Page.
+    /// Interprets the command as a Get Log Page.
     #[must_use]
     pub fn as_get_log_page(&self) -> GetLogPage {
         let (cdw10, cdw14) = (self.cdw10.get(), self.cdw14.get());
@@ -66,21 +66,21 @@ impl Sqe {
     }
 }
 
-/// One error (Base, section 5.16.1.2).
+/// An Error Information log entry (Base, section 5.16.1.2).
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct ErrorEntry {
-    /// 0: the number of this error, from 1; 0 in an empty entry.
+    /// 0: error count, starting at 1; 0 in an empty entry.
     pub count: U64,
-    /// 8: the queue.
+    /// 8: submission queue ID.
     pub sq_id: U16,
-    /// 10: the command.
+    /// 10: command ID.
     pub cid: U16,
     /// 12: the status field as in the completion.
     pub status: U16,
-    /// 14: the byte and bit of the command at fault; FFFFh where none is.
+    /// 14: parameter error location (byte and bit in the command); FFFFh if not applicable.
     pub parameter: U16,
-    /// 16: the first block that failed.
+    /// 16: the first LBA that failed.
     pub lba: U64,
     /// 24: the namespace.
     pub nsid: U32,
@@ -100,43 +100,43 @@ pub struct ErrorEntry {
 
 const _: () = assert!(size_of::<ErrorEntry>() == 64);
 
-/// SMART and health (Base, section 5.16.1.3).
+/// The SMART / Health Information log page (Base, section 5.16.1.3).
 #[derive(Clone, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct SmartLog {
     /// 0: critical warnings.
     pub critical_warning: u8,
-    /// 1: temperature in kelvin; 0 where there is none.
+    /// 1: composite temperature in kelvins; 0 if not reported.
     pub temperature: U16,
-    /// 3: spare left, in percent.
+    /// 3: available spare, in percent.
     pub available_spare: u8,
-    /// 4: spare below which to warn, in percent.
+    /// 4: available spare threshold, in percent.
     pub spare_threshold: u8,
-    /// 5: life used, in percent.
+    /// 5: percentage of endurance used.
     pub percentage_used: u8,
     /// 6: endurance group warnings.
     pub endurance_warning: u8,
     /// 7: reserved.
     pub reserved_7: [u8; 25],
-    /// 32: data read, in 512 000 bytes, rounded up.
+    /// 32: data read, in units of 512,000 bytes, rounded up.
     pub data_units_read: U128,
-    /// 48: data written, in 512 000 bytes, rounded up.
+    /// 48: data written, in units of 512,000 bytes, rounded up.
     pub data_units_written: U128,
     /// 64: read commands.
     pub host_reads: U128,
     /// 80: write commands.
     pub host_writes: U128,
-    /// 96: minutes busy.
+    /// 96: controller busy time in minutes.
     pub busy_minutes: U128,
     /// 112: power cycles.
     pub power_cycles: U128,
-    /// 128: hours powered.
+    /// 128: power-on hours.
     pub power_on_hours: U128,
     /// 144: unsafe shutdowns.
     pub unsafe_shutdowns: U128,
     /// 160: media errors.
     pub media_errors: U128,
-    /// 176: error log entries made.
+    /// 176: number of Error Information log entries.
     pub error_entries: U128,
     /// 192: temperatures and thermal management.
     pub reserved_192: [u8; 320],
@@ -145,7 +145,7 @@ pub struct SmartLog {
 const _: () = assert!(size_of::<SmartLog>() == 512);
 const _: () = assert!(core::mem::offset_of!(SmartLog, data_units_read) == 32);
 
-/// The head of the ANA log (Base, section 5.16.1.13).
+/// Header of the ANA log page (Base, section 5.16.1.13).
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct AnaHeader {
@@ -184,11 +184,11 @@ pub const ANA_GROUPS_ONLY: u8 = 1;
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct ReservationNotification {
-    /// 0: the number of the notification, from 1; a gap shows lost ones; 0 in an empty page.
+    /// 0: log page count, starting at 1; a gap indicates lost notifications; 0 in an empty page.
     pub count: U64,
     /// 8: 1 registration preempted, 2 reservation released, 3 reservation preempted; 0 in an empty page.
     pub kind: u8,
-    /// 9: how many more wait, at most 255.
+    /// 9: number of further available log pages, at most 255.
     pub available: u8,
     /// 10: reserved.
     pub reserved_10: [u8; 2],
@@ -200,7 +200,7 @@ pub struct ReservationNotification {
 
 const _: () = assert!(size_of::<ReservationNotification>() == 64);
 
-/// The head of the discovery log (Base, section 5.16.1.23).
+/// Header of the Discovery log page (Base, section 5.16.1.23).
 #[derive(Clone, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct DiscoveryHeader {
@@ -216,7 +216,7 @@ pub struct DiscoveryHeader {
 
 const _: () = assert!(size_of::<DiscoveryHeader>() == 1024);
 
-/// One record of the discovery log (Base, section 5.16.1.23; TSAS: TCP, section 3.5.1).
+/// A Discovery log page entry (Base, section 5.16.1.23; TSAS: TCP, section 3.5.1).
 #[derive(Clone, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct DiscoveryRecord {
@@ -226,13 +226,14 @@ pub struct DiscoveryRecord {
     pub family: u8,
     /// 2: SUBTYPE: 1 referral, 2 NVM subsystem, 3 this discovery subsystem.
     pub subtype: u8,
-    /// 3: TREQ: bits 1:0 a secure channel (00b not specified, 01b required, 10b not required), bit 2 flow control may be off.
+    /// 3: TREQ: bits 1:0 secure channel (00b not specified, 01b required, 10b not required), bit 2 SQ flow
+    /// control may be disabled.
     pub requirements: u8,
     /// 4: PORTID.
     pub port_id: U16,
     /// 6: CNTLID; FFFFh: dynamic controllers.
     pub controller_id: U16,
-    /// 8: ASQSZ, entries of the admin queue, at most.
+    /// 8: ASQSZ, maximum number of admin queue entries.
     pub admin_queue_size: U16,
     /// 10: EFLAGS: bit 1 explicit persistent connections.
     pub flags: U16,

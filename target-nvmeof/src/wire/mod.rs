@@ -1,7 +1,7 @@
 //! Wire structures, field by field, with the section of the specification that defines each.
 //!
 //! "Base" is the NVM Express Base Specification 2.0, "NVM" the NVM Command Set Specification 1.0, "TCP" the
-//! NVMe/TCP Transport Specification 1.0. All integers are little-endian (zerocopy's types see to it).
+//! NVMe/TCP Transport Specification 1.0. All integers are little-endian, which zerocopy's types enforce.
 
 pub mod cqe;
 pub mod fabrics;

@@ -109,7 +109,8 @@ pub struct IcResp {
     pub reserved: [u8; 112],
 }
 
-/// H2CTermReq and C2HTermReq, 24 bytes and up to 128 of the offending header (TCP, sections 3.6.2.3 and 3.6.2.4).
+/// H2CTermReq and C2HTermReq, 24 bytes and up to 128 of the offending header (TCP, sections 3.6.2.3 and
+/// 3.6.2.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct TermReq {

@@ -3,7 +3,7 @@
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// A command, 64 bytes, as it lies in a capsule.
+/// A submission queue entry, 64 bytes, in its wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct Sqe {
@@ -55,9 +55,10 @@ pub struct Sgl {
 
 const _: () = assert!(size_of::<Sgl>() == 16);
 
-/// SGL identifier: data block, subtype offset: the data is in the capsule.
+/// SGL identifier of a Data Block descriptor with subtype Offset: in-capsule data.
 pub const SGL_IN_CAPSULE: u8 = 0x01;
-/// SGL identifier: transport data block, subtype Ah: the data goes by R2T or C2HData.
+/// SGL identifier of a Transport SGL Data Block descriptor, subtype Ah: data is transferred by R2T or
+/// C2HData.
 pub const SGL_TRANSPORT: u8 = 0x5A;
 
 /// FUSE: the position in a fused pair.
@@ -74,13 +75,13 @@ pub enum Fuse {
 }
 
 impl Sqe {
-    /// An empty command, to be filled in. For clients and tests.
+    /// Returns an all-zero command. For clients and tests.
     #[must_use]
     pub fn zeroed() -> Self {
         zerocopy::FromZeros::new_zeroed()
     }
 
-    /// FUSE, bits 1:0 of byte 1.
+    /// Returns FUSE, bits 1:0 of byte 1.
     #[must_use]
     pub const fn fuse(&self) -> Fuse {
         match self.flags & 3 {
@@ -91,19 +92,19 @@ impl Sqe {
         }
     }
 
-    /// PSDT, bits 7:6 of byte 1.
+    /// Returns PSDT, bits 7:6 of byte 1.
     #[must_use]
     pub const fn psdt(&self) -> u8 {
         self.flags >> 6
     }
 
-    /// Dwords 10 and 11 as one number: SLBA of the I/O commands.
+    /// Returns dwords 10 and 11 as one number, which is the SLBA of I/O commands.
     #[must_use]
     pub fn cdw10_11(&self) -> u64 {
         u64::from(self.cdw10.get()) | u64::from(self.cdw11.get()) << 32
     }
 
-    /// The type of a Fabrics command (byte 4).
+    /// Returns the Fabrics command type (FCTYPE, byte 4).
     #[must_use]
     pub fn fabrics_type(&self) -> u8 {
         self.nsid.get() as u8

@@ -1,4 +1,4 @@
-//! A host that answers R2T out of bytes made beforehand, and allocates nothing itself.
+//! A test host that answers R2Ts from prebuilt PDUs and does not allocate.
 
 use std::rc::Rc;
 
@@ -11,9 +11,9 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::bytes::{self, Digests, Identity};
 
 pub const NQN: &str = "nqn.2026-11.io.ashlar:test";
-/// Turns in which an answer must come.
+/// Maximum number of executor iterations to wait for a response.
 const TURNS_MAX: usize = 10_000;
-/// A write of more blocks than this waits for R2T; the capsule holds 8 KiB.
+/// Larger writes use R2T; the in-capsule data limit is 8 KiB.
 const BLOCKS_IN_CAPSULE: u32 = 16;
 
 /// A controller with one I/O queue.
@@ -25,15 +25,16 @@ pub struct Host {
     _admin: Rc<Pipe>,
 }
 
-/// Commands to be sent at once.
+/// Commands to send together.
 pub struct Batch {
     commands: u16,
     capsules: Vec<u8>,
-    /// The H2CData of each command that gets an R2T, in its place; the tag is filled in.
+    /// The H2CData PDU of each command that uses R2T, indexed by CID. TTAG is filled in when the R2T arrives.
     data: Vec<Vec<u8>>,
 }
 
-/// Turns until so many completions are there, all successful; answers R2T out of `data`. DW0 of the last.
+/// Runs the executor until `count` successful completions have arrived, answering R2Ts from `data`. Returns
+/// DW0 of the last completion.
 fn await_completions(env: &StillEnv, pipe: &Pipe, count: u16, digests: Digests, data: &mut [Vec<u8>]) -> u32 {
     let (mut done, mut at, mut dw0) = (0, 0, 0);
     for _ in 0..TURNS_MAX {
@@ -98,7 +99,8 @@ impl Host {
         Self { env: env.clone(), io, digests, _admin: admin }
     }
 
-    /// A batch of these opcodes and numbers of blocks, each in its own part of a volume of `blocks`.
+    /// Builds a batch from (opcode, block count) pairs. Each command gets its own region of a volume with
+    /// `blocks` blocks.
     pub fn batch(&self, commands: impl Iterator<Item = (u8, u32)>, blocks: u64) -> Batch {
         let mut batch = Batch { commands: 0, capsules: Vec::new(), data: Vec::new() };
         for (cid, (opcode, count)) in (0..).zip(commands) {
@@ -124,12 +126,12 @@ impl Host {
         self.io.to_server.borrow_mut().extend_from_slice(batch.capsules.as_bytes());
     }
 
-    /// Bytes that came and were not looked at.
+    /// Returns the number of received bytes that have not been processed.
     pub fn received_bytes(&self) -> usize {
         self.io.to_host.borrow().len()
     }
 
-    /// Sends a batch and waits for its end.
+    /// Sends a batch and waits for all its completions.
     pub fn run(&mut self, batch: &mut Batch) {
         self.send(batch);
         await_completions(&self.env, &self.io, batch.commands, self.digests, &mut batch.data);

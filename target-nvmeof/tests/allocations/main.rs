@@ -1,6 +1,6 @@
-//! Reads and writes allocate nothing once the queue's depth has been seen: bytes to bytes, through the server, the
-//! transport and a volume. Everything runs on this thread; the host's bytes are made beforehand. In the same way:
-//! how much a connection does before others get their turn (`turns.rs`).
+//! Checks that reads and writes do not allocate once the queue has reached its depth, end to end through the
+//! server, the transport and a volume. Everything runs on the test thread, and the host's PDUs are prebuilt.
+//! `turns.rs` uses the same setup to check the time slices of connections.
 
 #[allow(dead_code, reason = "each test uses a part")]
 #[path = "../common/bytes.rs"]
@@ -30,7 +30,7 @@ const BLOCKS: u64 = 8192;
 const DEPTH: u16 = 32;
 const ROUNDS: usize = 20;
 
-/// What a batch is made of, by the number of the command.
+/// Maps a command's index in the batch to its opcode and block count.
 type Mix = fn(u16) -> (u8, u32);
 
 const READS: Mix = |n| (io::READ, if n % 2 == 0 { 8 } else { 64 });
@@ -64,7 +64,7 @@ fn serve<V: Volume>(env: &StillEnv, volume: &V) {
     server.listen(ADDRESS).unwrap();
 }
 
-/// How often the second of two equal loads allocates.
+/// Runs the same load twice and returns the number of allocations in the second run.
 fn allocations<V: Volume>(volume: impl FnOnce(&StillEnv) -> V, digests: Digests, mix: Mix) -> u64 {
     let env = StillEnv::new();
     serve(&env, &volume(&env));

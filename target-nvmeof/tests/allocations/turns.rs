@@ -1,4 +1,4 @@
-//! A flood of commands on one connection does not keep those of another waiting: each does a bounded part at a time.
+//! Fairness: time slices are bounded, so a flood of commands on one connection does not starve another.
 
 use ashlar_nvmeof::wire::sqe::io;
 use ashlar_sim::still::StillEnv;
@@ -7,11 +7,11 @@ use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
 use crate::host::Host;
 
-/// Commands of the flood, all there at once.
+/// Number of commands in the flood, all submitted at once.
 const FLOOD: u16 = 128;
-/// Those of them that may go before a command of another connection.
+/// Maximum number of flood commands served ahead of another connection's command.
 const BEFORE_OTHERS: usize = 16;
-/// Bytes of an access.
+/// I/O size in bytes.
 const BYTES: usize = 4096;
 
 #[test]
@@ -20,7 +20,7 @@ fn a_flood_is_served_a_part_at_a_time() {
     serve(&env, &null(&env));
     let [mut quiet, flood] = [(); 2].map(|()| Host::connect(&env, Digests::NONE, FLOOD + 1));
     let mut one = quiet.batch([(io::READ, 8)].into_iter(), BLOCKS);
-    // It has one command at a time, and is known for that.
+    // Establish this connection as one that runs at queue depth 1.
     (0..100).for_each(|_| quiet.run(&mut one));
     let batch = flood.batch((0..FLOOD).map(|_| (io::READ, 8)), BLOCKS);
     flood.send(&batch);

@@ -1,4 +1,4 @@
-//! What a host sends, as bytes: well-formed PDUs to be sent or spoilt. Shared by the tests and the fuzz targets.
+//! Builders for well-formed host PDUs, which tests send or corrupt. Shared by the tests and the fuzz targets.
 
 use ashlar_codec::crc32c;
 use ashlar_nvmeof::wire::Sqe;
@@ -22,32 +22,32 @@ impl Digests {
     /// Both digests.
     pub const BOTH: Self = Self { header: true, data: true };
 
-    /// The DGST field of ICReq and ICResp.
+    /// Encodes the DGST field of ICReq and ICResp.
     #[must_use]
     pub const fn field(self) -> u8 {
         self.header as u8 | (self.data as u8) << 1
     }
 
-    /// The digests of a DGST field.
+    /// Decodes a DGST field.
     #[must_use]
     pub const fn of_field(field: u8) -> Self {
         Self { header: field & 1 != 0, data: field & 2 != 0 }
     }
 
-    /// Bytes that a header digest adds.
+    /// Returns the size of the header digest in bytes.
     #[must_use]
     pub const fn header_bytes(self) -> usize {
         if self.header { 4 } else { 0 }
     }
 
-    /// Bytes that a data digest adds.
+    /// Returns the size of the data digest in bytes.
     #[must_use]
     pub const fn data_bytes(self) -> usize {
         if self.data { 4 } else { 0 }
     }
 }
 
-/// ICReq.
+/// Builds an ICReq.
 #[must_use]
 pub fn ic_req(digests: Digests) -> Vec<u8> {
     let mut request = IcReq::new_zeroed();
@@ -56,7 +56,7 @@ pub fn ic_req(digests: Digests) -> Vec<u8> {
     request.as_bytes().to_vec()
 }
 
-/// A PDU of `header` (its first 8 bytes are filled in here) and data.
+/// Builds a PDU from `header` and `data`, filling in the 8-byte common header.
 ///
 /// # Panics
 /// If `header` is shorter than 8 bytes.
@@ -84,13 +84,13 @@ pub fn pdu(digests: Digests, kind: u8, bits: u8, header: &[u8], data: &[u8]) -> 
     bytes
 }
 
-/// A command capsule with `data` in it.
+/// Builds a command capsule with `data` as in-capsule data.
 #[must_use]
 pub fn capsule(digests: Digests, sqe: &Sqe, data: &[u8]) -> Vec<u8> {
     pdu(digests, kind::CAPSULE_CMD, 0, &[&[0; 8], sqe.as_bytes()].concat(), data)
 }
 
-/// An H2CData PDU.
+/// Builds an H2CData PDU.
 #[must_use]
 pub fn h2c_data(digests: Digests, cid: u16, tag: u16, offset: u32, data: &[u8], last: bool) -> Vec<u8> {
     let header = DataPdu {
@@ -104,7 +104,7 @@ pub fn h2c_data(digests: Digests, cid: u16, tag: u16, offset: u32, data: &[u8], 
     pdu(digests, kind::H2C_DATA, if last { flags::LAST } else { 0 }, header.as_bytes(), data)
 }
 
-/// Makes the header digest of a PDU right again after a change of its header of `hlen` bytes.
+/// Recomputes a PDU's header digest after its `hlen`-byte header was modified.
 pub fn mend_header_digest(digests: Digests, bytes: &mut [u8], hlen: usize) {
     if digests.header && bytes.len() >= hlen + 4 {
         let digest = crc32c(&bytes[..hlen]).to_le_bytes();
@@ -112,7 +112,7 @@ pub fn mend_header_digest(digests: Digests, bytes: &mut [u8], hlen: usize) {
     }
 }
 
-/// A command whose data, `len` bytes, go by R2T or C2HData.
+/// Builds a command that transfers `len` bytes by R2T or C2HData.
 #[must_use]
 pub fn sqe(opcode: u8, cid: u16, len: u32) -> Sqe {
     let mut sqe = Sqe::zeroed();
@@ -122,7 +122,7 @@ pub fn sqe(opcode: u8, cid: u16, len: u32) -> Sqe {
     sqe
 }
 
-/// An I/O command on `blocks` blocks of 512 bytes from `first`.
+/// Builds an I/O command for `blocks` 512-byte blocks starting at LBA `first`.
 #[must_use]
 pub fn io(opcode: u8, cid: u16, first: u64, blocks: u32) -> Sqe {
     let mut sqe = sqe(opcode, cid, blocks * 512);
@@ -132,7 +132,7 @@ pub fn io(opcode: u8, cid: u16, first: u64, blocks: u32) -> Sqe {
     sqe
 }
 
-/// A Fabrics command.
+/// Builds a Fabrics command.
 #[must_use]
 pub fn fabrics(of_type: u8, cid: u16) -> Sqe {
     let mut sqe = sqe(admin::FABRICS, cid, 0);
@@ -140,7 +140,8 @@ pub fn fabrics(of_type: u8, cid: u16) -> Sqe {
     sqe
 }
 
-/// Connect for queue `qid` of `sqsize` + 1 entries, with its 1024 bytes of data in the capsule (Base, section 6.3).
+/// Builds a Connect for queue `qid` with `sqsize` + 1 entries and 1024 bytes of in-capsule data (Base,
+/// section 6.3).
 #[must_use]
 pub fn connect(cid: u16, qid: u16, sqsize: u16, kato_ms: u32) -> Sqe {
     let mut sqe = fabrics(fabrics::CONNECT, cid);
@@ -151,7 +152,7 @@ pub fn connect(cid: u16, qid: u16, sqsize: u16, kato_ms: u32) -> Sqe {
     sqe
 }
 
-/// Who connects to what.
+/// The host and subsystem names in a Connect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The host identifier.
@@ -162,7 +163,7 @@ pub struct Identity {
     pub subsystem: String,
 }
 
-/// The data of Connect; `cntlid` is FFFFh for an admin queue.
+/// Builds Connect data. `cntlid` is FFFFh for an admin queue.
 #[must_use]
 pub fn connect_data(identity: &Identity, cntlid: u16) -> Vec<u8> {
     let mut data = vec![0; 1024];
@@ -173,7 +174,7 @@ pub fn connect_data(identity: &Identity, cntlid: u16) -> Vec<u8> {
     data
 }
 
-/// Property Set of a property of 4 bytes.
+/// Builds a Property Set for a 4-byte property.
 #[must_use]
 pub fn property_set(cid: u16, offset: u32, value: u32) -> Sqe {
     let mut sqe = fabrics(fabrics::PROPERTY_SET, cid);
@@ -181,7 +182,7 @@ pub fn property_set(cid: u16, offset: u32, value: u32) -> Sqe {
     sqe
 }
 
-/// Property Get, of 8 bytes where `long`.
+/// Builds a Property Get, for an 8-byte property if `long` is set.
 #[must_use]
 pub fn property_get(cid: u16, offset: u32, long: bool) -> Sqe {
     let mut sqe = fabrics(fabrics::PROPERTY_GET, cid);

@@ -1,5 +1,5 @@
-//! A host that speaks bytes, in the simulator. Nothing is checked on the way out; on the way in a PDU is split off
-//! by its length alone, so that a test sees all that the target said.
+//! A byte-level host for the simulator. It does not validate outgoing bytes, and frames incoming PDUs by PLEN
+//! only, so that a test sees everything the target sent.
 
 use std::future::{Future, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
@@ -17,31 +17,31 @@ use zerocopy::FromBytes;
 
 use super::bytes::{self, Digests, Identity};
 
-/// How long a well-behaved target may take to answer: the bound that no other host's doings may break.
+/// Response timeout. The target must meet it regardless of what other hosts do.
 pub const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What came of waiting.
+/// The result of waiting for a PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// A PDU, whole.
+    /// A complete PDU.
     Pdu(Vec<u8>),
     /// The target closed the connection, or reset it.
     Closed,
-    /// Nothing came in time.
+    /// The wait timed out.
     Nothing,
 }
 
-/// How a command ended.
+/// A completed command.
 #[derive(Clone, Debug)]
 pub struct Done {
     /// The completion.
     pub cqe: Cqe,
-    /// What came before it.
+    /// The data received before the completion.
     pub data: Vec<u8>,
 }
 
 impl Done {
-    /// The status.
+    /// Returns the completion status.
     pub fn status(&self) -> Status {
         Status::from_field(self.cqe.status.get())
     }
@@ -55,23 +55,23 @@ impl Done {
 /// One connection.
 pub struct Raw {
     env: SimEnv,
-    /// The socket, for what else a test wants to do to it.
+    /// The socket, for direct use by tests.
     pub stream: SimStream,
     unread: Vec<u8>,
-    /// What was negotiated.
+    /// The negotiated digests.
     pub digests: Digests,
-    /// Every byte in a segment of its own, as far as headers reach: the first 100 of what is sent at once.
+    /// Sends the first 100 bytes of each write, which cover the headers, in one segment per byte.
     pub bytewise: bool,
 }
 
 impl Raw {
-    /// A connection. `None` where the target refuses it.
+    /// Opens a TCP connection. Fails if the target refuses it.
     pub async fn dial(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
         Ok(Self { env: env.clone(), stream, unread: Vec::new(), digests: Digests::NONE, bytewise: false })
     }
 
-    /// Sends `bytes`, all of them, or fails where the target has closed the connection or reads nothing.
+    /// Sends all of `bytes`. Fails if the target has closed the connection or stopped reading.
     pub async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
         let (slow, fast) = bytes.split_at(if self.bytewise { bytes.len().min(100) } else { 0 });
         for piece in slow.chunks(1).chain([fast]) {
@@ -116,7 +116,7 @@ impl Raw {
         (self.unread.len() >= plen).then(|| self.unread.drain(..plen).collect())
     }
 
-    /// A PDU that must come.
+    /// Returns the next PDU. Fails if none arrives within the response timeout.
     pub async fn expect(&mut self) -> Result<Vec<u8>, String> {
         match self.hear(PATIENCE).await {
             Heard::Pdu(pdu) => Ok(pdu),
@@ -124,7 +124,7 @@ impl Raw {
         }
     }
 
-    /// Waits until the target closes the connection; what it says before is returned.
+    /// Waits until the target closes the connection and returns the PDUs received until then.
     pub async fn expect_close(&mut self, wait: Duration) -> Result<Vec<Vec<u8>>, String> {
         let mut said = Vec::new();
         let until = self.env.now().plus(wait);
@@ -137,7 +137,7 @@ impl Raw {
         }
     }
 
-    /// ICReq and ICResp.
+    /// Exchanges ICReq and ICResp.
     pub async fn initialize(&mut self, digests: Digests) -> Result<(), String> {
         self.send(&bytes::ic_req(digests)).await?;
         let response = self.expect().await?;
@@ -148,7 +148,7 @@ impl Raw {
         Ok(())
     }
 
-    /// Connect; the command's identifier is FFF0h.
+    /// Sends a Connect with CID FFF0h and waits for its completion.
     pub async fn connect(
         &mut self,
         qid: u16,
@@ -161,7 +161,8 @@ impl Raw {
         self.command(&sqe, &bytes::connect_data(who, cntlid)).await
     }
 
-    /// Sends a command and waits for its end; `data` go in the capsule or by R2T, as the SGL says.
+    /// Sends a command and waits for its completion. The SGL determines whether `data` is sent in the capsule
+    /// or by R2T.
     pub async fn command(&mut self, sqe: &Sqe, data: &[u8]) -> Result<Done, String> {
         let in_capsule = sqe.sgl.identifier == SGL_IN_CAPSULE;
         let capsule = bytes::capsule(self.digests, sqe, if in_capsule { data } else { &[] });
@@ -169,8 +170,7 @@ impl Raw {
         self.finish(sqe.cid.get(), data).await
     }
 
-    /// Waits for the end of a command, giving its data where they are asked for. PDUs of other commands are
-    /// passed over.
+    /// Waits for the completion of `cid`, answering its R2T with `data`. Ignores PDUs of other commands.
     pub async fn finish(&mut self, cid: u16, data: &[u8]) -> Result<Done, String> {
         let mut got = Vec::new();
         loop {
@@ -202,12 +202,12 @@ impl Raw {
     }
 }
 
-/// The start of a PDU as a `T`.
+/// Parses the start of a PDU as a `T`.
 pub fn read<T: FromBytes>(pdu: &[u8]) -> Result<T, String> {
     T::read_from_prefix(pdu).map(|(value, _)| value).map_err(|_| format!("a PDU of {} bytes", pdu.len()))
 }
 
-/// A PDU for people.
+/// Formats a PDU for failure messages.
 pub fn said(pdu: &[u8]) -> String {
     match pdu[0] {
         kind::C2H_TERM => read::<TermReq>(pdu)

@@ -1,5 +1,5 @@
-//! A target with two volumes in the simulator, witnesses that must never notice anything, and what is checked after
-//! every case.
+//! The fixture: a simulated target with two volumes, witness hosts whose I/O must be unaffected, and the
+//! checks that run after every case.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,24 +33,24 @@ use crate::raw::Raw;
 
 /// The subsystem with both volumes, as namespaces 1 and 2.
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:hostile";
-/// The blocks that cases work on, from 0; those of the witnesses follow.
+/// Cases use this many blocks from LBA 0; the witnesses' blocks follow.
 pub const CASE_BLOCKS: u64 = 1024;
 const VOLUME_BYTES: u64 = 4 << 20;
-/// The second volume is one that takes its time to be zeroed, on a disk that promises nothing of what it discarded.
+/// Size of the second volume, which is slow to zero: its disk does not guarantee zeros after a discard.
 const LARGE_VOLUME_BYTES: u64 = 16 << 30;
 /// Blocks of the second volume.
 pub const LARGE_VOLUME_BLOCKS: u64 = LARGE_VOLUME_BYTES / 512;
-/// A namespace that is there when a case attaches a volume as it.
+/// The NSID under which a case can attach a volume.
 pub const ATTACHED: u32 = 3;
 const REACTORS: u16 = 2;
-/// How long everything may take to be as it was.
+/// Timeout for the target's resources to return to their baseline.
 pub const SETTLE: Duration = Duration::from_secs(30);
 
 type Carried = Message<ashlar_sim::SimAccepted>;
 type TestVolume = Limited<SimEnv, AnyVolume<SimEnv, SimDisk, SimMesh<Unsent>, Unsent, Store>>;
 type TestServer = Server<SimEnv, TestVolume, Carried, SimMesh<Carried>>;
 
-/// What volumes on other reactors would be sent: there are none.
+/// Message type for volumes on other reactors. Never sent, because the fixture has none.
 pub struct Unsent(VolumeMessage);
 
 impl From<VolumeMessage> for Unsent {
@@ -80,10 +80,10 @@ pub fn limits() -> Limits {
     }
 }
 
-/// The host that does what the cases do.
+/// The host that misbehaves in the cases.
 pub const CULPRIT: u8 = 0xC1;
-/// The witnesses: what they are, the host, the namespace, the blocks of every eighth command. The last is the culprit itself by
-/// other connections, of another controller.
+/// The witnesses: description, host, NSID, and block count of every eighth command. The last one is the
+/// misbehaving host itself, on another controller.
 const WITNESSES: [(&str, u8, u32, u32); 3] = [
     ("another host on the same volume", 0xA1, 1, 256),
     ("another host on another volume", 0xA2, 2, 8),
@@ -92,15 +92,15 @@ const WITNESSES: [(&str, u8, u32, u32); 3] = [
 /// Blocks of each witness.
 const WITNESS_BLOCKS: u64 = 1024;
 
-/// Buffers of each reactor: for the transfers of the witnesses and of one hostile connection that keeps all it can
-/// get, but not for as many as that asks for.
+/// Buffer pool of each reactor. It suffices for the witnesses plus one hostile connection that holds as many
+/// buffers as it is allowed, but not for everything that connection requests.
 const POOL: PoolPlan = PoolPlan { limits: [64, 32, 16, 72, 8] };
 
-/// What a case works with.
+/// The environment of a test case.
 #[derive(Clone)]
 pub struct Arena {
     pub env: SimEnv,
-    /// Another host, which is none of the witnesses.
+    /// A second client node, separate from the witnesses.
     pub crowd: SimEnv,
     pub control: Control,
     pub address: SocketAddr,
@@ -110,22 +110,22 @@ pub struct Arena {
     throttle: Throttle<SimEnv>,
     disks: [DiskId; 2],
     store: Store,
-    /// What was to be carried to the hosts of other protocols.
+    /// Reservation notices forwarded to other protocols.
     carried: Rc<RefCell<Vec<Notice>>>,
-    /// The case at hand, for what witnesses say.
+    /// Name of the current case, for the witnesses' failure messages.
     playing: Rc<RefCell<String>>,
-    /// What the target has when only the witnesses are there, between their commands.
+    /// The target's resource usage with only idle witnesses connected.
     baseline: Option<Resources>,
 }
 
-/// Reservation states that outlive the process, as they are stored.
+/// An in-memory stand-in for the persistent reservation store.
 #[derive(Clone)]
 struct Store {
     env: SimEnv,
     records: Rc<RefCell<BTreeMap<VolumeId, ReservationRecord>>>,
 }
 
-/// How long a reservation state takes to be stored.
+/// Latency of persisting a reservation state.
 pub const STORE_TIME: Duration = Duration::from_millis(1);
 
 impl ReservationStore for Store {
@@ -143,7 +143,7 @@ impl ReservationStore for Store {
     }
 }
 
-/// The volume behind a namespace.
+/// Returns the ID of the volume behind a namespace.
 pub fn volume_of(nsid: u32) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(nsid.into()))
 }
@@ -157,7 +157,7 @@ pub struct Resources {
     free_buffers: usize,
 }
 
-/// A host: `name` tells hosts apart.
+/// Returns the identity of host `name`.
 pub fn identity(name: u8) -> Identity {
     Identity {
         host_id: [name; 16],
@@ -166,7 +166,7 @@ pub fn identity(name: u8) -> Identity {
     }
 }
 
-/// Runs `play` against a fresh target, with the witnesses at work throughout.
+/// Runs `play` against a new target while the witnesses do I/O.
 pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
     play: impl FnOnce(Arena) -> F + 'static,
@@ -277,8 +277,8 @@ fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
     servers
 }
 
-/// A host like any other: writes and reads its own blocks until all is over; an answer later than a second, an
-/// error, or data that are not what it wrote end the run.
+/// Runs a well-behaved host that writes and reads back its own blocks until the test ends. Fails on an error,
+/// a data mismatch, or a latency above 1 s.
 async fn witness(
     env: &SimEnv,
     address: SocketAddr,
@@ -291,7 +291,7 @@ async fn witness(
     let mut round = 0;
     ready.set(ready.get() + 1);
     while !over.get() {
-        // The large ones are what takes time here.
+        // Large transfers dominate the test's run time.
         let blocks = if round % 8 == 0 { blocks } else { 8 };
         let data = vec![host ^ round; blocks as usize * 512];
         let lba = first + u64::from(round) * u64::from(blocks) % WITNESS_BLOCKS;
@@ -340,7 +340,7 @@ impl Host {
     }
 }
 
-/// An enabled admin queue, and the controller's number.
+/// Connects an admin queue and enables its controller. Returns the queue and the CNTLID.
 pub async fn admin_queue(
     env: &SimEnv,
     address: SocketAddr,
@@ -358,7 +358,7 @@ pub async fn admin_queue(
     Ok((raw, done.cqe.dw0.get() as u16))
 }
 
-/// An I/O queue of `sqsize` + 1 entries.
+/// Connects an I/O queue with `sqsize` + 1 entries.
 pub async fn io_queue(
     env: &SimEnv,
     address: SocketAddr,
@@ -379,12 +379,12 @@ impl Arena {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    /// Cuts the host [`Self::crowd`] off from the target, or heals that.
+    /// Creates or heals a network partition between [`Self::crowd`] and the target.
     pub fn cut_crowd(&self, cut: bool) {
         self.control.set_partition(self.crowd.node(), self.target, cut);
     }
 
-    /// Attaches a volume as namespace [`ATTACHED`], or none; the one that was there is detached.
+    /// Attaches `volume` as namespace [`ATTACHED`], replacing the previous one. `None` only detaches.
     pub fn attach(&self, volume: Option<usize>) {
         let attached = volume.map(|at| (ATTACHED, &self.volumes[at]));
         let namespaces: BTreeMap<u32, _> = ((1..).zip(self.volumes.iter()).chain(attached))
@@ -407,7 +407,7 @@ impl Arena {
         self.servers.iter().for_each(|server| server.set_targets(&targets, open));
     }
 
-    /// Limits a host to one operation a second, or nobody.
+    /// Limits `host` to 1 IOPS. `None` removes the limit.
     pub fn limit(&self, host: Option<&Identity>) {
         let rates = Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None };
         let account = |host: &Identity| {
@@ -417,7 +417,7 @@ impl Arena {
         self.throttle.set(Arc::new(qos::Limits { hosts, ..qos::Limits::default() }));
     }
 
-    /// Has an operation wait for a limit, so that what this takes is there.
+    /// Throttles one operation, so that the throttle's lazily created resources are part of the baseline.
     async fn use_limits(&self) {
         let who = identity(0xC3);
         self.limit(Some(&who));
@@ -430,7 +430,7 @@ impl Arena {
         self.limit(None);
     }
 
-    /// Free buffers of the target, over all its reactors.
+    /// Returns the number of free buffers across the target's reactors.
     pub fn free_buffers(&self) -> usize {
         let free = |reactor| self.control.env(self.target, reactor).buffers().free_count();
         (0..REACTORS).map(free).sum()
@@ -445,27 +445,28 @@ impl Arena {
         }
     }
 
-    /// What was to be carried to the hosts of other protocols since the last call.
+    /// Returns the notices forwarded to other protocols since the last call.
     pub fn carried(&self) -> Vec<Notice> {
         self.carried.take()
     }
 
-    /// A command of another protocol did this on the last reactor.
+    /// Injects reservation notices from another protocol on the last reactor.
     pub fn tell(&self, notices: &[Notice]) {
         self.servers[usize::from(REACTORS) - 1].tell(notices);
     }
 
-    /// The reservation state stored last of the volume behind a namespace.
+    /// Returns the last persisted reservation state of a namespace's volume.
     pub fn stored(&self, nsid: u32) -> Option<ReservationRecord> {
         self.store.records.borrow().get(&volume_of(nsid)).cloned()
     }
 
-    /// The media of both volumes, where the cases work.
+    /// Returns the disk contents of both volumes in the range that cases use.
     pub fn media(&self) -> [Vec<u8>; 2] {
         self.disks.map(|disk| self.control.image(disk).read(0, CASE_BLOCKS as usize * 512))
     }
 
-    /// Runs one case: afterwards the media are as before, a host can connect and read, and all resources come back.
+    /// Runs one case, then checks that the disks are unchanged, a host can connect and read, and all
+    /// resources are released.
     pub async fn case<F: Future<Output = Result<(), String>>>(
         &self,
         name: &str,
@@ -488,9 +489,9 @@ impl Arena {
         self.settle().await.map_err(in_case)
     }
 
-    /// The resources while no command of a witness is under way.
+    /// Samples resource usage while no witness command is in flight.
     pub async fn resources_at_rest(&self) -> Resources {
-        // What is made on first use is there by then.
+        // Wait until lazily created resources exist.
         self.sleep(Duration::from_secs(2)).await;
         let mut best = self.resources();
         for _ in 0..20 {
@@ -503,7 +504,7 @@ impl Arena {
         best
     }
 
-    /// Waits until the target has the resources it had.
+    /// Waits until resource usage has returned to the baseline.
     pub async fn settle(&self) -> Result<(), String> {
         let until = self.env.now().plus(SETTLE);
         while Some(self.resources()) != self.baseline {

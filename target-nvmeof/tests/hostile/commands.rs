@@ -1,4 +1,4 @@
-//! Commands that no controller may obey: N15 to N17, N20 to N22, N26 to N28, N32 and N33.
+//! Commands that a controller must reject: N15 to N17, N20 to N22, N26 to N28, N32 and N33.
 
 use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
@@ -33,21 +33,21 @@ fn property(c: &Ctx, of: u32, long: bool) -> Vec<u8> {
     capsule(c, &sqe)
 }
 
-/// An admin command without data.
+/// Builds an admin command without data.
 fn plain(c: &Ctx, op: u8, dword10: u32) -> Vec<u8> {
     let mut sqe = bytes::sqe(op, c.cid, 0);
     sqe.cdw10 = dword10.into();
     capsule(c, &sqe)
 }
 
-/// An I/O command with its SGL's length changed.
+/// Builds an I/O command with SGL length `len`.
 fn io_len(c: &Ctx, op: u8, len: u32) -> Vec<u8> {
     let mut sqe = bytes::io(op, c.cid, 0, 1);
     sqe.sgl.length = len.into();
     capsule(c, &sqe)
 }
 
-/// A command with a list in its capsule.
+/// Builds a command with a list as in-capsule data.
 fn list(c: &Ctx, op: u8, dwords: [u32; 3], data: &[u8]) -> Vec<u8> {
     let mut sqe = bytes::sqe(op, c.cid, data.len() as u32);
     (sqe.sgl.identifier, sqe.nsid) = (SGL_IN_CAPSULE, 1.into());
@@ -104,7 +104,7 @@ pub const ADMIN: &[Row] = &[
     }),
     row("N32 Keep Alive before CC.EN", &[Disabled], &[S(0, 0xC)], |c| plain(c, admin::KEEP_ALIVE, 0)),
     row("N32 Abort before CC.EN", &[Disabled], &[S(0, 0xC)], |c| plain(c, admin::ABORT, 1)),
-    // There is no such command on an admin queue at any time.
+    // The opcode is invalid on an admin queue in any state.
     row("N32 I/O on the admin queue", &[Disabled, Admin], &[S(0, 0xC), S(0, 1)], |c| {
         capsule(c, &bytes::io(opcode::WRITE, c.cid, 0, 1))
     }),
@@ -115,7 +115,7 @@ pub const ADMIN: &[Row] = &[
     row("N33 a property at FFFFFFFFh", &[Admin, Disabled], &[S(0, 2)], |c| property(c, u32::MAX, false)),
 ];
 
-/// A command with its metadata pointer, and what kind of pointer that is (PSDT).
+/// Builds a command with a metadata pointer and the given PSDT.
 fn metadata(c: &Ctx, op: u8, psdt: u8) -> Vec<u8> {
     let mut sqe = bytes::io(op, c.cid, 0, 1);
     (sqe.flags, sqe.mptr) = (psdt << 6, 0x1000.into());

@@ -1,4 +1,5 @@
-//! Hosts with many queues, each of which takes all it may and gives nothing back: the others must go on.
+//! Resource exhaustion: hosts with many queues hold as many resources as they can. Other hosts must be
+//! unaffected.
 
 use std::time::Duration;
 
@@ -12,18 +13,19 @@ use crate::bytes::{self, Digests, Identity};
 use crate::raw::Raw;
 use crate::scenes::Outcome;
 
-/// Controllers of the host, with all the queues that they may have: half of these on each reactor.
+/// Number of controllers of the host, each with the maximum number of queues, split evenly between the
+/// reactors.
 const CONTROLLERS: u8 = 2;
-/// How long it keeps them: until what is owed is too late.
+/// How long the host holds its queues: until the stall timeout has expired.
 const STAY: Duration = Duration::from_secs(35);
 /// The first host of a crowd.
 const NAME: u8 = 0xD0;
-/// Discovery queues of hosts that read nothing, and commands of each.
+/// Number of discovery queues whose hosts never read, and of commands on each.
 const LOG_READERS: u8 = 8;
 const LOG_READS: u16 = 127;
 
-/// Writes whose data never come, or reads of which nothing is taken, of all sizes; by a host that is always the same, and
-/// by one that has a name for each controller.
+/// Sends writes whose data never follows, or reads whose data is never received, in several sizes. Runs with
+/// a single host NQN, then with a different one per controller.
 pub async fn crowds(arena: Arena, opcode: u8) -> Outcome {
     for blocks in [8, 32, 128, 256] {
         for liar in [false, true] {
@@ -39,14 +41,14 @@ async fn crowd(arena: &Arena, opcode: u8, blocks: u32, liar: bool) -> Outcome {
     let mut queues = Vec::new();
     for controller in 0..CONTROLLERS {
         let who = identity(NAME + if liar { controller } else { 0 });
-        // There may be no more room for its queues.
+        // A connection limit may have been reached.
         let Ok((admin, cntlid)) = admin_queue(env, address, &who, digests).await else { break };
         queues.push(admin);
         for qid in 1..=limits().io_queues_max {
             let Ok(mut raw) = io_queue(env, address, &who, cntlid, qid, 127, digests).await else { break };
             for cid in 0..120 {
                 let capsule = bytes::capsule(digests, &bytes::io(opcode, cid, 0, blocks), &[]);
-                // The target need not read on for ever.
+                // The target may stop reading.
                 let sent = within(env, Duration::from_millis(10), raw.send(&capsule)).await;
                 if !matches!(sent, Some(Ok(()))) {
                     break;
@@ -59,7 +61,7 @@ async fn crowd(arena: &Arena, opcode: u8, blocks: u32, liar: bool) -> Outcome {
     if queues.len() < 4 { Err("no crowd".into()) } else { Ok(()) }
 }
 
-/// Discovery queues that ask for as many log pages as they have entries, as large as they may be, and read nothing.
+/// Fills discovery queues with maximum-size Get Log Page commands and never reads the responses.
 pub async fn log_pages(arena: Arena) -> Outcome {
     let bytes = limits().max_transfer_bytes;
     let mut sqe = bytes::sqe(admin::GET_LOG_PAGE, 0, bytes);

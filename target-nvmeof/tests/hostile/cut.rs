@@ -1,5 +1,5 @@
-//! Connections that end where no PDU does, by FIN and by reset: within a header, a digest, data, the data of an R2T,
-//! the data of a read; beyond N04b and N18c.
+//! Connections that end mid-PDU, by FIN or RST: within a header, a digest, in-capsule data, R2T data or read
+//! data. Extends N04b and N18c.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use crate::bytes::{self, Digests};
 use crate::rows::{Ctx, Given, R2T_BLOCKS, prepare, sibling, sibling_lives};
 use crate::scenes::Outcome;
 
-/// How the host leaves.
+/// How the host disconnects.
 #[derive(Clone, Copy, Debug)]
 enum End {
     Fin,
     Reset,
 }
 
-/// The states of a connection, and what the host sends of in each.
+/// The connection states to test. [`payload`] builds the PDU to truncate in each.
 const STATES: [Given; 6] =
     [Given::Tcp, Given::Initialized, Given::Disabled, Given::Admin, Given::Io, Given::R2t];
 
-/// Every state, cut at every boundary and beside it.
+/// Truncates the stream at and around every boundary, in every state.
 pub async fn connections(arena: Arena) -> Outcome {
     for given in STATES {
         for digests in (0..4).map(Digests::of_field) {
@@ -44,8 +44,9 @@ pub async fn connections(arena: Arena) -> Outcome {
     Ok(())
 }
 
-/// Where to cut `len` bytes: at and beside the common header, the headers of 24 and 72 bytes with and without a
-/// digest, the middle, and the last digest; never at the end, where the command would be whole.
+/// Returns the offsets at which to truncate `len` bytes: around the common header and the 24- and 72-byte
+/// headers with and without a digest, in the middle, and around the last digest. Excludes `len`, which would
+/// complete the command.
 fn places(len: usize) -> Vec<usize> {
     let edges = [0, 1, 7, 8, 9, 23, 24, 27, 28, 29, 71, 72, 75, 76, 77];
     let ends = [len / 2, len - 5, len - 4, len - 1];
@@ -55,7 +56,7 @@ fn places(len: usize) -> Vec<usize> {
     places
 }
 
-/// What would change something if it were executed.
+/// Builds PDUs that would have a side effect if executed.
 fn payload(given: Given, digests: Digests, ctx: &Ctx) -> Vec<u8> {
     match given {
         Given::Tcp => bytes::ic_req(digests),
@@ -101,7 +102,7 @@ async fn cut(arena: &Arena, given: Given, digests: Digests, end: End, at: usize)
     sibling_lives(sibling).await
 }
 
-/// The host leaves while the target is sending.
+/// Disconnects while the target is sending read data.
 async fn amid_reads(arena: &Arena, end: End, wait_us: u64) -> Outcome {
     let (mut raw, admin, _) = prepare(arena, Given::Io, Digests::BOTH).await?;
     let sibling = sibling(arena, &admin, Digests::BOTH).await?;
@@ -110,7 +111,7 @@ async fn amid_reads(arena: &Arena, end: End, wait_us: u64) -> Outcome {
     }
     arena.sleep(Duration::from_micros(wait_us)).await;
     match end {
-        // What was asked for before the end still comes, or does not; then the target closes.
+        // Outstanding reads may or may not complete; then the target closes.
         End::Fin => raw.stream.finish_sending(),
         End::Reset => raw.stream.reset(),
     }
@@ -118,7 +119,7 @@ async fn amid_reads(arena: &Arena, end: End, wait_us: u64) -> Outcome {
     sibling_lives(sibling).await
 }
 
-/// The host leaves before it has seen the R2Ts of its writes, or just then.
+/// Disconnects before or just as the R2Ts of its writes arrive.
 async fn amid_r2ts(arena: &Arena, end: End, wait_us: u64) -> Outcome {
     let (mut raw, admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
     let sibling = sibling(arena, &admin, Digests::NONE).await?;
@@ -126,7 +127,7 @@ async fn amid_r2ts(arena: &Arena, end: End, wait_us: u64) -> Outcome {
         raw.send(&bytes::capsule(Digests::NONE, &bytes::io(opcode::WRITE, cid, 0, 64), &[])).await?;
     }
     if wait_us > 0 {
-        // Whether an R2T is there by now is a matter of chance.
+        // An R2T may or may not have arrived by now.
         raw.hear(Duration::from_micros(wait_us)).await;
     }
     match end {

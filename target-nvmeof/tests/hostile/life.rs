@@ -1,4 +1,4 @@
-//! The life of controllers and queues: N19e and N19h, N22c, N32.
+//! Lifecycle of controllers and queues: N19e, N19h, N22c and N32.
 
 use std::future::Future;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use crate::scenes::{Outcome, is};
 
 /// CC with shutdown (SHN = 01b) and enable.
 const SHUTDOWN: u32 = 0x46_4001;
-/// Rounds of N19e, with the two requests ever closer together.
+/// Number of rounds of N19e, each with a different delay between the two requests.
 const RACES: u64 = 40;
 /// Rounds of N22c.
 const VANISHING_HOSTS: usize = 1000;
@@ -35,7 +35,7 @@ pub async fn controllers(arena: Arena) -> Outcome {
     }
     arena.case("another volume has the number", renumbered(&arena)).await?;
     arena.case("a write that waits for a limit", write_and_live(&arena)).await?;
-    // The keep-alive timeout tells that the host is gone, or that it waits for no command as long as for this one.
+    // Host loss is detected either by the keep-alive timeout or by the age of the oldest command.
     for (kato_ms, reads, spoken_s) in [(5000, 6, 0), (60_000, 28, 26)] {
         let silence = write_and_silence(&arena, kato_ms, reads, spoken_s);
         arena.case("a write that waits for a limit, and silence", silence).await?;
@@ -49,14 +49,14 @@ async fn fresh(arena: &Arena) -> Result<Raw, String> {
     Ok(raw)
 }
 
-/// Fails unless no I/O queue may be had: 0Ch or 1/82h.
+/// Fails unless an I/O queue Connect is rejected with 0/0Ch or 1/82h.
 async fn no_io_queue(arena: &Arena, who: &Identity, cntlid: u16) -> Outcome {
     let done = fresh(arena).await?.connect(1, 31, who, cntlid, 0).await?;
     is(&done, 0, 0xC).or_else(|_| is(&done, 1, 0x82)).map_err(|error| format!("an I/O queue: {error}"))
 }
 
-/// The host asks for one queue by one connection and connects queue 4 by another: one of the two is refused,
-/// whichever the hub hears last.
+/// Races Set Features for one I/O queue against a Connect for queue 4 on another connection. The command that
+/// reaches the hub second must be rejected.
 async fn queue_count_races(arena: &Arena) -> Outcome {
     let who = identity(CULPRIT);
     let (mut connected, mut refused) = (0, 0);
@@ -65,7 +65,7 @@ async fn queue_count_races(arena: &Arena) -> Outcome {
         let mut queue = fresh(arena).await?;
         let mut set = bytes::sqe(admin::SET_FEATURES, 1, 0);
         set.cdw10 = 7.into();
-        // In the first rounds the Connect comes first, in the last ones the change; between them it is a race.
+        // Connect wins the early rounds and Set Features the late ones; those in between race.
         let (first, second) = ((RACES - 1 - round) * 10, round * 10);
         let change = async {
             arena.sleep(Duration::from_micros(first)).await;
@@ -93,7 +93,7 @@ async fn queue_count_races(arena: &Arena) -> Outcome {
     if connected == 0 || refused == 0 { Err(format!("no race: {connected} and {refused}")) } else { Ok(()) }
 }
 
-/// Runs both at once.
+/// Runs both futures concurrently.
 async fn both<A, B>(one: impl Future<Output = A>, two: impl Future<Output = B>) -> (A, B) {
     let (mut one, mut two) = (pin!(one), pin!(two));
     let (mut first, mut second) = (None, None);
@@ -139,12 +139,12 @@ async fn io_connect_to_discovery(arena: &Arena) -> Outcome {
     let who = Identity { subsystem: DISCOVERY_NQN.to_owned(), ..identity(CULPRIT) };
     let (mut admin, cntlid) = admin_queue(&arena.env, arena.address, &who, Digests::NONE).await?;
     no_io_queue(arena, &who, cntlid).await?;
-    // Nor by the name of a subsystem that has I/O queues.
+    // Naming a subsystem that has I/O queues must not help either.
     no_io_queue(arena, &identity(CULPRIT), cntlid).await?;
     admin.command(&bytes::property_get(2, 0x1C, false), &[]).await?.ok().map(drop)
 }
 
-/// A command of each kind on an I/O queue, and what becomes of them.
+/// Sends one command of each kind on an I/O queue and returns the completions.
 async fn io_commands(io: &mut Raw) -> Result<Vec<Done>, String> {
     let mut inline = bytes::io(opcode::WRITE, 3, 0, 1);
     inline.sgl.identifier = SGL_IN_CAPSULE;
@@ -170,7 +170,7 @@ async fn after_shutdown(arena: &Arena) -> Outcome {
     for done in io_commands(&mut io).await? {
         done.ok()?;
     }
-    // The case must leave the blocks as they were.
+    // Restore the original contents of the blocks.
     io.command(&bytes::io(opcode::WRITE_ZEROES, 9, 0, 32), &[]).await?.ok()?;
     admin.command(&bytes::property_set(1, 0x14, SHUTDOWN), &[]).await?.ok()?;
     for done in io_commands(&mut io).await? {
@@ -185,7 +185,7 @@ async fn after_shutdown(arena: &Arena) -> Outcome {
     if status & 0xC == 8 { Ok(()) } else { Err(format!("CSTS {status:X}h after a shutdown")) }
 }
 
-/// A reset closes the I/O queues: what was on its way by them is not executed.
+/// A reset closes the I/O queues, and a write that was waiting for its data is not executed.
 async fn after_reset(arena: &Arena) -> Outcome {
     let (mut io, admin, ctx) = prepare(arena, Given::R2t, Digests::NONE).await?;
     let (mut admin, _) = admin.ok_or("no admin queue")?;
@@ -204,7 +204,7 @@ async fn after_reset(arena: &Arena) -> Outcome {
     admin.command(&identify, &[]).await?.ok().map(drop)
 }
 
-/// A long command that was begun on the second volume, which changes its last block.
+/// Returns long-running commands that modify the last block of the second volume.
 fn long_commands() -> [(&'static str, Sqe, Vec<u8>); 2] {
     let half = LARGE_VOLUME_BLOCKS / 2;
     let mut deallocate = bytes::sqe(opcode::DATASET_MANAGEMENT, 1, 16);
@@ -222,7 +222,7 @@ fn long_commands() -> [(&'static str, Sqe, Vec<u8>); 2] {
     })
 }
 
-/// What the host writes by its next controller stays, whatever the last one had under way.
+/// Data written through a new controller is not overwritten by a command in flight on the old one.
 async fn begun_and_gone(arena: &Arena, sqe: &Sqe, list: &[u8]) -> Outcome {
     const TEXT: [u8; 512] = [0xDA; 512];
     let last = LARGE_VOLUME_BLOCKS - 1;
@@ -236,7 +236,7 @@ async fn begun_and_gone(arena: &Arena, sqe: &Sqe, list: &[u8]) -> Outcome {
     if host.read(2, last, 1).await? == TEXT { Ok(()) } else { Err("what was written since is gone".into()) }
 }
 
-/// Data of a write come when the volume that it was for is detached, and another has its number.
+/// Write data arrives after the volume was detached and its NSID reassigned to another volume.
 async fn renumbered(arena: &Arena) -> Outcome {
     arena.attach(Some(0));
     let (mut io, _admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
@@ -251,7 +251,8 @@ async fn renumbered(arena: &Arena) -> Outcome {
     is(&ended, 0, 0xB)
 }
 
-/// A host that may have one operation a second sends so many reads and a write, which begins as many seconds later.
+/// Limits a host to 1 IOPS and sends `reads` reads followed by a write, which is thus delayed by `reads`
+/// seconds.
 async fn write_behind_a_limit(
     arena: &Arena,
     who: &Identity,
@@ -274,7 +275,7 @@ async fn write_behind_a_limit(
     Ok((admin, io))
 }
 
-/// The host is heard of by its admin queue alone, and later than it should be: its write is executed all the same.
+/// The host sends late traffic, on its admin queue only. Its throttled write must still be executed.
 async fn write_and_live(arena: &Arena) -> Outcome {
     let who = identity(0xC3);
     let (mut admin, mut io) = write_behind_a_limit(arena, &who, 5000, 6).await?;
@@ -288,8 +289,8 @@ async fn write_and_live(arena: &Arena) -> Outcome {
     io.command(&bytes::io(opcode::WRITE_ZEROES, 7, 0, 1), &[]).await?.ok().map(drop)
 }
 
-/// The path to the host dies without a word. By the time at which the limit lets the write begin the host may have sent it again by
-/// another path, and have written something else there since.
+/// The path to the host fails silently. The throttled write must not start, because the host may have retried
+/// it on another path and written newer data since.
 async fn write_and_silence(arena: &Arena, kato_ms: u32, reads: u16, spoken_s: u64) -> Outcome {
     let who = identity(0xC3);
     let (mut admin, io) = write_behind_a_limit(arena, &who, kato_ms, reads).await?;
@@ -305,7 +306,7 @@ async fn write_and_silence(arena: &Arena, kato_ms: u32, reads: u16, spoken_s: u6
     Ok(())
 }
 
-/// Hosts that wait for events and are gone, by FIN and by reset, at once or a moment later.
+/// Hosts send Asynchronous Event Requests and disconnect by FIN or RST, immediately or shortly after.
 async fn events_and_gone(arena: &Arena) -> Outcome {
     for round in 0..VANISHING_HOSTS {
         let (mut raw, _, _) = prepare(arena, Given::Admin, Digests::NONE).await?;

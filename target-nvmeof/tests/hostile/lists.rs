@@ -1,4 +1,4 @@
-//! Lists that are right, and reservations at their limits: N27 and N28.
+//! Valid range lists, and reservations at their limits: N27 and N28.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub async fn lists(arena: Arena) -> Outcome {
     Ok(())
 }
 
-/// A command with a list of `data`.
+/// Builds a command that transfers a list of `len` bytes.
 fn list(op: u8, cid: u16, len: usize, in_capsule: bool) -> Sqe {
     let mut sqe = bytes::sqe(op, cid, len as u32);
     sqe.nsid = 1.into();
@@ -57,7 +57,7 @@ async fn read(io: &mut Raw, first: u64, blocks: u32) -> Result<Vec<u8>, String> 
     Ok(io.command(&bytes::io(opcode::READ, 2, first, blocks), &[]).await?.ok()?.data)
 }
 
-/// As many ranges as one command may have, of three blocks each with one between them.
+/// Deallocates the maximum number of ranges, each 3 blocks long with a 1-block gap.
 async fn deallocate_256(arena: &Arena, in_capsule: bool) -> Outcome {
     let (mut io, _admin, _) = prepare(arena, Given::Io, Digests::BOTH).await?;
     for quarter in 0..4 {
@@ -65,7 +65,7 @@ async fn deallocate_256(arena: &Arena, in_capsule: bool) -> Outcome {
     }
     let range = |at: u64| [&[0; 4], &3u32.to_le_bytes()[..], &(at * 4).to_le_bytes()].concat();
     let ranges: Vec<u8> = (0..256).flat_map(range).collect();
-    // Without the attribute it is a hint; with it the blocks read as zeros.
+    // Without the Deallocate attribute the command is only a hint; with it the blocks read as zeros.
     for attributes in [0_u32, 4] {
         let mut sqe = list(opcode::DATASET_MANAGEMENT, 3, ranges.len(), in_capsule);
         (sqe.cdw10, sqe.cdw11) = (255.into(), attributes.into());
@@ -83,7 +83,7 @@ async fn deallocate_256(arena: &Arena, in_capsule: bool) -> Outcome {
     io.command(&bytes::io(opcode::WRITE_ZEROES, 4, 0, 1024), &[]).await?.ok().map(drop)
 }
 
-/// An error and nothing copied, or the result as if all sources were read first.
+/// An overlapping Copy must either fail without effect or behave as if all sources were read first.
 async fn overlapping_copy(arena: &Arena, sources: &[(u64, u16)], to: u64) -> Outcome {
     let (mut io, _admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
     let before: Vec<u8> = (0..16 * BLOCK).map(|at| 1 + (at / BLOCK) as u8).collect();
@@ -111,7 +111,7 @@ async fn overlapping_copy(arena: &Arena, sources: &[(u64, u16)], to: u64) -> Out
     io.command(&bytes::io(opcode::WRITE_ZEROES, 4, 0, 16), &[]).await?.ok().map(drop)
 }
 
-/// The host with this number.
+/// Returns the identity of host `number`.
 fn host(number: usize) -> Identity {
     let mut host_id = [0x28; 16];
     host_id[..8].copy_from_slice(&(number as u64 + 1).to_le_bytes());
@@ -132,7 +132,7 @@ async fn queues(arena: &Arena, who: &Identity) -> Result<(Raw, Raw), String> {
     Ok((admin, io_queue(env, *address, who, cntlid, 1, 31, Digests::NONE).await?))
 }
 
-/// Registers and asks that registrations outlast a loss of power (CPTPL 11b).
+/// Registers a host with Persist Through Power Loss (CPTPL 11b).
 async fn register(arena: &Arena, number: usize) -> Result<Done, String> {
     let (_admin, mut io) = queues(arena, &host(number)).await?;
     let mut sqe = list(opcode::RESERVATION_REGISTER, 1, 16, true);
@@ -140,14 +140,14 @@ async fn register(arena: &Arena, number: usize) -> Result<Done, String> {
     io.command(&sqe, &keys(0, number as u64 + 1)).await
 }
 
-/// A report of `dwords`, in the extended form.
+/// Reads `dwords` dwords of the extended reservation report.
 async fn report(io: &mut Raw, dwords: u32) -> Result<Vec<u8>, String> {
     let mut sqe = list(opcode::RESERVATION_REPORT, 2, dwords as usize * 4, false);
     (sqe.cdw10, sqe.cdw11) = ((dwords - 1).into(), 1.into());
     Ok(io.command(&sqe, &[]).await?.ok()?.data)
 }
 
-/// Fails unless what is stored is a possible state, with so many registrants.
+/// Fails unless the persisted state is valid and has `registrants` registrants.
 fn stored(arena: &Arena, registrants: usize) -> Outcome {
     let record = arena.stored(1).ok_or("nothing is stored")?;
     if !record.persist && registrants > 0 || record.registrants.len() != registrants {
@@ -156,7 +156,7 @@ fn stored(arena: &Arena, registrants: usize) -> Outcome {
     Reservations::try_from(record).map(drop).map_err(|error| error.to_string())
 }
 
-/// N28b, N28c: as many registrants as there may be, one more, and reports of any length.
+/// N28b, N28c: the maximum number of registrants, one more, and reports of various lengths.
 pub async fn registrants(arena: Arena) -> Outcome {
     arena.case("N28b, N28c", every_registrant(&arena)).await?;
     for wait_us in [0, 100, 300, 500, 2000] {
@@ -166,7 +166,7 @@ pub async fn registrants(arena: Arena) -> Outcome {
     arena.case("a preempt by another protocol", preempted_by_others(&arena)).await
 }
 
-/// A reservation log page is there: type 06h, information 00h, log page 80h.
+/// Reservation Log Page Available: event type 06h, information 00h, log page 80h.
 const LOG_PAGE_IS_THERE: u32 = 0x80_0006;
 
 fn registration_preempted(number: usize) -> Notice {
@@ -174,7 +174,7 @@ fn registration_preempted(number: usize) -> Notice {
     Notice { volume: volume_of(1), host: HostId(host(number).host_id), kind }
 }
 
-/// A host hears of what an initiator of another protocol did; one that is no NVMe host is passed over.
+/// A host is notified of a preempt through another protocol. Notices for non-NVMe hosts are ignored.
 async fn preempted_by_others(arena: &Arena) -> Outcome {
     let (mut admin, _io) = queues(arena, &host(0)).await?;
     admin.send(&bytes::capsule(Digests::NONE, &bytes::sqe(admin::ASYNC_EVENT, 9, 0), &[])).await?;
@@ -188,15 +188,15 @@ async fn preempted_by_others(arena: &Arena) -> Outcome {
         Heard::Pdu(pdu) => read_pdu::<CapsuleResp>(&pdu)?.cqe.dw0.get(),
         _ => return Err("no event".into()),
     };
-    // It came from elsewhere, so it goes nowhere else.
+    // A notice from another protocol must not be forwarded again.
     if told != LOG_PAGE_IS_THERE || !arena.carried().is_empty() {
         return Err(format!("event {told:X}, carried on"));
     }
     Ok(())
 }
 
-/// A host preempts another's registration and resets its connection while the new state is being stored: either
-/// nothing happened, or the other host is told.
+/// A host preempts another's registration and resets its connection while the new state is being persisted.
+/// Either the preempt has no effect, or the other host is notified.
 async fn preempt_and_gone(arena: &Arena, wait_us: u64) -> Outcome {
     const PREEMPTER: usize = 1;
     register(arena, 0).await?.ok()?;
@@ -254,7 +254,7 @@ async fn every_registrant(arena: &Arena) -> Outcome {
             return Err(format!("{} bytes for {dwords} dwords", part.len()));
         }
     }
-    // Registrations are as before the case.
+    // Clear the registrations to restore the initial state.
     let mut clear = list(opcode::RESERVATION_RELEASE, 3, 8, true);
     clear.cdw10 = 1.into();
     io.command(&clear, &keys(4, 0)[..8]).await?.ok()?;

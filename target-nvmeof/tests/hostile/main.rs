@@ -1,21 +1,22 @@
-//! What a host, a broken host or an attacker can send, against the real server in the simulator: deterministic, in
-//! virtual time, so that waiting costs nothing.
+//! Tests the real server against input from valid, broken and malicious hosts. They run in the simulator,
+//! deterministically and in virtual time, so timeouts cost nothing.
 //!
-//! The numbers are those of the project's list of hostile inputs for NVMe/TCP. In every case three witnesses (another
-//! host on another volume, another host on the same volume, the same host by other connections) write and read what
-//! they wrote, and must see no error and wait no longer than a second for anything. After every case the media are as before, a host from the same
-//! address can connect and read, and connections, controllers, tasks and buffers are as many as before.
+//! Case numbers refer to the project's list of hostile NVMe/TCP inputs. During every case, three witnesses
+//! write and read back data: another host on another volume, another host on the same volume, and the same
+//! host on other connections. They must see no error and no latency above 1 s. After every case the disks
+//! must be unchanged, a host from the same address must be able to connect and read, and the numbers of
+//! connections, controllers, tasks and buffers must be back at their baseline.
 //!
-//! Waiting for what the target does not speak yet:
+//! Cases that depend on unimplemented features:
 //!
-//! | Cases | What | Wait for |
+//! | Cases | Input | Requires |
 //! |---|---|---|
 //! | N23, N24 | malformed, stale, reflected and unfinished authentication messages | DH-HMAC-CHAP |
 //! | N25 | commands before authentication, queues that skip it | DH-HMAC-CHAP |
 //! | N30 | plaintext, wrong keys and identities, alerts and stalls in the handshake | TLS |
 //!
-//! Until then authentication commands are refused (01h), Connect never asks for authentication, and the discovery
-//! log says that there is no secure channel; unit tests of the hub say so.
+//! Until then, authentication commands are rejected (01h), Connect never requests authentication, and the
+//! Discovery log page reports no secure channel. The hub's unit tests cover this.
 
 mod bench;
 #[path = "../common/bytes.rs"]
@@ -118,7 +119,8 @@ fn crowds_that_take_no_data() {
     bench::run(17, |arena| crowds::crowds(arena, opcode::READ));
 }
 
-/// Of 127 MiB that are asked for, next to nothing may be held; the simulator itself takes some 7 MiB.
+/// The hosts request 127 MiB, of which the target may buffer almost nothing. The simulator itself uses about
+/// 7 MiB.
 #[test]
 fn crowds_that_read_no_log_pages() {
     let memory = allocation_counter::measure(|| bench::run(18, crowds::log_pages));

@@ -12,24 +12,24 @@ use crate::rows::{Ctx, Given, R2T_BLOCKS, Row, row, row_with};
 const QUEUES: &[Given] = &[Initialized, Admin, Io];
 const TRANSFER: usize = R2T_BLOCKS as usize * 512;
 
-/// ICReq with some bytes changed.
+/// Builds an ICReq with the bytes at offset `at` overwritten.
 fn ic_req(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
     spoil(bytes::ic_req(ctx.digests), Digests::NONE, 128, at, with)
 }
 
-/// Changes some bytes of a PDU's header and makes its digest right again.
+/// Overwrites bytes of a PDU's header and recomputes the header digest.
 fn spoil(mut pdu: Vec<u8>, digests: Digests, hlen: usize, at: usize, with: &[u8]) -> Vec<u8> {
     pdu[at..at + with.len()].copy_from_slice(with);
     bytes::mend_header_digest(digests, &mut pdu, hlen);
     pdu
 }
 
-/// A read of one block.
+/// Builds a one-block Read.
 fn read(ctx: &Ctx) -> Vec<u8> {
     bytes::capsule(ctx.digests, &bytes::io(opcode::READ, ctx.cid, 0, 1), &[])
 }
 
-/// A write of one block with its data in the capsule.
+/// Builds a one-block Write with in-capsule data.
 fn write(ctx: &Ctx) -> Vec<u8> {
     let mut sqe = bytes::io(opcode::WRITE, ctx.cid, 0, 1);
     sqe.sgl.identifier = SGL_IN_CAPSULE;
@@ -44,7 +44,7 @@ fn spoilt_read(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
     spoil(read(ctx), ctx.digests, 72, at, with)
 }
 
-/// H2CData with 0xEE in it.
+/// Builds an H2CData PDU filled with 0xEE.
 fn data(ctx: &Ctx, tag: u16, offset: u32, len: usize, last: bool) -> Vec<u8> {
     bytes::h2c_data(ctx.digests, ctx.cid, tag, offset, &vec![0xEE; len], last)
 }
@@ -53,7 +53,7 @@ fn spoilt_data(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
     spoil(data(ctx, ctx.tag, 0, TRANSFER, true), ctx.digests, 24, at, with)
 }
 
-/// A header of 8 bytes and zeros up to `len`.
+/// Builds a common header, zero-padded to `len` bytes.
 fn bare(kind: u8, plen: u32, len: usize) -> Vec<u8> {
     let mut pdu = vec![0; len];
     (pdu[0], pdu[2]) = (kind, 24);
@@ -61,7 +61,7 @@ fn bare(kind: u8, plen: u32, len: usize) -> Vec<u8> {
     pdu
 }
 
-/// Data offset of a PDU with a header of 72 bytes.
+/// Returns the PDO of a PDU with a 72-byte header.
 fn pdo(ctx: &Ctx) -> u8 {
     72 + ctx.digests.header_bytes() as u8
 }
@@ -96,13 +96,13 @@ pub const HANDSHAKE: &[Row] = &[
     row("N05 H2CData before Connect", &[Initialized], &[T(2)], |c| data(c, 0, 0, 512, true)),
 ];
 
-/// Data that nobody asked for, or not so: N06 to N10.
+/// Unsolicited H2CData, and H2CData that does not match its R2T: N06 to N10.
 pub const DATA: &[Row] = &[
     row("N06 TTAG 0", &[Admin, Io], &[T(2), At(1, 10)], |c| data(c, 0, 0, 512, true)),
     row("N06 TTAG 128", &[Admin, Io, R2t], &[T(2), At(1, 10)], |c| data(c, 128, 0, 512, true)),
     row("N06 TTAG FFFFh", &[Admin, Io, R2t], &[T(2), At(1, 10)], |c| data(c, 0xFFFF, 0, 512, true)),
     row("N06 TTAG of no command", &[R2t], &[T(2), At(1, 10)], |c| data(c, c.tag ^ 1, 0, 512, true)),
-    // Whatever tag the read had, all of them are tried.
+    // The read's tag is unknown, so try all of them.
     row("N07 for a read", &[Io], &[T(2), At(1, 10)], |c| {
         let tags = (0..128).map(|tag| data(c, tag, 0, 512, true));
         [read(c)].into_iter().chain(tags).flatten().collect()
@@ -113,7 +113,7 @@ pub const DATA: &[Row] = &[
     row("N08a DATAL not PLEN", &[R2t], &[At(1, 16), At(1, 4)], |c| spoilt_data(c, 16, &512u32.to_le_bytes())),
     row("N08b DATAL FFFFFFFFh", &[R2t], &[T(5), At(1, 16), At(1, 4)], |c| spoilt_data(c, 16, &[0xFF; 4])),
     row("N08b DATAL above MAXH2CDATA", &[R2t], &[T(5), At(1, 16), At(1, 4)], |c| {
-        // The header alone: the rest will not be read.
+        // Send only the header; the target will not read the rest.
         let len = MAX_H2C_DATA_BYTES + 512;
         let mut pdu = spoilt_data(c, 16, &len.to_le_bytes());
         let plen = 24 + (c.digests.header_bytes() + c.digests.data_bytes()) as u32 + len;
@@ -139,7 +139,7 @@ pub const DATA: &[Row] = &[
     row("N10b LAST early", &[R2t], &[T(2), At(1, 1)], |c| data(c, c.tag, 0, 512, true)),
 ];
 
-/// The header of H2CData.
+/// Builds an H2CData header.
 fn header(ctx: &Ctx, offset: u32, len: u32) -> Vec<u8> {
     let mut header = vec![0; 24];
     header[8..10].copy_from_slice(&ctx.cid.to_le_bytes());

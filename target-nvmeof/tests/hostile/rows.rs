@@ -1,4 +1,5 @@
-//! Cases of one shot: what is there before, the bytes, and the reactions that pass; and how a row is run.
+//! Table-driven single-step cases and their runner. A row has an initial state, the bytes to send, and the
+//! acceptable responses.
 
 use std::time::Duration;
 
@@ -11,12 +12,12 @@ use crate::bench::{Arena, CULPRIT, admin_queue, identity, io_queue};
 use crate::bytes::{self, Digests, Identity};
 use crate::raw::{Done, Heard, PATIENCE, Raw, read, said};
 
-/// What there is before the bytes.
+/// The connection's state before the bytes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Given {
-    /// A connection.
+    /// A TCP connection only.
     Tcp,
-    /// ICReq and ICResp.
+    /// ICReq and ICResp have been exchanged.
     Initialized,
     /// An enabled admin queue.
     Admin,
@@ -26,22 +27,22 @@ pub enum Given {
     Discovery,
     /// An I/O queue of 128 entries.
     Io,
-    /// The same with a write of 16 KiB under way, and an R2T for its data.
+    /// An I/O queue of 128 entries with an outstanding R2T for a 16 KiB write.
     R2t,
 }
 
-/// A reaction that passes.
+/// An acceptable response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// A terminate request with this fatal error status, and the end of the connection.
+    /// A C2HTermReq with this FES, followed by a close.
     T(u16),
-    /// The same with this fatal error information.
+    /// A C2HTermReq with this FES and FEI, followed by a close.
     At(u16, u32),
-    /// A completion with this status code type and code, and Do Not Retry.
+    /// A completion with this SCT and SC, and Do Not Retry set.
     S(u8, u8),
-    /// The same without Do Not Retry.
+    /// A completion with this SCT and SC, and Do Not Retry clear.
     Retry(u8, u8),
-    /// The end of the connection without a word.
+    /// A close without any PDU.
     Closed,
 }
 
@@ -51,11 +52,11 @@ impl Expect {
     }
 }
 
-/// What the bytes may depend on.
+/// Parameters for building a row's bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Ctx {
     pub digests: Digests,
-    /// The identifier that the case's command must carry. Of [`Given::R2t`], that of the write under way.
+    /// The CID that the case's command must use. For [`Given::R2t`], the CID of the outstanding write.
     pub cid: u16,
     /// The tag of the R2T.
     pub tag: u16,
@@ -65,11 +66,11 @@ pub struct Ctx {
 pub struct Row {
     pub id: &'static str,
     pub given: &'static [Given],
-    /// With which digests it makes sense.
+    /// Selects the digest settings to which the row applies.
     pub with: fn(Digests) -> bool,
     pub bytes: fn(&Ctx) -> Vec<u8>,
     pub expect: &'static [Expect],
-    /// The case ends the write of [`Given::R2t`].
+    /// True if the case completes the outstanding write of [`Given::R2t`].
     ends_the_write: bool,
 }
 
@@ -80,7 +81,7 @@ impl Row {
     }
 }
 
-/// A row that makes sense with any digests.
+/// Creates a row that applies to all digest settings.
 pub const fn row(
     id: &'static str,
     given: &'static [Given],
@@ -90,7 +91,7 @@ pub const fn row(
     Row { id, given, with: |_| true, bytes, expect, ends_the_write: false }
 }
 
-/// A row for connections with these digests only.
+/// Creates a row that applies only to the digest settings selected by `with`.
 pub const fn row_with(
     id: &'static str,
     given: &'static [Given],
@@ -101,24 +102,24 @@ pub const fn row_with(
     Row { id, given, with, bytes, expect, ends_the_write: false }
 }
 
-/// What the host does after the bytes.
+/// The host's follow-up action after sending the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum After {
     Silence,
     Fin,
-    /// A sound command at once, which must not be served.
+    /// Immediately sends a valid command, which must not be executed.
     SoundCommand,
-    /// A reset at once: nobody hears the reaction.
+    /// Immediately resets the connection, so the response is not observed.
     Reset,
 }
 
-/// The identifier of the sound command.
+/// CID of the valid follow-up command.
 const SOUND: u16 = 0x7777;
-/// The blocks of the write of [`Given::R2t`].
+/// Block count of the outstanding write of [`Given::R2t`].
 pub const R2T_BLOCKS: u32 = 32;
 
-/// Runs `rows`, each in every queue state it names, with all combinations of digests, in one segment and byte by
-/// byte; what the host does afterwards takes turns.
+/// Runs each row in each of its initial states, with all digest settings, both in one segment and byte by
+/// byte. The host's follow-up action rotates.
 pub async fn run(arena: Arena, rows: &'static [Row]) -> Result<(), String> {
     let mut turn = 0;
     for row in rows {
@@ -138,7 +139,7 @@ pub async fn run(arena: Arena, rows: &'static [Row]) -> Result<(), String> {
     Ok(())
 }
 
-/// One way to run a row.
+/// The parameters of one run of a row.
 #[derive(Clone, Copy, Debug)]
 struct Way {
     given: Given,
@@ -156,7 +157,7 @@ async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
     sibling_lives(sibling).await.and(outcome)
 }
 
-/// Another I/O queue of the same controller, where `admin` is of one that has any.
+/// Connects a second I/O queue to the controller of `admin`, if there is one.
 pub async fn sibling(
     arena: &Arena,
     admin: &Option<(Raw, u16)>,
@@ -166,14 +167,14 @@ pub async fn sibling(
     io_queue(&arena.env, arena.address, &identity(CULPRIT), *cntlid, 2, 31, digests).await.map(Some)
 }
 
-/// Fails if that queue serves no more, whatever became of the first.
+/// Fails unless the second I/O queue still serves reads, whatever happened to the first.
 pub async fn sibling_lives(sibling: Option<Raw>) -> Result<(), String> {
     let Some(mut queue) = sibling else { return Ok(()) };
     let read = queue.command(&bytes::io(opcode::READ, 1, 0, 1), &[]).await.and_then(Done::ok);
     read.map(drop).map_err(|error| format!("another queue of the controller: {error}"))
 }
 
-/// Sends what the row says and checks the reaction.
+/// Sends the row's bytes and checks the response.
 async fn provoke(row: &Row, way: Way, raw: &mut Raw, ctx: &Ctx) -> Result<(), String> {
     let Way { given, digests, bytewise, after } = way;
     let mut payload = (row.bytes)(ctx);
@@ -190,7 +191,7 @@ async fn provoke(row: &Row, way: Way, raw: &mut Raw, ctx: &Ctx) -> Result<(), St
     if fatal && after == After::Fin {
         raw.stream.finish_sending();
     }
-    // A host that is still sending when the target closes may lose the last words to the reset.
+    // If the host is still sending when the target closes, the TCP reset may discard the last PDU.
     let race = bytewise && after == After::SoundCommand;
     let lives = reaction(raw, row, ctx, &payload, sent, race).await?;
     raw.bytewise = false;
@@ -201,7 +202,7 @@ async fn provoke(row: &Row, way: Way, raw: &mut Raw, ctx: &Ctx) -> Result<(), St
     Ok(())
 }
 
-/// The connection in the state wanted, and the admin queue that an I/O queue needs, with the controller's number.
+/// Returns a connection in state `given` and, for an I/O queue, its admin queue and CNTLID.
 pub async fn prepare(
     arena: &Arena,
     given: Given,
@@ -243,7 +244,7 @@ pub async fn prepare(
     }
 }
 
-/// A command that the queue would serve.
+/// Builds a PDU that is valid in state `given`.
 fn sound(given: Given, digests: Digests) -> Vec<u8> {
     match given {
         Given::Tcp => bytes::ic_req(digests),
@@ -262,7 +263,7 @@ fn sound(given: Given, digests: Digests) -> Vec<u8> {
     }
 }
 
-/// Waits for a reaction and checks it. Whether the connection lives on.
+/// Waits for the response and checks it. Returns true if the connection is still open.
 async fn reaction(
     raw: &mut Raw,
     row: &Row,
@@ -318,7 +319,7 @@ async fn reaction(
                     return Err(expected(said(&pdu)));
                 }
             }
-            // The answers to what was right before.
+            // Responses to earlier, valid commands.
             kind::C2H_DATA if read::<DataPdu>(&pdu)?.cccid.get() != SOUND => {}
             kind::R2T if row.expect.iter().all(|expect| expect.is_fatal()) => {}
             _ => return Err(expected(said(&pdu))),
@@ -326,10 +327,10 @@ async fn reaction(
     }
 }
 
-/// After an ordinary completion the queue serves what is right.
+/// Checks that the queue still serves valid commands after a non-fatal error.
 async fn still_works(raw: &mut Raw, given: Given, ctx: &Ctx) -> Result<(), String> {
     if given == Given::R2t {
-        // The write that was under way ends well, and changes nothing: zeros on zeros.
+        // Complete the outstanding write. It writes zeros over zeros, so the disk is unchanged.
         let data = bytes::h2c_data(raw.digests, ctx.cid, ctx.tag, 0, &[0; R2T_BLOCKS as usize * 512], true);
         raw.send(&data).await?;
         raw.finish(ctx.cid, &[]).await?.ok()?;

@@ -1,5 +1,5 @@
-//! Cases of more than one step: N04b, N16, N18, N19, N22, N26, N31 and N33, and the memory before Connect. More of
-//! N19, N22 and N32 is in `life`.
+//! Multi-step cases: N04b, N16, N18, N19, N22, N26, N31, N33, and memory use before Connect. `life` has more
+//! cases for N19, N22 and N32.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::rows::{Given, R2T_BLOCKS, prepare};
 
 pub type Outcome = Result<(), String>;
 
-/// Fails unless the command ended so.
+/// Fails unless the command completed with this SCT and SC.
 pub fn is(done: &Done, sct: u8, sc: u8) -> Outcome {
     let status = done.status();
     if (status.sct(), status.sc()) == (sct, sc) {
@@ -26,7 +26,7 @@ pub fn is(done: &Done, sct: u8, sc: u8) -> Outcome {
     }
 }
 
-/// N19: Connect with anything wrong.
+/// N19: invalid Connect commands.
 pub async fn connects(arena: Arena) -> Outcome {
     let who = identity(CULPRIT);
     let good = || bytes::connect_data(&who, 0xFFFF);
@@ -98,7 +98,7 @@ async fn io_connects(arena: &Arena) -> Outcome {
         .await?
         .ok()
         .map_err(|error| format!("the victim: {error}"))?;
-    // N19h: the admin queue dies, its queues with it, and nothing can join.
+    // N19h: losing the admin queue closes the I/O queues, and no new ones can connect.
     drop(admin);
     queue.expect_close(Duration::from_secs(2)).await?;
     let (_, done) = try_one(2, 31, &who, cntlid).await?;
@@ -108,7 +108,7 @@ async fn io_connects(arena: &Arena) -> Outcome {
     if done.cqe.dw0.get() != 0 { Err(format!("CSTS {:X}h", done.cqe.dw0.get())) } else { Ok(()) }
 }
 
-/// N16, N18, N22: many commands.
+/// N16, N18, N22: command floods.
 pub async fn floods(arena: Arena) -> Outcome {
     arena.case("N16 on every CID", every_cid(&arena)).await?;
     arena.case("N18a a CID in flight", cid_in_flight(&arena)).await?;
@@ -246,7 +246,7 @@ async fn wrong_configuration(arena: &Arena, cc: u32) -> Outcome {
     if status & 3 != 2 { Err(format!("CC {cc:X}h made CSTS {status:X}h")) } else { Ok(()) }
 }
 
-/// N26: pairs that are none.
+/// N26: invalid fused pairs.
 pub async fn fused(arena: Arena) -> Outcome {
     let half = |cid, bits: u8, op, lba| {
         let mut sqe = bytes::io(op, cid, lba, 1);
@@ -286,7 +286,7 @@ pub async fn fused(arena: Arena) -> Outcome {
     arena.case("N26d different ranges", apart).await?;
     let elsewhere = async {
         let (mut raw, _admin, _) = prepare(&arena, Given::Io, Digests::NONE).await?;
-        // By its range and data it would succeed on either namespace.
+        // Range and data are such that the pair would succeed on either namespace.
         let mut other = half(2, 2, opcode::WRITE, 0);
         other.nsid = 2.into();
         raw.send(&[first(1), bytes::capsule(Digests::NONE, &other, &[0xEE; 512])].concat()).await?;
@@ -310,7 +310,7 @@ pub async fn fused(arena: Arena) -> Outcome {
     arena.case("N26c over two queues", two_queues).await
 }
 
-/// N04b, N31, and what an unfinished connection may cost.
+/// N04b, N31, and the memory limits of incomplete connections.
 pub async fn slow(arena: Arena) -> Outcome {
     for reset in [false, true] {
         let gone = async {
@@ -345,7 +345,7 @@ async fn stall(arena: &Arena, given: Given) -> Outcome {
     raw.expect_close(Duration::from_secs(31)).await.map(drop)
 }
 
-/// Bytes that keep coming do not put the end of the step off.
+/// Trickling bytes must not extend the handshake timeout.
 async fn trickle(arena: &Arena) -> Outcome {
     let mut raw = Raw::dial(&arena.env, arena.address).await?;
     for byte in &bytes::ic_req(Digests::NONE)[..20] {
@@ -366,7 +366,8 @@ async fn unread(arena: &Arena) -> Outcome {
     raw.expect_close(Duration::from_secs(1)).await.map(drop)
 }
 
-/// Commands that are refused at once: no more are taken when too many completions wait for a host that reads none.
+/// Floods the target with invalid commands without reading the completions. The target must apply
+/// backpressure.
 async fn refusals_unread(arena: &Arena, given: Given) -> Outcome {
     let (mut raw, _admin, _) = prepare(arena, given, Digests::NONE).await?;
     let flood = bytes::capsule(Digests::NONE, &bytes::sqe(0xFF, 1, 0), &[]).repeat(1000);
@@ -378,7 +379,7 @@ async fn refusals_unread(arena: &Arena, given: Given) -> Outcome {
     Err("50000 commands are taken in".into())
 }
 
-/// More connections than one address may have unfinished: those above are refused, the rest time out.
+/// Exceeds the per-address limit of connections before Connect. Excess ones are refused; the rest time out.
 async fn idle(arena: &Arena) -> Outcome {
     let mut held = Vec::new();
     let mut refused = 0;
@@ -399,7 +400,7 @@ async fn idle(arena: &Arena) -> Outcome {
     Ok(())
 }
 
-/// Until Connect succeeds a connection takes no more than 16 KiB: what it stages, and one buffer of 4 KiB.
+/// Until Connect succeeds, a connection uses at most 16 KiB: its staging buffer and one 4 KiB buffer.
 async fn memory_before_connect(arena: &Arena) -> Outcome {
     const { assert!(STAGING_BYTES_BEFORE_CONNECT + 4096 <= 16 << 10) };
     let free = arena.free_buffers();
@@ -407,19 +408,19 @@ async fn memory_before_connect(arena: &Arena) -> Outcome {
     for _ in 0..limits().unauthenticated_per_address_max {
         let mut raw = Raw::dial(&arena.env, arena.address).await?;
         raw.initialize(Digests::NONE).await?;
-        // The largest capsule, but for its last byte; then commands that want data by R2T, and never get it.
+        // Send a maximum-size capsule without its last byte.
         let sqe = bytes::connect(1, 0, 31, 0);
         let capsule = bytes::capsule(Digests::NONE, &sqe, &[0; 8192]);
         raw.send(&capsule[..capsule.len() - 1]).await?;
         held.push(raw);
     }
     arena.sleep(Duration::from_millis(100)).await;
-    // The witnesses hold one or two of their own for a moment.
+    // The witnesses briefly hold one or two buffers of their own.
     let taken = free.saturating_sub(arena.free_buffers());
     if taken > held.len() + 4 { Err(format!("{taken} buffers")) } else { Ok(()) }
 }
 
-/// Data owed by the host are bounded, however many writes it announces.
+/// The total size of outstanding R2Ts is bounded, however many writes the host submits.
 async fn memory_of_r2ts(arena: &Arena) -> Outcome {
     let (mut raw, _admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
     for cid in 0..100 {

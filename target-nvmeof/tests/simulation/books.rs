@@ -1,4 +1,5 @@
-//! What is known of the volumes: a ledger for each, the writes under way, and what compare-and-write has replaced.
+//! The reference model of the volumes: a ledger for each, in-flight writes, and values replaced by Compare
+//! and Write.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +9,16 @@ use ashlar_sim::{Crash, SimEnv};
 
 use crate::node::NodePlan;
 
-/// Names a write under way.
+/// Identifies an in-flight write.
 pub type WriteId = u64;
 
-/// The books of a run.
+/// The reference model of one run.
 pub struct Books {
     volumes: Vec<VolumeBooks>,
     next: WriteId,
-    /// How often all that was under way is known to be over.
+    /// Number of fences: points at which all earlier commands were known to have ended.
     pub fences: u64,
-    /// Errors of the media that hosts were told of.
+    /// Number of media errors reported to hosts.
     pub media_errors: u64,
     pub reads: u64,
     pub writes: u64,
@@ -27,7 +28,8 @@ struct VolumeBooks {
     ledger: Ledger,
     block_bytes: usize,
     writes: BTreeMap<WriteId, WriteTicket>,
-    /// What a compare-and-write has found and replaced, by block. No block holds it again.
+    /// (LBA, value) pairs that a Compare and Write has matched and replaced. Such a value never returns to
+    /// its block.
     replaced: BTreeSet<(u64, Value)>,
 }
 
@@ -72,7 +74,7 @@ impl Books {
         self.add(volume, ticket)
     }
 
-    /// A write ended. One that the books have fenced off already is over for them.
+    /// Records the end of a write. Does nothing if the write has already been fenced.
     pub fn end_write(&mut self, env: &SimEnv, volume: usize, id: WriteId, end: WriteEnd) {
         if end == WriteEnd::Unknown {
             env.marks().hit("host: write of unknown outcome");
@@ -90,7 +92,7 @@ impl Books {
         self.volumes[volume].ledger.begin_read(lba, blocks)
     }
 
-    /// A read gave `data`, or a compare found the blocks equal to it. Gives the blocks' values.
+    /// Records that a Read returned `data`, or that a Compare matched it. Returns the blocks' values.
     pub fn end_read(&mut self, env: &SimEnv, volume: usize, ticket: ReadTicket, data: &[u8]) -> Vec<Value> {
         self.reads += 1;
         self.volumes[volume].ledger.end_read(ticket, data).unwrap_or_else(|ReadError { lba, cause }| {
@@ -112,8 +114,8 @@ impl Books {
         self.volumes[volume].ledger.end_flush(ticket);
     }
 
-    /// A compare-and-write that began when there had been `fences` fences found `values` from `lba` and replaced
-    /// them: each can happen to a block once.
+    /// Records that a Compare and Write matched and replaced `values` from `lba`. Fails the run if a value is
+    /// replaced twice. `fences` is the fence count at the start of the command.
     pub fn swapped(&mut self, env: &SimEnv, volume: usize, lba: u64, values: &[Value], fences: u64) {
         if fences != self.fences {
             return;
@@ -128,11 +130,11 @@ impl Books {
         }
     }
 
-    /// The node died.
+    /// Records a crash of the node.
     pub fn crashed(&mut self, how: Crash) {
         self.fences += 1;
         for volume in &mut self.volumes {
-            // The ledger fences off what was under way.
+            // The ledger fences the in-flight writes.
             volume.writes.clear();
             match how {
                 Crash::Process => volume.ledger.process_died(),
@@ -144,7 +146,7 @@ impl Books {
         }
     }
 
-    /// The target serves no connection: whatever was under way has happened by now or never will.
+    /// Records that the target has no connections, so every open write has either taken effect or never will.
     pub fn fence(&mut self, env: &SimEnv) {
         self.fences += 1;
         for volume in 0..self.volumes.len() {
@@ -155,7 +157,7 @@ impl Books {
         }
     }
 
-    /// How many writes are under way or in doubt.
+    /// Returns the number of writes that are in flight or in doubt.
     pub fn open_writes(&self) -> usize {
         self.volumes.iter().map(|volume| volume.writes.len()).sum()
     }

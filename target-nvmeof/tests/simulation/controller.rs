@@ -1,4 +1,4 @@
-//! A controller as the host model has it: an admin queue, I/O queues, and how they are set up and left.
+//! The host model's view of a controller: its admin and I/O queues, their setup and teardown.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ const CNS_NAMESPACE: u32 = 0;
 const CNS_CONTROLLER: u32 = 1;
 const CNS_ACTIVE: u32 = 2;
 
-/// What a host wants of a controller.
+/// The parameters with which a host sets up a controller.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub address: SocketAddr,
@@ -33,12 +33,13 @@ pub struct Wish {
     pub host: u16,
     pub queues: u16,
     pub kato_ms: u32,
-    /// Whether it asks what the controller is. A host that does not is not told of volatile caches.
+    /// Whether the host sends Identify Controller. Without it, the host does not learn of a volatile write
+    /// cache.
     pub identifies: bool,
     pub manners: Manners,
 }
 
-/// The name of a host.
+/// Returns the NQN of a host.
 pub fn host_nqn(host: u16) -> String {
     format!("nqn.2014-08.org.nvmexpress:uuid:host-{host}")
 }
@@ -47,7 +48,7 @@ pub fn host_nqn(host: u16) -> String {
 pub struct Controller {
     pub admin: Queue,
     pub io: Vec<Queue>,
-    /// Whether the target knows that this host flushes.
+    /// True if the host has read Identify Controller, so that the target expects it to flush.
     pub flushes: bool,
     pub subsystem: usize,
 }
@@ -81,7 +82,7 @@ impl Wish {
         Some((queue, reply))
     }
 
-    /// Sets a controller up. `None` where a connection broke, or the target had lost the controller.
+    /// Sets up a controller. Returns `None` if a connection failed or the target terminated the controller.
     pub async fn connect(
         &self,
         env: &SimEnv,
@@ -118,13 +119,13 @@ impl Wish {
             controller.identify(env, plan, cntlid).await?;
         }
         let granted = controller.ask_queues(env, self.queues).await?;
-        // One event request, to be outstanding for the controller's life.
+        // One Asynchronous Event Request stays outstanding for the controller's lifetime.
         let _ = controller.admin.start(bytes::sqe(admin::ASYNC_EVENT, 0, 0), Vec::new(), 0)?;
         for qid in 1..=granted {
             let (queue, reply) = self.queue(env, qid, cntlid, haunted).await.ok_or(Lost)?;
             if !reply.status.is_success() {
                 queue.close();
-                // Right where the controller has ended meanwhile, which the host is about to learn.
+                // Valid if the controller was terminated in the meantime, which the host is about to notice.
                 env.marks().hit("host: I/O queue refused");
                 return Err(Lost);
             }
@@ -134,7 +135,7 @@ impl Wish {
     }
 }
 
-/// Keeps the controller alive as long as its admin queue lives.
+/// Sends Keep Alive commands until the admin queue closes.
 async fn keep_alive(env: SimEnv, queue: Queue, kato_ms: u32) {
     while !queue.is_closed() {
         sleep(&env, Duration::from_millis(u64::from(kato_ms) / 2)).await;
@@ -143,7 +144,7 @@ async fn keep_alive(env: SimEnv, queue: Queue, kato_ms: u32) {
         }
         let sqe = bytes::sqe(admin::KEEP_ALIVE, 0, 0);
         let reply = queue.execute(sqe, Vec::new(), 0).await;
-        // It is refused once the controller has been shut down.
+        // Keep Alive is rejected after a controller shutdown.
         if let Ok(reply) = reply
             && !queue.inner.state.borrow().silent
         {
@@ -169,7 +170,7 @@ impl Controller {
         self.admin.close();
     }
 
-    /// The identifiers of commands lost with its connections.
+    /// Returns the CIDs of the commands lost with the controller's connections.
     pub fn haunted(&self) -> BTreeSet<u16> {
         self.io.iter().flat_map(Queue::haunted).collect()
     }
@@ -245,7 +246,8 @@ impl Controller {
         Ok(wanted.min(reply.dw0 as u16 + 1))
     }
 
-    /// Asks for the end of a command that may be under way. It goes on: the ledger sees what becomes of it.
+    /// Sends an Abort for a command that may be in flight. The command continues, and the ledger checks its
+    /// result.
     pub async fn abort(&self, env: &SimEnv) -> Result<(), Lost> {
         const NOT_ABORTED: u32 = 1;
         let (qid, cid) = (env.random_below(self.io.len() as u64 + 1), env.random_below(IDENTIFIERS));
@@ -260,7 +262,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Shuts the controller down as a host does that leaves.
+    /// Performs a normal controller shutdown and disconnects.
     pub async fn shut_down(&self, env: &SimEnv) {
         self.admin.inner.state.borrow_mut().silent = true;
         let set = bytes::property_set(0, property::CONFIGURATION, ENABLED | SHUTDOWN);
@@ -273,7 +275,8 @@ impl Controller {
         self.close();
     }
 
-    /// Falls silent, as a host does that is gone, until the target gives it up or `patience` is over.
+    /// Simulates a vanished host: sends nothing until the target terminates the controller or `patience`
+    /// expires.
     pub async fn fall_silent(&self, env: &SimEnv, patience: Duration) {
         self.admin.inner.state.borrow_mut().silent = true;
         let step = Duration::from_millis(250);
@@ -288,7 +291,7 @@ impl Controller {
         self.close();
     }
 
-    /// One of the I/O queues.
+    /// Returns a random I/O queue.
     pub fn pick(&self, env: &SimEnv) -> &Queue {
         &self.io[env.random_below(self.io.len() as u64) as usize]
     }

@@ -11,32 +11,32 @@ use ashlar_env::units::BlockRange;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Volume, VolumeError};
 
-/// What is wrong with a volume.
+/// A bug to plant into a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flaw {
     #[default]
     None,
-    /// A write with force unit access is acknowledged while it rests in the volatile cache.
+    /// A FUA write is acknowledged while it is still in the volatile cache.
     EarlyFua,
     /// A flush is acknowledged without being executed.
     NoFlush,
-    /// Now and then a write is acknowledged without being executed.
+    /// A write is occasionally acknowledged without being executed.
     DroppedWrite,
-    /// Now and then the two halves of a write change places.
+    /// The two halves of a write are occasionally swapped.
     SwappedBlocks,
-    /// Now and then a read gives what an earlier read of the same range gave.
+    /// A read occasionally returns the data of an earlier read of the same range.
     StaleRead,
-    /// Compare-and-write compares, then writes, and anything may come between.
+    /// Compare and Write is not atomic.
     OpenCompareAndWrite,
-    /// Now and then a read gives the data of another read of the same length.
+    /// A read occasionally returns the data of another read of the same length.
     ForeignBuffer,
-    /// Now and then a read is never answered.
+    /// A read occasionally never completes.
     LostReply,
-    /// Now and then a buffer is never given back.
+    /// A buffer is occasionally leaked.
     LeakedBuffer,
 }
 
-/// How often a flaw shows: once in so many of the operations it concerns.
+/// An intermittent bug triggers once per this many affected operations.
 const EVERY: u64 = 8;
 
 /// A volume with a flaw.
@@ -55,14 +55,14 @@ struct Memory {
 }
 
 impl Memory {
-    /// Whether the flaw shows now.
+    /// Returns true if the bug triggers on this operation.
     fn is_time(&self) -> bool {
         self.count.set(self.count.get() + 1);
         self.count.get().is_multiple_of(EVERY)
     }
 }
 
-/// A copy outside the pools, so that what the flaw remembers takes no buffer.
+/// Copies `data` to the heap, so that the bug's state holds no pool buffer.
 fn copy(data: &Buf) -> Buf {
     Buf::from_heap(data.to_vec().into())
 }
@@ -111,7 +111,7 @@ impl<V: Volume> Flawed<V> {
 }
 
 impl Memory {
-    /// What a flawed read gives instead of `data`.
+    /// Returns the data that a buggy read delivers instead of `data`.
     fn spoil(&self, flaw: Flaw, range: BlockRange, data: Buf) -> Buf {
         match flaw {
             Flaw::StaleRead => {

@@ -1,4 +1,4 @@
-//! The host model: it connects, works with some commands at a time, loses connections, comes back.
+//! The host model. It connects, issues concurrent commands, loses connections and reconnects.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -15,9 +15,9 @@ use crate::node::{NodePlan, Shared};
 use crate::queue::Lost;
 use crate::work::{Access, Blocks, Compared};
 
-/// Blocks at the end of each volume that belong to one worker alone.
+/// Number of blocks at the end of each volume that each worker owns exclusively.
 pub const PRIVATE_BLOCKS: u64 = 2;
-/// Workers of a host, at most.
+/// Maximum number of workers per host.
 pub const WORKERS_MAX: u64 = 6;
 
 /// A host of a run.
@@ -27,22 +27,22 @@ pub struct Host {
     pub target: Shared,
     pub wish: Wish,
     pub workers: u64,
-    /// The largest command, in bytes.
+    /// Maximum transfer size in bytes.
     pub bytes_max: u64,
-    /// Whether errors of the media are to be expected.
+    /// True if media errors are expected.
     pub media_err: bool,
     pub books: Rc<RefCell<Books>>,
     /// Commands left to issue.
     pub budget: Cell<u64>,
-    /// The faults are over: what hangs now hangs for ever.
+    /// True once fault injection has ended; any hang after that is permanent.
     pub healed: Rc<Cell<bool>>,
-    /// By worker and volume: the fence count at which its private blocks were in doubt.
+    /// (worker, volume, fence count) at which the worker's private blocks became uncertain.
     pub doubts: RefCell<BTreeSet<(u64, usize, u64)>>,
     pub done: Cell<bool>,
 }
 
 impl Host {
-    /// Works until its budget is spent.
+    /// Issues commands until the budget is spent.
     pub async fn run(self: Rc<Self>, env: SimEnv) {
         self.doubt_all();
         let mut haunted = BTreeSet::new();
@@ -57,7 +57,7 @@ impl Host {
         self.done.set(true);
     }
 
-    /// After the host's own death none of its private blocks is certain.
+    /// Marks all private blocks as uncertain, as they are after a host crash.
     fn doubt_all(&self) {
         for worker in 0..self.workers {
             for volume in 0..self.plan.volumes.len() {
@@ -71,7 +71,7 @@ impl Host {
         self.doubts.borrow_mut().insert((worker, volume, fences));
     }
 
-    /// Whether nothing of an earlier session may still write to the worker's private blocks.
+    /// Returns true if no command of an earlier session can still write to the worker's private blocks.
     fn is_certain(&self, worker: u64, volume: usize) -> bool {
         let fences = self.books.borrow().fences;
         let mut doubts = self.doubts.borrow_mut();
@@ -100,10 +100,10 @@ impl Host {
         Some(controller)
     }
 
-    /// One controller's life.
+    /// Runs the workload for the lifetime of one controller.
     async fn session(&self, env: &SimEnv, controller: &Controller) {
         let healed = self.healed.get();
-        // Now and then everything is dropped in the middle.
+        // Sometimes drop all connections mid-session.
         if !healed && env.random_below(3) == 0 {
             let (controller, clock) = (controller.clone(), env.clone());
             let time = Duration::from_micros(env.random_below(400_000));
@@ -147,7 +147,7 @@ impl Host {
             let aborts = env.random_below(32) == 0;
             let lost = aborts && controller.abort(env).await.is_err();
             if lost || self.step(&access, worker).await.is_err() {
-                // As Linux does: one queue lost, all given up.
+                // Like Linux, tear down the whole controller when one queue is lost.
                 controller.close();
             }
             if env.random_below(8) == 0 {
@@ -156,7 +156,7 @@ impl Host {
         }
     }
 
-    /// Blocks that everybody uses, a few of them more than others.
+    /// Picks a random range of shared blocks, biased towards a few hot ones.
     fn shared_blocks(&self, access: &Access<'_>, most: u64) -> Blocks {
         let env = access.env;
         let volume = &self.plan.volumes[access.volume];
@@ -173,7 +173,7 @@ impl Host {
         Blocks { first, count }
     }
 
-    /// Blocks of all private places of all hosts.
+    /// Returns the total number of private blocks of all hosts.
     fn private_blocks(&self) -> u64 {
         crate::scenario::HOSTS_MAX * WORKERS_MAX * PRIVATE_BLOCKS
     }
@@ -196,7 +196,7 @@ impl Host {
         }
     }
 
-    /// Compare-and-write on blocks that others want as well.
+    /// Runs a Compare and Write on contended blocks.
     async fn take_turns(&self, access: &Access<'_>) -> Result<(), Lost> {
         let count = 1 + access.env.random_below(2);
         let blocks = Blocks { first: access.env.random_below(2), count };
@@ -210,7 +210,7 @@ impl Host {
         Ok(())
     }
 
-    /// What needs to know the contents: in blocks that are this worker's own.
+    /// Runs commands that require known contents, on the worker's private blocks.
     async fn private(&self, access: &Access<'_>, worker: u64) -> Result<(), Lost> {
         let number = u64::from(self.number) * WORKERS_MAX + worker;
         let first = self.plan.volumes[access.volume].blocks - (number + 1) * PRIVATE_BLOCKS;
@@ -256,7 +256,7 @@ impl Host {
         Ok(())
     }
 
-    /// Reads every block of every volume once. Not to be called while anything else is under way.
+    /// Reads every block of every volume once. No other command may be in flight.
     pub async fn audit(&self, env: &SimEnv, heal: impl Fn()) {
         let mut left: Vec<(usize, u64)> = Vec::new();
         for (number, volume) in self.plan.volumes.iter().enumerate() {

@@ -1,11 +1,13 @@
-//! The target against host models, in the simulator: swarms of seeds, the same seed twice, and planted bugs.
+//! Simulation of the target against model hosts: randomized seeds, a determinism check, and planted bugs.
 //!
-//! A seed draws a node (reactors, volumes and their homes, subsystems), hosts, and the faults of network, disks and
-//! processes. Every command that a host sends goes into the ledger of its volume: each block is a register, what a
-//! flush covers survives a power failure, and every sector says to which write it belongs.
+//! A seed determines the node (reactors, volumes and their home reactors, subsystems), the hosts, and the
+//! network, disk and process faults. Every host command is recorded in its volume's ledger, which checks that
+//! each block behaves as a register, that flushed data survives a power failure, and that each sector's stamp
+//! identifies its write.
 //!
-//! `ASHLAR_SEEDS` says how many seeds to run (default 25), `ASHLAR_FIRST_SEED` where to begin, `ASHLAR_THREADS` on
-//! how many threads. With 500 or more, the marks of `scenario::MARKS` must all be reached.
+//! `ASHLAR_SEEDS` sets the number of seeds (default 25), `ASHLAR_FIRST_SEED` the first seed, and
+//! `ASHLAR_THREADS` the number of threads. With 500 seeds or more, every coverage mark in `scenario::MARKS`
+//! must be reached.
 
 mod books;
 #[allow(dead_code, reason = "the fuzz targets use the rest")]
@@ -28,7 +30,7 @@ use ashlar_sim::{Marks, Report, parse_seed};
 
 use flaw::Flaw;
 
-/// With as many seeds, every mark is asked for.
+/// With at least this many seeds, every coverage mark must be reached.
 const MANY: u64 = 500;
 
 fn number(name: &str) -> Option<u64> {
@@ -36,7 +38,7 @@ fn number(name: &str) -> Option<u64> {
     Some(parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number")))
 }
 
-/// Sums of many runs.
+/// Totals over many runs.
 #[derive(Default)]
 struct Sums {
     marks: Vec<(String, u64)>,
@@ -44,7 +46,7 @@ struct Sums {
     failures: Vec<String>,
 }
 
-/// Runs every `stride`th seed from `first` below `end`; each thread has its own.
+/// Runs every `stride`th seed in `first..end`, which is one thread's share.
 fn run_some(first: u64, end: u64, stride: usize) -> Sums {
     let (marks, mut sums) = (Marks::default(), Sums::default());
     for seed in (first..end).step_by(stride) {
@@ -82,7 +84,7 @@ fn every_seed_keeps_its_promises() {
     assert!(count < MANY || missing.is_empty(), "never reached: {missing:?}");
 }
 
-/// All that a run says of itself.
+/// Formats the summary line of a run.
 fn line(report: &Report) -> String {
     format!(
         "seed={:#x} steps={} time={:?} events={} hash={:#018x} disks={:x?}",
@@ -90,7 +92,7 @@ fn line(report: &Report) -> String {
     )
 }
 
-/// Runs `ASHLAR_SEED` alone: what a failure's line asks for.
+/// Runs only `ASHLAR_SEED`. Failure reports refer to this test for reproduction.
 #[test]
 #[ignore = "runs the one seed that ASHLAR_SEED names"]
 fn one_seed() {
@@ -101,7 +103,7 @@ fn one_seed() {
     }
 }
 
-/// What another process says of a seed.
+/// Runs `seed` in a child process and returns its summary line.
 fn elsewhere(seed: u64) -> String {
     let output = Command::new(std::env::current_exe().expect("this test has a file"))
         .args(["--ignored", "--exact", "one_seed", "--nocapture"])
@@ -113,7 +115,7 @@ fn elsewhere(seed: u64) -> String {
     text.lines().find(|line| line.starts_with("seed=")).unwrap_or_default().to_owned()
 }
 
-/// The same seed in two processes: every event and the images of the disks are equal.
+/// Determinism: the same seed in two processes yields identical events and disk images.
 #[test]
 fn one_seed_is_one_run() {
     let mut lines = Vec::new();

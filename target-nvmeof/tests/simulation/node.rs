@@ -1,5 +1,5 @@
-//! The node under test: reactors with their servers and exchanges, volumes on disks, put together as the node's
-//! own program does it.
+//! The node under test: reactors with their servers and exchanges, and volumes on disks, wired up as in the
+//! real binary.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -24,13 +24,13 @@ use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, Vol
 use crate::flaw::{Flaw, Flawed};
 
 pub const PORT: u16 = 4420;
-/// The reactor that accepts and holds the hub.
+/// The reactor that accepts connections and runs the hub.
 const HUB: ReactorId = ReactorId(0);
 
 type Mesh = SimMesh<NodeMessage>;
 type Any = Flawed<AnyVolume<SimEnv, SimDisk, Mesh, NodeMessage>>;
 
-/// What the reactors send each other.
+/// Messages between reactors.
 pub enum NodeMessage {
     Volume(VolumeMessage),
     Target(Message<SimAccepted>),
@@ -69,10 +69,10 @@ pub struct VolumePlan {
     pub home: u16,
 }
 
-/// A subsystem: its volumes by NSID, as their places among the node's.
+/// A subsystem: maps NSIDs to indices into the node's volumes.
 pub type SubsystemPlan = BTreeMap<u32, usize>;
 
-/// What the node is, through all its lives.
+/// The node's configuration, which is the same across restarts.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
     pub node: NodeId,
@@ -82,27 +82,27 @@ pub struct NodePlan {
     pub flaw: Flaw,
 }
 
-/// The name of a subsystem.
+/// Returns the NQN of a subsystem.
 pub fn subsystem_nqn(number: usize) -> String {
     format!("nqn.2014-08.org.nvmexpress:simulated:{number}")
 }
 
-/// One life of the node.
+/// One incarnation of the node, from startup to crash.
 pub struct Life {
     control: Control,
     node: NodeId,
     servers: Vec<Server<SimEnv, Any, NodeMessage, Mesh>>,
     exchanges: Vec<Exchange<Mesh, NodeMessage, Any>>,
     free_buffers: Vec<usize>,
-    /// How many tasks an idle node has: those of its start, and one that each volume makes when it is first used.
+    /// Task count of an idle node: those spawned at startup, plus up to one per volume, spawned on first use.
     tasks: RangeInclusive<usize>,
 }
 
-/// The node of a run, which may die and live again.
+/// The node's current incarnation; `None` while it is down.
 pub type Shared = Rc<RefCell<Option<Life>>>;
 
 impl NodePlan {
-    /// Starts the node; `lives` is how often it has lived before.
+    /// Starts the node. `lives` is the number of earlier incarnations.
     pub fn start(&self, control: &Control, lives: u64) -> Life {
         let limits = Limits { io_queue_entries_max: 128, ..Limits::default() };
         let envs: Vec<SimEnv> = (0..self.reactors).map(|r| control.env(self.node, r)).collect();
@@ -136,7 +136,7 @@ impl NodePlan {
         Life { control: control.clone(), node: self.node, servers, exchanges, free_buffers, tasks }
     }
 
-    /// Opens every volume at its home, and gives every reactor a way to it.
+    /// Opens every volume on its home reactor and creates a handle for each reactor.
     fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<Mesh, NodeMessage, Any>]) -> Vec<OpenVolume> {
         let open_one = |(number, plan): (usize, &VolumePlan)| {
             let home = usize::from(plan.home);
@@ -190,13 +190,13 @@ impl NodePlan {
         ([0, 0, 0, 0], PORT).into()
     }
 
-    /// Whether any volume of the subsystem has a volatile cache, which is what its controllers announce.
+    /// Returns true if any volume of the subsystem has a volatile cache, which its controllers then report.
     pub fn has_volatile_cache(&self, subsystem: usize) -> bool {
         self.subsystems[subsystem].values().any(|&at| self.volumes[at].volatile_cache)
     }
 }
 
-/// A volume, and each reactor's handle of it.
+/// A volume and each reactor's handle for it.
 struct OpenVolume {
     info: VolumeInfo,
     handles: Vec<Any>,
@@ -218,17 +218,17 @@ fn hub_config(limits: &Limits, lives: u64) -> HubConfig {
 }
 
 impl Life {
-    /// Connections served, over all reactors.
+    /// Returns the number of connections across all reactors.
     pub fn connections(&self) -> usize {
         self.servers.iter().map(Server::connections).sum()
     }
 
-    /// Controllers that this host has.
+    /// Returns the number of controllers of a host.
     pub fn controllers_of(&self, host_nqn: &str) -> usize {
         self.servers[0].controllers().iter().filter(|controller| controller.host_nqn == host_nqn).count()
     }
 
-    /// What is left over though no host is connected.
+    /// Describes the leaked resources, if any. Call it when no host is connected.
     pub fn left_over(&self) -> Option<String> {
         let connections = self.connections();
         let controllers = self.servers[0].controllers().len();

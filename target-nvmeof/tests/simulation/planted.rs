@@ -1,10 +1,10 @@
-//! The simulation is tested, too: each planted bug is found within a stated number of seeds, by a check that should
-//! find it.
+//! Tests of the simulation itself: the expected check must find each planted bug within a given number of
+//! seeds.
 
 use crate::flaw::Flaw;
 use crate::scenario;
 
-/// Runs seeds until one finds the flaw; `checks` are those that may.
+/// Runs seeds until one detects `flaw`, which must be through one of `checks`.
 fn found(flaw: Flaw, within: u64, checks: &[&str]) {
     for seed in 0..within {
         let Err(failure) = scenario::run(seed, flaw) else { continue };

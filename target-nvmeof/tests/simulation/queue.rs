@@ -1,5 +1,5 @@
-//! A queue of the host model: one connection, its commands, and a task that moves the bytes. Everything the target
-//! sends is checked against the transport's rules.
+//! A queue of the host model: one connection, its commands, and a task that sends and receives. Everything
+//! the target sends is checked against the transport specification.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,29 +21,29 @@ use zerocopy::little_endian::{U16, U32};
 
 use crate::bytes::{self, Digests};
 
-/// What a command capsule may carry (IOCCSZ).
+/// Maximum in-capsule data size in bytes (IOCCSZ).
 const IN_CAPSULE_BYTES: usize = 8192;
-/// Command identifiers come from below this, so that they are used again soon.
+/// CIDs are drawn from below this value, so that they are reused quickly.
 pub const IDENTIFIERS: u64 = 48;
 
 /// How a host behaves on its connections.
 #[derive(Clone, Copy, Debug)]
 pub struct Manners {
     pub digests: Digests,
-    /// HPDA: data to the host are aligned to four times this and one.
+    /// HPDA: controller-to-host data is aligned to (HPDA + 1) * 4 bytes.
     pub alignment: u8,
     /// Entries of an I/O queue.
     pub entries: u16,
     pub no_flow_control: bool,
-    /// How long the host sometimes leaves what it was sent unread.
+    /// Maximum duration of the host's occasional pauses in reading.
     pub rest_max: Duration,
 }
 
-/// A command was not answered, and will not be: the connection is gone.
+/// The connection was lost, so the command will never complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost;
 
-/// The answer to a command.
+/// A command's completion.
 #[derive(Debug)]
 pub struct Reply {
     pub status: Status,
@@ -51,7 +51,7 @@ pub struct Reply {
     pub data: Vec<u8>,
 }
 
-/// See the module. Cloning gives the same one.
+/// A host-side queue. Clones share the same state.
 #[derive(Clone)]
 pub struct Queue {
     pub(super) inner: Rc<Inner>,
@@ -67,7 +67,7 @@ pub(super) struct Inner {
 
 pub(super) struct State {
     pub out: VecDeque<u8>,
-    /// Bytes ever put into `out`, and ever sent.
+    /// Total bytes appended to `out`, and total bytes sent.
     pub queued: u64,
     pub sent: u64,
     pub input: Vec<u8>,
@@ -76,23 +76,23 @@ pub(super) struct State {
     haunted: BTreeSet<u16>,
     pump: Option<Waker>,
     pub closed: bool,
-    /// The host sends no keep-alive any more.
+    /// True once the host has stopped sending Keep Alive commands.
     pub silent: bool,
 }
 
-/// A command under way.
+/// An outstanding command.
 pub(super) struct Pending {
-    /// Where its capsule ends among the bytes sent.
+    /// Offset of the capsule's end in the outgoing stream.
     capsule_end: u64,
-    /// Connect, whose refusal comes before the queue is what was asked for.
+    /// True for Connect, which may be rejected before the requested queue settings apply.
     pub connect: bool,
-    /// The first of a fused pair; its second comes right behind.
+    /// True for the first command of a fused pair; the second follows immediately.
     fused_first: bool,
-    /// Data for the target to fetch, and how far it has asked for them.
+    /// Host-to-controller data; `asked` is the number of bytes the target has requested.
     pub output: Vec<u8>,
     pub asked: usize,
     pub asked_end: u64,
-    /// Data from the target, and how far they have come.
+    /// Controller-to-host data; `filled` is the number of bytes received.
     pub input: Vec<u8>,
     pub filled: usize,
     pub ended: Option<Result<Reply, Lost>>,
@@ -105,7 +105,7 @@ enum Turn {
 }
 
 impl Queue {
-    /// Connects and agrees on the transport's parameters.
+    /// Connects and negotiates the transport parameters.
     pub async fn open(
         env: &SimEnv,
         address: SocketAddr,
@@ -160,7 +160,7 @@ impl Queue {
         self.inner.state.borrow().closed
     }
 
-    /// Ends the connection: commands under way are lost.
+    /// Closes the connection. Outstanding commands are lost.
     pub fn close(&self) {
         let mut state = self.inner.state.borrow_mut();
         state.closed = true;
@@ -169,12 +169,13 @@ impl Queue {
         }
     }
 
-    /// The identifiers of commands that were lost with the connection.
+    /// Returns the CIDs of the commands lost with the connection.
     pub fn haunted(&self) -> BTreeSet<u16> {
         self.inner.state.borrow().haunted.clone()
     }
 
-    /// Sends a command with its data and gives its identifier. `input_bytes` are to come back.
+    /// Sends a command with `output` as its data and returns its CID. `input_bytes` is the expected read
+    /// length.
     pub fn start(&self, mut sqe: Sqe, output: Vec<u8>, input_bytes: usize) -> Result<u16, Lost> {
         let env = &self.inner.env;
         let in_capsule = output.len() <= IN_CAPSULE_BYTES && !output.is_empty();
@@ -211,7 +212,7 @@ impl Queue {
         Ok(cid)
     }
 
-    /// Waits for the answer to a command.
+    /// Waits for a command's completion.
     pub async fn finish(&self, cid: u16) -> Result<Reply, Lost> {
         let answer = poll_fn(|cx| {
             let state = &mut *self.inner.state.borrow_mut();
@@ -234,7 +235,7 @@ impl Queue {
         }
     }
 
-    /// Sends a command and waits for its answer.
+    /// Sends a command and waits for its completion.
     pub async fn execute(&self, sqe: Sqe, output: Vec<u8>, input_bytes: usize) -> Result<Reply, Lost> {
         let cid = self.start(sqe, output, input_bytes)?;
         self.finish(cid).await
@@ -252,7 +253,7 @@ impl Queue {
         self.lose();
     }
 
-    /// The connection is gone: every command is lost.
+    /// Fails all outstanding commands after the connection is lost.
     fn lose(&self) {
         let marks = self.inner.env.marks();
         let state = &mut *self.inner.state.borrow_mut();
@@ -320,14 +321,14 @@ impl Queue {
         if longest == 0 || env.random_below(16) > 0 {
             return None;
         }
-        // The long ones are rare, else nothing would get done.
+        // Keep long pauses rare, or the run would make no progress.
         let most = if env.random_below(16) == 0 { longest } else { longest.min(10_000) };
         Some(Duration::from_micros(env.random_below(most)))
     }
 }
 
 impl State {
-    /// Puts bytes in line to be sent.
+    /// Queues bytes for sending.
     pub fn send(&mut self, bytes: &[u8]) {
         self.out.extend(bytes);
         self.queued += bytes.len() as u64;

@@ -1,4 +1,4 @@
-//! What the target sends, PDU by PDU (TCP, section 3.6): checked, and put where it belongs.
+//! Validates and dispatches the PDUs that the target sends (TCP, section 3.6).
 
 use ashlar_codec::crc32c;
 use ashlar_env::Rng;
@@ -9,11 +9,11 @@ use zerocopy::FromBytes;
 use crate::bytes::{self, Digests};
 use crate::queue::{Inner, Pending, Reply, State};
 
-/// No PDU of the target is larger.
+/// Upper bound on the size of a target PDU, in bytes.
 const PDU_BYTES_MAX: usize = (1 << 20) + 256;
 
 impl Inner {
-    /// Takes in every whole PDU.
+    /// Processes every complete PDU.
     pub fn take_in(&self, state: &mut State) -> Result<(), String> {
         while let Some(header) = state.input.first_chunk::<8>() {
             let header = Header::read_from_bytes(header).expect("eight bytes");
@@ -116,7 +116,7 @@ impl Inner {
         let mut at = 0;
         while at < len {
             let most = (len - at).min(self.data_bytes_max);
-            // Pieces of whole dwords, of any size.
+            // Use pieces of random size, in whole dwords.
             let part = match self.env.random_below(3) {
                 0 => (self.env.random_below(most as u64) as usize / 4 * 4).max(4).min(most),
                 _ => most,

@@ -1,4 +1,4 @@
-//! A run: what is drawn from the seed, what goes wrong, and what must hold at the end.
+//! One simulation run: the configuration derived from the seed, the injected faults, and the final checks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,12 +17,12 @@ use crate::host::{Host, PRIVATE_BLOCKS, WORKERS_MAX};
 use crate::node::{NodePlan, PORT, Shared, SubsystemPlan, VolumePlan};
 use crate::queue::Manners;
 
-/// Hosts of a run, at most.
+/// Maximum number of hosts in a run.
 pub const HOSTS_MAX: u64 = 3;
-/// Blocks of each volume that belong to single workers.
+/// Total number of private blocks per volume.
 const PRIVATE: u64 = HOSTS_MAX * WORKERS_MAX * PRIVATE_BLOCKS;
 
-/// The states that the seeds of the gate must reach.
+/// Coverage marks that the test gate's seeds must reach.
 pub const MARKS: &[&str] = &[
     "disk: cached write lost at a crash",
     "net: reset in mid-stream",
@@ -50,11 +50,11 @@ pub const MARKS: &[&str] = &[
     "target: process crash",
 ];
 
-/// The command that shows a seed again.
+/// The command that reproduces a seed.
 const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test --profile sim -p ashlar-nvmeof --test simulation -- \
                          --ignored --exact one_seed --nocapture";
 
-/// What the director of a run has at hand.
+/// State of the task that injects faults and runs the final checks.
 struct Director {
     env: SimEnv,
     control: Control,
@@ -69,7 +69,7 @@ struct Director {
     media_err: bool,
 }
 
-/// Whether the disks of this seed err.
+/// Returns true if this seed injects disk errors.
 fn media_err(seed: u64) -> bool {
     seed % 8 == 7
 }
@@ -77,9 +77,9 @@ fn media_err(seed: u64) -> bool {
 fn profile(seed: u64) -> Profile {
     let mut profile =
         if media_err(seed) { Profile::swarm_with_disk_errors(seed) } else { Profile::swarm(seed) };
-    // With less, a PDU takes longer than the target's patience.
+    // With a smaller window, a PDU would exceed the target's stall timeout.
     profile.net.window_bytes = profile.net.window_bytes.max(1024);
-    // A profile of errors that does without them would prove nothing.
+    // A disk-error profile must inject errors, or it would test nothing.
     if media_err(seed) && profile.disk.write_error == Rate::NEVER {
         profile.disk.write_error = Rate::percent(1);
     }
@@ -90,7 +90,7 @@ fn profile(seed: u64) -> Profile {
 /// Runs `seed` with `flaw` planted into the target's volumes.
 ///
 /// # Errors
-/// What the checkers found.
+/// The violation that a checker found.
 pub fn run(seed: u64, flaw: Flaw) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
     let profile = profile(seed);
@@ -151,7 +151,7 @@ fn draw_node(control: &Control, rng: &mut Prng, flaw: Flaw) -> NodePlan {
     let volumes: Vec<VolumePlan> =
         (0..rng.between(1, 3)).map(|number| draw_volume(control, rng, number, reactors)).collect();
     let mut subsystems: Vec<SubsystemPlan> = vec![BTreeMap::new(); rng.between(1, 2) as usize];
-    // Each volume is in one subsystem at least; now and then in both.
+    // Each volume is in at least one subsystem, and sometimes in both.
     for volume in 0..volumes.len() {
         let home = rng.index(subsystems.len());
         for (number, subsystem) in subsystems.iter_mut().enumerate() {
@@ -166,8 +166,8 @@ fn draw_node(control: &Control, rng: &mut Prng, flaw: Flaw) -> NodePlan {
 }
 
 fn draw_volume(control: &Control, rng: &mut Prng, number: u64, reactors: u16) -> VolumePlan {
-    // Block size of the volume, block and sector of the disk. A volume's block is no larger than a sector: a power
-    // failure may tear what is, and pass-through volumes do not promise that it will not.
+    // (volume block size, disk block size, disk sector size). A volume's block is never larger than a sector,
+    // because a power failure could tear it, and pass-through volumes do not protect against that.
     let shapes = [(BlockSize::B512, 512, 512), (BlockSize::B512, 4096, 512), (BlockSize::B4096, 4096, 4096)];
     let (block, block_bytes, sector_bytes) = shapes[rng.index(shapes.len())];
     let blocks = PRIVATE + 8 * rng.between(1, 16);
@@ -224,7 +224,7 @@ impl Director {
         self.audit("the node has started from its disks alone").await;
     }
 
-    /// Once the target has no connection, nothing that was under way may happen any more.
+    /// Fences all open writes if the target has no connections, because none can take effect after that.
     fn fence_if_idle(&self) {
         let idle = self.target.borrow().as_ref().is_some_and(|life| life.connections() == 0);
         if idle {
@@ -251,7 +251,7 @@ impl Director {
             3 | 4 => self.cut_off().await,
             5 => self.control.reset_connections(self.plan.node),
             6 => self.kill_host().await,
-            // What a disk does after its first error is soon known.
+            // Further errors from an already failing disk add no coverage.
             _ if self.books.borrow().media_errors > 20 => {
                 self.books.borrow_mut().media_errors = 0;
                 self.crash(Crash::Process).await;
@@ -260,7 +260,7 @@ impl Director {
         }
     }
 
-    /// Waits a little for a moment at which a crash may hurt: shortly after a write was sent.
+    /// Waits briefly for a moment just after a write was sent, when a crash is most likely to expose a bug.
     async fn await_writes(&mut self) {
         let open = self.books.borrow().open_writes();
         for _ in 0..300 {
@@ -298,7 +298,7 @@ impl Director {
         self.control.set_partition(host, target, false);
     }
 
-    /// A host dies with all it knows, and comes back.
+    /// Crashes a host, which loses its state, and restarts it.
     async fn kill_host(&mut self) {
         let (node, host) = self.hosts[self.rng.index(self.hosts.len())].clone();
         if host.done.get() {
@@ -313,7 +313,7 @@ impl Director {
         self.control.spawn_on(node, 0, |env| host.run(env));
     }
 
-    /// Ends all faults; now everything must come to its end.
+    /// Stops fault injection and checks that all commands complete.
     async fn heal(&mut self) {
         self.healed.set(true);
         self.control.calm_network();
@@ -331,7 +331,7 @@ impl Director {
         }
     }
 
-    /// Waits until the target is idle, looks for what is left over, and reads every block.
+    /// Waits until the target is idle, checks for leaks, and reads every block.
     async fn audit(&mut self, when: &str) {
         self.settle(when).await;
         self.books.borrow_mut().fence(&self.env);
@@ -354,7 +354,7 @@ impl Director {
                 return;
             }
             if round == 1500 && no_keep_alive {
-                // Of dead hosts that asked for no keep-alive TCP's own will tell, which is not modelled.
+                // Only TCP keepalive would detect a dead host without a KATO, and it is not simulated.
                 self.env.marks().hit("target: connection of a dead host without keep-alive");
                 self.control.reset_connections(self.plan.node);
             }

@@ -1,4 +1,4 @@
-//! What workers of a host do with the blocks of a volume, and what they tell the books.
+//! The I/O commands that host workers issue, and how they are recorded in the reference model.
 
 use ashlar_env::Rng;
 use ashlar_nvmeof::wire::sqe::io;
@@ -17,7 +17,7 @@ const DEALLOCATE: u32 = 1 << 25;
 /// AD, bit 2 of dword 11 of Dataset Management.
 const DSM_DEALLOCATE: u32 = 1 << 2;
 
-/// A worker's way to a volume for one command or a few: by which queue, as which namespace.
+/// The queue and namespace through which a worker accesses a volume for one or a few commands.
 #[derive(Clone)]
 pub struct Access<'a> {
     pub host: &'a Host,
@@ -25,24 +25,24 @@ pub struct Access<'a> {
     pub queue: Queue,
     pub nsid: u32,
     pub volume: usize,
-    /// Whether the target knows that this host flushes.
+    /// True if the target expects this host to flush.
     pub flushes: bool,
     pub writer: u32,
 }
 
-/// Blocks of a volume.
+/// A range of blocks.
 #[derive(Clone, Copy, Debug)]
 pub struct Blocks {
     pub first: u64,
     pub count: u64,
 }
 
-/// What became of a compare-and-write or a compare.
+/// The result of a Compare or a Compare and Write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compared {
     Equal,
     Differs,
-    /// The medium erred.
+    /// A media error occurred.
     Failed,
 }
 
@@ -59,14 +59,14 @@ impl Access<'_> {
         blocks.count as usize * self.host.books.borrow().block_bytes(self.volume)
     }
 
-    /// Force unit access by draw: the flag, and whether the write is durable when it completes.
+    /// Randomly chooses FUA. Returns the flag, and whether the write is durable on completion.
     fn durability(&self) -> (u32, bool) {
         let fua = self.env.random_below(4) == 0;
         (if fua { FUA } else { 0 }, fua || !self.flushes)
     }
 
-    /// Whether a command succeeded; any other status than that of a medium that errs (`fault`), where one may err,
-    /// is wrong.
+    /// Returns true if the command succeeded. Any error fails the run, except a media error (`fault`) in a
+    /// run that injects them.
     fn succeeded(&self, what: &str, reply: &Reply, fault: Status) -> bool {
         if reply.status.is_success() {
             return true;
@@ -82,7 +82,7 @@ impl Access<'_> {
         false
     }
 
-    /// Reads, and gives the data and the blocks' values; `None` where the medium erred.
+    /// Reads blocks and returns their data and values, or `None` on a media error.
     pub async fn read(&self, blocks: Blocks) -> Result<Option<(Vec<u8>, Vec<Value>)>, Lost> {
         let ticket = self.host.books.borrow_mut().begin_read(self.volume, blocks.first, blocks.count);
         let answer = self.queue.execute(self.sqe(io::READ, blocks, 0), Vec::new(), self.len(blocks)).await;
@@ -101,7 +101,7 @@ impl Access<'_> {
         }
     }
 
-    /// Ends writes by the answer to their command.
+    /// Records the end of the writes `ids` according to their command's completion.
     fn end_writes(&self, what: &str, ids: &[u64], answer: Result<Reply, Lost>) -> Result<bool, Lost> {
         let end = match &answer {
             Ok(reply) if self.succeeded(what, reply, Status::WRITE_FAULT) => WriteEnd::Done,
@@ -115,7 +115,7 @@ impl Access<'_> {
         answer.map(|_| end == WriteEnd::Done)
     }
 
-    /// Writes; gives what was written, where it was.
+    /// Writes blocks and returns the data if the write succeeded.
     pub async fn write(&self, blocks: Blocks) -> Result<Option<Vec<u8>>, Lost> {
         let mut data = vec![0; self.len(blocks)];
         let (flag, fua) = self.durability();
@@ -142,7 +142,7 @@ impl Access<'_> {
             list.extend([0; 4]);
             list.extend((range.count as u32).to_le_bytes());
             list.extend(range.first.to_le_bytes());
-            // No force unit access here, so only a flush makes it durable.
+            // Dataset Management has no FUA, so only a flush makes it durable.
             let mut books = self.host.books.borrow_mut();
             ids.push(books.begin_zeroes(self.volume, range.first, range.count, false));
         }
@@ -193,7 +193,7 @@ impl Access<'_> {
         }
     }
 
-    /// Copies `from`, which holds `values` and which nobody else writes, to where `to` begins.
+    /// Copies `from` to LBA `to`. The source holds `values` and has no other writer.
     pub async fn copy(&self, from: Blocks, values: &[Value], to: u64) -> Result<(), Lost> {
         let (flag, fua) = self.durability();
         let named: Vec<(u64, Value)> = (from.first..).zip(values.iter().copied()).collect();
@@ -206,7 +206,7 @@ impl Access<'_> {
         self.end_writes("a copy", &[id], answer).map(drop)
     }
 
-    /// A fused compare-and-write.
+    /// Runs a fused Compare and Write.
     pub async fn compare_and_write(&self, blocks: Blocks, expected: &[u8]) -> Result<Compared, Lost> {
         let mut data = vec![0; expected.len()];
         let (flag, fua) = self.durability();
@@ -220,7 +220,7 @@ impl Access<'_> {
         first.flags |= 1;
         let mut second = self.sqe(io::WRITE, blocks, flag);
         second.flags |= 2;
-        // The halves must follow each other: nothing may come between these two calls.
+        // Fused commands must be adjacent, so nothing may come between these two calls.
         let pair = (self.queue.start(first, expected.to_vec(), 0), self.queue.start(second, data, 0));
         let answers = match pair {
             (Ok(first), Ok(second)) => {
@@ -241,7 +241,7 @@ impl Access<'_> {
                 (Ok(Compared::Differs), WriteEnd::Refused)
             }
             (Ok(_), Ok(_)) => (Ok(Compared::Failed), WriteEnd::Fenced),
-            // One answer of two says enough only of the write.
+            // A single completion determines only the outcome of the write.
             (_, Ok(second)) if second.status.is_success() => (Err(Lost), WriteEnd::Done),
             (_, Ok(second)) if second.status == Status::ABORTED_FAILED_FUSED => (Err(Lost), WriteEnd::Fenced),
             (Ok(first), _) if first.status == Status::COMPARE_FAILURE => (Err(Lost), WriteEnd::Refused),

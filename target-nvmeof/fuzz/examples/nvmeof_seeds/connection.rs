@@ -1,4 +1,4 @@
-//! Whole exchanges: what hosts do from the first byte to the last, and where it goes wrong.
+//! Seeds for the `connection` target: complete host sessions, with and without failures.
 
 use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::Sqe;
@@ -10,15 +10,15 @@ use zerocopy::IntoBytes;
 
 use super::Seeds;
 
-/// What is there at the beginning.
+/// The initial state of the connections.
 const NOTHING: u8 = 0;
 const ADMIN: u8 = 2 << 2;
 const QUEUE: u8 = 3 << 2;
-/// The disk's operations end by the script.
+/// Disk operations complete only when the script says so.
 const HELD: u8 = 16;
 const FLOW_CONTROL: u8 = 32;
 
-/// A script under way.
+/// A script under construction.
 struct Exchange(Vec<u8>);
 
 impl Exchange {
@@ -73,7 +73,7 @@ pub fn seeds() -> Seeds {
     seeds
 }
 
-/// A discovery session as bytes alone.
+/// Builds a discovery session from raw bytes only.
 fn discovery(digest: u8, piece: u8) -> Exchange {
     let digests = Digests::of_field(digest);
     let mut exchange = Exchange::new(NOTHING | digest, piece);
@@ -114,7 +114,7 @@ fn list(op: u8, cid: u16, len: u32) -> Sqe {
     sqe
 }
 
-/// One command of each kind.
+/// Builds a session with one I/O command of each kind.
 fn queue(how: u8, piece: u8) -> Exchange {
     let mut exchange = Exchange::new(how, piece);
     exchange.command(IO, &inline(opcode::WRITE, 1, 0, 8), &[0xA5; 4096]);
@@ -180,7 +180,8 @@ fn reservations() -> Exchange {
     exchange
 }
 
-/// Reads of every buffer there is, which the host does not take; then it takes some, and leaves.
+/// Builds a session whose unreceived reads exhaust the buffers. The host then receives some data and
+/// disconnects.
 fn unread() -> Exchange {
     let mut exchange = Exchange::new(QUEUE, 0);
     exchange.record(op::READ, &[IO, 0, 0]);
@@ -204,7 +205,7 @@ fn starved() -> Exchange {
     exchange
 }
 
-/// Half the data of an R2T while another write is at the disk.
+/// Builds a session that disconnects in the middle of R2T data while another write is in flight on the disk.
 fn left_amid_data() -> Exchange {
     let mut exchange = Exchange::new(QUEUE | HELD, 0);
     exchange.command(IO, &bytes::io(opcode::WRITE, 1, 0, 64), &[]).answer(IO, 1);
@@ -215,7 +216,7 @@ fn left_amid_data() -> Exchange {
     exchange
 }
 
-/// A terminate request while reads are at the disk.
+/// Builds a session that provokes a C2HTermReq while reads are in flight on the disk.
 fn terminated() -> Exchange {
     let mut exchange = Exchange::new(QUEUE | HELD, 0);
     for cid in 0..4 {
@@ -226,7 +227,7 @@ fn terminated() -> Exchange {
     exchange
 }
 
-/// Nothing comes: of an ICReq, of a Connect, of keep-alives.
+/// Builds a session with ICReq, Connect and keep-alive timeouts.
 fn silent() -> Exchange {
     let mut exchange = Exchange::new(ADMIN, 0);
     exchange.record(op::DIAL, &[]).record(op::DIAL, &[]);
@@ -238,7 +239,7 @@ fn silent() -> Exchange {
     exchange
 }
 
-/// CC.EN = 0 while commands are under way, then again 1.
+/// Builds a session that clears CC.EN with commands in flight, then sets it again.
 fn reset() -> Exchange {
     let mut exchange = Exchange::new(QUEUE | HELD, 0);
     exchange.command(IO, &inline(opcode::WRITE, 1, 0, 8), &[0xA5; 4096]);
@@ -253,7 +254,7 @@ fn reset() -> Exchange {
     exchange
 }
 
-/// Many connections that never finish Connect.
+/// Builds many connections that never complete Connect.
 fn crowd() -> Exchange {
     let mut exchange = Exchange::new(NOTHING, 0);
     let capsule = bytes::capsule(Digests::NONE, &bytes::connect(1, 0, 31, 0), &[0; 8192]);

@@ -1,5 +1,5 @@
-//! Writes the corpora anew: `cargo run --example nvmeof_seeds` in this folder. Inputs that a fuzzer found are added to
-//! them by hand, with a name that says what they showed.
+//! Regenerates the seed corpora: run `cargo run --example nvmeof_seeds` in this folder. Inputs found by a
+//! fuzzer are added by hand, named after the problem they exposed.
 
 mod connection;
 
@@ -37,7 +37,7 @@ fn main() -> io::Result<()> {
 
 type Seeds = Vec<(String, Vec<u8>)>;
 
-/// A host like any other.
+/// Returns the identity of an ordinary host.
 fn identity() -> Identity {
     Identity {
         host_id: *b"0123456789abcdef",
@@ -100,14 +100,14 @@ fn record(operation: u8, bytes: &[u8]) -> Vec<u8> {
     script
 }
 
-/// A write in the capsule, a write by R2T in two PDUs, a read, and a pair that shares an identifier.
+/// Appends an in-capsule write, an R2T write in two PDUs, two reads that share a CID, and a flush.
 fn reads_and_writes(script: &mut Vec<u8>) {
     let mut write = bytes::io(opcode::WRITE, 1, 8, 1);
     write.sgl.identifier = SGL_IN_CAPSULE;
     push(script, op::CAPSULE, &capsule(&write, &[0xA5; 512]));
     push(script, op::COMPLETE, &[0]);
     push(script, op::CAPSULE, &capsule(&bytes::io(opcode::WRITE, 2, 8, 2), &[]));
-    // Slots are given from the last: 2 << 3 entries.
+    // Slots are allocated from the highest index, and the queue has 2 << 3 entries.
     for slot in [15, 14] {
         push(script, op::DATA, &h2c_data(2, slot, 0, false, &[0x5A; 512]));
         push(script, op::DATA, &h2c_data(2, slot, 512, true, &[0x5A; 512]));
@@ -133,7 +133,7 @@ fn connect() -> Seeds {
         connect_record(&bytes::connect(1, qid, sqsize, 5000), &bytes::connect_data(identity, cntlid))
     };
     let admin = one(&host, 0, 31, 0xFFFF);
-    // The first controller of a run has the smallest number.
+    // The first controller of a run gets the lowest CNTLID.
     let queue = one(&host, 1, 127, 0x100);
     let seeds = [
         ("admin", vec![admin.clone()]),
@@ -146,7 +146,7 @@ fn connect() -> Seeds {
     seeds.into_iter().map(|(name, records)| (name.to_owned(), records.concat())).collect()
 }
 
-/// CC.EN = 1 on the first connection.
+/// Builds a record that sets CC.EN = 1 on the first connection.
 fn enable() -> Vec<u8> {
     command(&bytes::property_set(2, 0x14, 0x46_0001), &[])
 }

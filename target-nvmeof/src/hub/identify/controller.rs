@@ -12,14 +12,15 @@ use crate::limits::{ABORTS_MAX, ADMIN_QUEUE_ENTRIES_MAX, AERS_MAX, DSM_BLOCKS_AD
 use crate::view::Subsystem;
 use crate::wire::identify::{IdentifyController, IdentifyControllerNvm};
 
-/// VID and SSVID. This project has no number from the PCI-SIG; hosts only show it, but for 0 they show nothing.
+/// VID and SSVID. The project has no PCI-SIG vendor ID. Hosts only display the value, and display nothing for
+/// 0.
 const VENDOR: u16 = 0xA51A;
-/// IEEE, least significant byte first. No OUI is assigned either: this one has the bit of locally administered
-/// addresses, so it is nobody else's.
+/// IEEE OUI, least significant byte first. The project has no assigned OUI; this value has the locally
+/// administered bit set, so it cannot collide with an assigned one.
 const OUI: [u8; 3] = [0x53, 0x41, 0x02];
-/// The serial number of the discovery subsystem, which has no storage that it could tell apart.
+/// Serial number of the discovery subsystem. It has no storage, so the number need not be unique.
 const DISCOVERY_SERIAL: &str = "DISCOVERY";
-/// Seconds an ANA group may be in the change state (ANATT).
+/// Maximum time in seconds that an ANA group may be in the Change state (ANATT).
 const ANA_TRANSITION_S: u8 = 10;
 /// All five states are reported (ANACAP).
 const ANA_STATES: u8 = 0b1_1111;
@@ -28,7 +29,7 @@ const CMIC: u8 = 1 << 0 | 1 << 1 | 1 << 3;
 const CTRATT: u32 = 1 << 0 | 1 << 6;
 /// LPA bit 1: log page 05h, Commands Supported and Effects. Discovery controllers do not have that page.
 const LPA_EFFECTS: u8 = 1 << 1;
-/// LPA bit 2: Get Log Page takes offsets and long lengths.
+/// LPA bit 2: Get Log Page supports extended data (offsets and 32-bit lengths).
 const LPA_EXTENDED_DATA: u8 = 1 << 2;
 /// Compare, Dataset Management, Write Zeroes, Save and Select fields, Reservations, Timestamp, Verify, Copy.
 const ONCS: u16 = 1 << 0 | 1 << 2 | 1 << 3 | 1 << 4 | 1 << 5 | 1 << 6 | 1 << 7 | 1 << 8;
@@ -36,14 +37,14 @@ const FUSES_COMPARE_AND_WRITE: u16 = 1 << 0;
 const COPY_FORMAT_0: u16 = 1 << 0;
 const SGLS: u32 = 1 << 0 | 1 << 20 | 1 << 21;
 const VWC_PRESENT: u8 = 1 << 0;
-/// VWC bits 2:1 = 10b: Flush with NSID FFFFFFFFh is refused.
+/// VWC bits 2:1 = 10b: Flush with NSID FFFFFFFFh is not supported.
 const VWC_NO_FLUSH_ALL: u8 = 0b10 << 1;
 const FRMW_ONE_READ_ONLY_SLOT: u8 = 1 << 0 | 1 << 1;
 const CNTRLTYPE_IO: u8 = 1;
 const CNTRLTYPE_DISCOVERY: u8 = 2;
 
 impl Hub {
-    /// Identify Controller.
+    /// Builds the Identify Controller data structure.
     pub(super) fn identify_controller(&self, controller: &Controller) -> IdentifyController {
         let config = &self.config;
         let mut identify = IdentifyController {
@@ -79,10 +80,10 @@ impl Hub {
         identify
     }
 
-    /// What only I/O controllers have.
+    /// Fills in the fields specific to I/O controllers.
     ///
-    /// AWUN, AWUPF and ACWU stay 0 (one block): hosts read them once and would believe them of namespaces that
-    /// come later. Each namespace tells its own.
+    /// AWUN, AWUPF and ACWU stay 0 (one block), because hosts read them once and would apply them to
+    /// namespaces attached later. Each namespace reports its own values.
     fn io(&self, identify: &mut IdentifyController, subsystem: &Subsystem) {
         identify.serial = padded(&subsystem.serial);
         identify.cmic = CMIC;
@@ -111,7 +112,7 @@ impl Hub {
     }
 }
 
-/// Identify Controller of the NVM command set: limits beyond MDTS.
+/// Builds the Identify Controller data structure of the NVM Command Set, which holds limits other than MDTS.
 pub(super) fn of_command_set() -> IdentifyControllerNvm {
     IdentifyControllerNvm {
         dmrsl: DSM_BLOCKS_ADVISED.into(),
@@ -120,7 +121,7 @@ pub(super) fn of_command_set() -> IdentifyControllerNvm {
     }
 }
 
-/// ASCII text of a fixed length, padded with spaces; what is not printable becomes a question mark.
+/// Returns `text` as a space-padded ASCII field. Unprintable characters become question marks.
 pub(in crate::hub) fn padded<const N: usize>(text: &str) -> [u8; N] {
     let mut field = [b' '; N];
     for (byte, char) in field.iter_mut().zip(text.chars()) {

@@ -18,7 +18,7 @@ pub(super) use controller::padded;
 use super::{ConnectionId, Hub, NAMESPACES_MAX, ana};
 
 impl Hub {
-    /// Identify.
+    /// Executes Identify.
     pub(super) fn identify(&mut self, cntlid: u16, sqe: &Sqe) -> Outcome {
         let which = sqe.cdw10.get() as u8;
         let csi = (sqe.cdw11.get() >> 24) as u8;
@@ -28,7 +28,7 @@ impl Hub {
             self.controller_mut(cntlid).note_identified(has_cache);
             return answer(self.identify_controller(self.controller(cntlid)).as_bytes());
         }
-        // A discovery controller has no namespaces to tell of.
+        // A discovery controller has no namespaces.
         let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
         let of_command_set = matches!(
             which,
@@ -51,7 +51,7 @@ impl Hub {
                 Some(namespace) => answer(namespace::independent(namespace).as_bytes()),
                 None => answer(&[]),
             },
-            // Nothing in it concerns namespaces without protection information.
+            // All zeros: no field applies to a namespace without protection information.
             cns::NAMESPACE_OF_COMMAND_SET => find(subsystem, nsid).and_then(|_| answer(&[])),
             cns::CONTROLLER_OF_COMMAND_SET => answer(controller::of_command_set().as_bytes()),
             cns::ACTIVE_NAMESPACES | cns::ACTIVE_NAMESPACES_OF_COMMAND_SET => active(subsystem, nsid),
@@ -86,13 +86,14 @@ impl Hub {
         self.allocated_blocks.remove(&volume);
     }
 
-    /// The subsystem of a controller; `None` of a discovery controller.
+    /// Returns the controller's subsystem, or `None` for a discovery controller.
     pub(super) fn subsystem_of(&self, cntlid: u16) -> Option<&Subsystem> {
         let controller = self.controller(cntlid);
         if controller.discovery { None } else { self.targets.subsystems.get(&controller.subsystem) }
     }
 
-    /// An active namespace of the controller's subsystem.
+    /// Returns an active namespace of the controller's subsystem. Fails with Invalid Namespace or Format for
+    /// any other NSID, and with Invalid Field in Command on a discovery controller.
     pub(super) fn active_namespace(&self, cntlid: u16, nsid: u32) -> Result<&Namespace, Status> {
         let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
         find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)
@@ -103,7 +104,7 @@ fn answer(bytes: &[u8]) -> Outcome {
     Ok(Answer::data(bytes, IDENTIFY_BYTES).into())
 }
 
-/// The namespace of a valid NSID, where it is active.
+/// Returns the namespace, or `None` if `nsid` is inactive. Fails if `nsid` is invalid.
 fn find(subsystem: &Subsystem, nsid: u32) -> Result<Option<&Namespace>, Status> {
     if nsid == 0 || nsid > NAMESPACES_MAX {
         return Err(Status::INVALID_NAMESPACE);
@@ -111,7 +112,7 @@ fn find(subsystem: &Subsystem, nsid: u32) -> Result<Option<&Namespace>, Status> 
     Ok(subsystem.namespaces.get(&nsid).filter(|namespace| ana::is_shown(nsid, namespace)))
 }
 
-/// The active NSIDs above `nsid`, ascending.
+/// Returns the Active Namespace ID list: NSIDs above `nsid`, in ascending order.
 fn active(subsystem: &Subsystem, nsid: u32) -> Outcome {
     if nsid >= NSID_ALL - 1 {
         return Err(Status::INVALID_NAMESPACE);
@@ -121,7 +122,7 @@ fn active(subsystem: &Subsystem, nsid: u32) -> Outcome {
     answer(&list)
 }
 
-/// NGUID, UUID and command set.
+/// Builds the Namespace Identification Descriptor list: NGUID, UUID and CSI.
 fn descriptors(namespace: &Namespace) -> Vec<u8> {
     let mut list = Vec::new();
     let mut add = |kind, id: &[u8]| {
@@ -135,7 +136,7 @@ fn descriptors(namespace: &Namespace) -> Vec<u8> {
     list
 }
 
-/// The combinations of command sets: the first and only one is the NVM command set.
+/// Returns the I/O Command Set combinations. The only one is the NVM Command Set.
 fn command_sets(cntlid: u16, asked: u16) -> Outcome {
     const THIS_CONTROLLER: u16 = 0xFFFF;
     if asked != THIS_CONTROLLER && asked != cntlid {

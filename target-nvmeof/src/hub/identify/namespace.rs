@@ -6,9 +6,9 @@ use crate::limits::{COPY_BYTES_MAX, COPY_RANGE_BYTES_MAX, COPY_RANGES_MAX};
 use crate::view::Namespace;
 use crate::wire::identify::{IdentifyNamespace, IdentifyNamespaceIndependent, LbaFormat};
 
-/// Every namespace may be reached by several controllers, on every path alike.
+/// NMIC: every namespace may be attached to several controllers.
 const NMIC_SHARED: u8 = 1 << 0;
-/// Persistence through power loss, all six types, IEKEY as of 1.3.
+/// RESCAP: Persist Through Power Loss, all six reservation types, and IEKEY as defined in NVMe 1.3.
 const RESCAP_ALL: u8 = 0xFF;
 /// Deallocated blocks read as zeros; Write Zeroes may deallocate.
 const DLFEAT: u8 = 0b001 | 1 << 3;
@@ -27,12 +27,13 @@ fn nsattr(namespace: &Namespace) -> u8 {
     if namespace.volume.read_only { NSATTR_WRITE_PROTECTED } else { 0 }
 }
 
-/// A number of blocks, at least 1, as a 0's based field of 16 bits.
+/// Encodes a block count as a 0's based 16-bit field, clamped to the field's range.
 fn zeros_based(blocks: u32) -> u16 {
     u16::try_from(blocks.max(1) - 1).unwrap_or(u16::MAX)
 }
 
-/// CNS 00h. Without `allocated_blocks`, NUSE reports the whole namespace as allocated.
+/// Builds Identify Namespace (CNS 00h). Without `allocated_blocks`, NUSE reports the namespace as fully
+/// allocated.
 pub(super) fn identify(namespace: &Namespace, allocated_blocks: Option<u64>) -> IdentifyNamespace {
     let volume = &namespace.volume;
     let block_bytes = volume.block_size.bytes();
@@ -71,7 +72,7 @@ pub(super) fn identify(namespace: &Namespace, allocated_blocks: Option<u64>) -> 
     identify
 }
 
-/// CNS 08h.
+/// Builds the I/O Command Set Independent Identify Namespace data structure (CNS 08h).
 pub(super) fn independent(namespace: &Namespace) -> IdentifyNamespaceIndependent {
     IdentifyNamespaceIndependent {
         nsfeat: nsfeat(namespace),

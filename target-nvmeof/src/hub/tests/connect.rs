@@ -1,4 +1,4 @@
-//! Connect: every check, and what comes of success.
+//! Connect: every validation, and the state after success.
 
 use super::*;
 

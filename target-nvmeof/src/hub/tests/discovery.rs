@@ -143,7 +143,8 @@ fn an_address_that_is_no_port_is_for_discovery_only() {
         let connection = bench.connection();
         let connected =
             bench.hub.connect(connection, endpoints(address(to)), &wish.sqe(), &wish.data(), bench.now);
-        // What is not served there is answered like what does not exist: the offset of SUBNQN in the data.
+        // A subsystem not exported on this address fails like a nonexistent one: DW0 has the offset of
+        // SUBNQN.
         assert_eq!(connected.err().map(|refused| refused.dw0), (!served).then_some(1 << 16 | 256), "{to}");
     }
 }

@@ -25,7 +25,7 @@ fn only_any_host_targets_admit_and_list_it() {
     let (discovery, _) = bench.enabled(&unnamed(0xA1, Wish::discovery()));
     // One record is the discovery service itself.
     let targets_listed = |bench: &mut Bench| bench.run(discovery, &log(0x70, 0, 1024)).data.unwrap()[8] - 1;
-    // The HOSTID of a listed host does not help.
+    // Using the HOSTID of an allowed host does not grant access.
     assert_eq!(bench.connect(&unnamed(0xA1, Wish::admin())).unwrap_err().status, Status::CONNECT_HOST);
     assert_eq!(targets_listed(&mut bench), 0);
 

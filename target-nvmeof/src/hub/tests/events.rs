@@ -1,4 +1,4 @@
-//! Asynchronous events: of configuration changes; and what a configuration change ends.
+//! Asynchronous events and controller termination on configuration changes.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const NAMESPACES: u32 = 0x04_0002;
 const ANA: u32 = 0x0C_0302;
 const DISCOVERY: u32 = 0x70_F002;
 
-/// An enabled I/O controller with events on and requests 31 and 32 outstanding.
+/// Returns an enabled I/O controller with events enabled and requests 31 and 32 outstanding.
 fn listening() -> (Bench, ConnectionId) {
     let mut bench = Bench::new();
     let (connection, _) = bench.enabled(&Wish::admin());

@@ -10,7 +10,7 @@ fn with_timeout(timeout_ms: u32) -> (Bench, ConnectionId, Arc<Granted>) {
     (bench, connection, granted)
 }
 
-/// Ticks whenever the hub asks to, until `time` has passed.
+/// Advances the clock by `time`, ticking the hub at each of its deadlines.
 fn idle(bench: &mut Bench, time: Duration) {
     let end = bench.now.plus(time);
     while bench.hub.next_deadline() <= end {

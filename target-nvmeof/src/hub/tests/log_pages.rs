@@ -42,7 +42,7 @@ fn offsets_are_checked_on_every_page() {
     let (connection, _) = bench.enabled(&Wish::admin());
     let sizes: [(u8, u64); 8] =
         [(0, 1024), (1, 4096), (2, 512), (3, 512), (4, 4096), (5, 4096), (0x12, 1024), (0x80, 64)];
-    // The ANA page may be read as far as Identify Controller lets it grow.
+    // The ANA log page may be read up to the maximum size derived from Identify Controller.
     let ana = 16 + 2048 * 32 + 4096 * 4;
     for (lid, size) in sizes.into_iter().chain([(0x0C, ana)]) {
         let status = |bench: &mut Bench, offset| bench.run(connection, &log(lid, offset, 4096)).status;

@@ -1,4 +1,4 @@
-//! Tests of the hub: a bench with one subsystem and a few hosts, driven by commands as they lie in capsules.
+//! Hub tests: a fixture with one subsystem and a few hosts, driven by raw SQEs.
 
 mod connect;
 mod discovery;
@@ -147,7 +147,7 @@ impl Bench {
         Ok((connection, granted))
     }
 
-    /// A controller of `host` that is enabled.
+    /// Connects a controller with the parameters in `wish` and enables it.
     pub fn enabled(&mut self, wish: &Wish) -> (ConnectionId, Arc<Granted>) {
         let (connection, granted) = self.connect(wish).unwrap();
         let done = self.run(connection, &property_set(0x14, 0, u64::from(CC_ENABLE)));
@@ -156,7 +156,7 @@ impl Bench {
         (connection, granted)
     }
 
-    /// Sends a command without data and takes its completion, which must be the only effect.
+    /// Sends a command without data and returns its completion, which must be the next effect.
     pub fn run(&mut self, connection: ConnectionId, sqe: &Sqe) -> Done {
         self.run_with(connection, sqe, &[])
     }
@@ -165,7 +165,7 @@ impl Bench {
         self.hub.command(connection, sqe, data, self.now);
         let mut done = self.completion().expect("a completion");
         assert_eq!((done.connection, done.cid), (connection, sqe.cid.get()));
-        // As the transport does.
+        // Zero-pad the data, as the transport does.
         done.data = done.data.map(|data| {
             let mut data = data.into_vec();
             data.resize(sqe.sgl.length.get() as usize, 0);
@@ -211,7 +211,7 @@ impl Bench {
     }
 }
 
-/// What a Connect asks for; the fields a test does not name are sound.
+/// Connect parameters. The constructors supply valid defaults.
 #[derive(Clone)]
 pub struct Wish {
     pub record_format: u16,
@@ -284,7 +284,7 @@ fn command(opcode: u8, length: u32) -> Sqe {
     }
 }
 
-/// A Property Set of `value` with ATTRIB `attribute`.
+/// Builds a Property Set of `value` with ATTRIB `attribute`.
 pub fn property_set(offset: u32, attribute: u8, value: u64) -> Sqe {
     Sqe {
         nsid: u32::from(fabrics::PROPERTY_SET).into(),
@@ -308,12 +308,12 @@ pub fn admin_command(opcode: u8) -> Sqe {
     command(opcode, 0)
 }
 
-/// An Asynchronous Event Request.
+/// Builds an Asynchronous Event Request.
 pub fn event_request(cid: u16) -> Sqe {
     Sqe { cid: cid.into(), ..command(admin::ASYNC_EVENT, 0) }
 }
 
-/// A Get Log Page of `bytes` bytes.
+/// Builds a Get Log Page for `bytes` bytes.
 pub fn log(lid: u8, offset: u64, bytes: u32) -> Sqe {
     let numd = bytes / 4 - 1;
     Sqe {
@@ -325,7 +325,7 @@ pub fn log(lid: u8, offset: u64, bytes: u32) -> Sqe {
     }
 }
 
-/// The same with RAE set.
+/// Builds a Get Log Page with RAE set.
 pub fn log_retain(lid: u8, offset: u64, bytes: u32) -> Sqe {
     let log = log(lid, offset, bytes);
     Sqe { cdw10: (log.cdw10.get() | 1 << 15).into(), ..log }

@@ -1,4 +1,4 @@
-//! The data plan: what a command may move is known before any of it is taken.
+//! The data plan: a command's transfer is validated before any data is accepted.
 
 use super::*;
 use crate::hub::{QueueKind, data_plan};

@@ -1,4 +1,4 @@
-//! Properties, the controller's life, and what may run when.
+//! Properties, the controller state machine, and the commands allowed in each state.
 
 use super::*;
 
@@ -103,7 +103,7 @@ fn a_reset_closes_io_queues_and_begins_another_session() {
     let (io, before) = bench.connect(&Wish::io(admin.cntlid, 1)).unwrap();
     assert!(!before.has_ended());
     bench.hub.command(connection, &property_set(CC, 0, 0x0046_0000), &[], bench.now);
-    // Data of a write may come to the queue before it hears that it is to close.
+    // Write data may reach the queue before its connection is told to close.
     assert!(before.has_ended());
     assert!(matches!(bench.hub.poll_effect(), Some(Effect::Close { connection }) if connection == io));
     assert_eq!(bench.completion().unwrap().status, Status::SUCCESS);

@@ -1,5 +1,6 @@
-//! Random sequences of everything that can happen to a hub: it never panics, completes every command once
-//! (events at most once), never speaks to a connection it closed, and holds no more than its bounds.
+//! Property test with random sequences of hub inputs. The hub must never panic, complete every command
+//! exactly once (event requests at most once), never send on a connection it has closed, and stay within its
+//! limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +69,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Commands a real host sends.
+/// Returns one of the commands that real hosts send.
 fn known(choice: usize, nsid: u32) -> Sqe {
     let commands = [
         event_request(0),
@@ -100,7 +101,7 @@ fn known(choice: usize, nsid: u32) -> Sqe {
     commands[choice % commands.len()]
 }
 
-/// What the test knows of a connection.
+/// The test's model of a connection.
 #[derive(Default)]
 struct Peer {
     /// Commands outstanding, and whether they are event requests.
@@ -112,7 +113,7 @@ struct World {
     bench: Bench,
     peers: BTreeMap<ConnectionId, Peer>,
     closed: BTreeSet<ConnectionId>,
-    /// Reservation actions not answered yet.
+    /// Outstanding reservation actions.
     reserving: Vec<(ConnectionId, u16)>,
 }
 
@@ -146,7 +147,7 @@ impl World {
         }
     }
 
-    /// Takes all effects and checks them.
+    /// Drains and checks all effects.
     fn drain(&mut self) -> Vec<Option<Done>> {
         let mut seen = Vec::new();
         while let Some(effect) = self.bench.hub.poll_effect() {

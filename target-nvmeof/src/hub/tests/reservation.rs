@@ -11,7 +11,7 @@ fn notice(nsid: u32, kind: NoticeKind) -> Notice {
     Notice { volume: namespace(nsid, 1).volume.id, host: HostId(HOST_ID), kind }
 }
 
-/// LPCNT, type, available, NSID.
+/// Reads the Reservation Notification log page: LPCNT, type, number of available pages and NSID.
 fn read(bench: &mut Bench, connection: ConnectionId) -> (u64, u8, u8, u32) {
     bench.hub.command(connection, &log(0x80, 0, 64), &[], bench.now);
     let data = bench.completion().unwrap().data.unwrap();

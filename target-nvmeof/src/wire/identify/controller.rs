@@ -21,13 +21,13 @@ pub struct IdentifyController {
     pub rab: u8,
     /// 73: IEEE, an OUI, least significant byte first.
     pub ieee: [u8; 3],
-    /// 76: CMIC: bit 0 several ports, bit 1 several controllers, bit 3 ANA.
+    /// 76: CMIC: bit 0 multiple ports, bit 1 multiple controllers, bit 3 ANA reporting.
     pub cmic: u8,
-    /// 77: MDTS, the largest transfer as a power of two of 4 KiB pages.
+    /// 77: MDTS, maximum data transfer size, as log2 of the number of 4 KiB pages.
     pub mdts: u8,
     /// 78: CNTLID.
     pub cntlid: U16,
-    /// 80: VER, as the property VS.
+    /// 80: VER, equal to the VS property.
     pub ver: U32,
     /// 84: RTD3R.
     pub rtd3r: U32,
@@ -57,7 +57,7 @@ pub struct IdentifyController {
     pub aerl: u8,
     /// 260: FRMW: bit 0 slot 1 is read-only, bits 3:1 the number of slots.
     pub frmw: u8,
-    /// 261: LPA: bit 0 SMART per namespace, bit 1 commands log, bit 2 offsets and long lengths.
+    /// 261: LPA: bit 0 SMART per namespace, bit 1 Commands Supported and Effects, bit 2 extended data.
     pub lpa: u8,
     /// 262: ELPE, error log entries, 0's based.
     pub elpe: u8,
@@ -89,7 +89,7 @@ pub struct IdentifyController {
     pub dsto: u8,
     /// 319: FWUG.
     pub fwug: u8,
-    /// 320: KAS, the granularity of the keep-alive timeout in 100 ms.
+    /// 320: KAS, granularity of the keep-alive timer in units of 100 ms.
     pub kas: U16,
     /// 322: HCTMA.
     pub hctma: U16,
@@ -127,7 +127,7 @@ pub struct IdentifyController {
     pub reserved_384: [u8; 128],
     /// 512: SQES: required and largest size of a submission queue entry, as powers of two.
     pub sqes: u8,
-    /// 513: CQES: the same of completion queue entries.
+    /// 513: CQES: required and largest size of a completion queue entry, as powers of two.
     pub cqes: u8,
     /// 514: MAXCMD, commands outstanding in one I/O queue.
     pub maxcmd: U16,
@@ -139,7 +139,7 @@ pub struct IdentifyController {
     pub fuses: U16,
     /// 524: FNA.
     pub fna: u8,
-    /// 525: VWC: bit 0 a volatile write cache, bits 2:1 what Flush does with NSID FFFFFFFFh.
+    /// 525: VWC: bit 0 volatile write cache present, bits 2:1 Flush behavior for NSID FFFFFFFFh.
     pub vwc: u8,
     /// 526: AWUN, atomic write in blocks, 0's based.
     pub awun: U16,
@@ -147,13 +147,13 @@ pub struct IdentifyController {
     pub awupf: U16,
     /// 530: ICSVSCC.
     pub icsvscc: u8,
-    /// 531: NWPC, write protection by the host.
+    /// 531: NWPC, namespace write protection capabilities.
     pub nwpc: u8,
     /// 532: ACWU, atomic compare and write in blocks, 0's based.
     pub acwu: U16,
-    /// 534: CDFS, formats of Copy: bit 0 format 0.
+    /// 534: CDFS, Copy descriptor formats supported: bit 0 format 0.
     pub copy_formats: U16,
-    /// 536: SGLS: bits 1:0 supported, bit 20 offsets, bit 21 the transport's data block.
+    /// 536: SGLS: bits 1:0 SGL support, bit 20 offset addressing, bit 21 Transport SGL Data Block descriptor.
     pub sgls: U32,
     /// 540: MNAN, the largest number of namespaces.
     pub mnan: U32,
@@ -167,11 +167,11 @@ pub struct IdentifyController {
     pub subnqn: [u8; 256],
     /// 1024: reserved.
     pub reserved_1024: [u8; 768],
-    /// 1792: IOCCSZ, the command capsule in 16 bytes.
+    /// 1792: IOCCSZ, I/O command capsule size in units of 16 bytes.
     pub ioccsz: U32,
-    /// 1796: IORCSZ, the response capsule in 16 bytes.
+    /// 1796: IORCSZ, I/O response capsule size in units of 16 bytes.
     pub iorcsz: U32,
-    /// 1800: ICDOFF, the offset of in-capsule data in 16 bytes.
+    /// 1800: ICDOFF, in-capsule data offset in units of 16 bytes.
     pub icdoff: U16,
     /// 1802: FCATT: bit 0 clear for dynamic controllers.
     pub fcatt: u8,
@@ -187,22 +187,22 @@ pub struct IdentifyController {
     pub vendor: [u8; 1024],
 }
 
-/// Identify Controller data structure of the NVM command set, CNS 06h (NVM, section 4.1.5.4), as far as it is not reserved. 0 is no
-/// limit.
+/// The non-reserved part of Identify Controller for the NVM Command Set, CNS 06h (NVM, section 4.1.5.4). 0
+/// means no limit.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct IdentifyControllerNvm {
-    /// 0: VSL, the most of Verify, as a power of two of pages.
+    /// 0: VSL, Verify size limit, as log2 of the number of pages.
     pub vsl: u8,
-    /// 1: WZSL, the same of Write Zeroes.
+    /// 1: WZSL, Write Zeroes size limit, as log2 of the number of pages.
     pub wzsl: u8,
-    /// 2: WUSL, the same of Write Uncorrectable.
+    /// 2: WUSL, Write Uncorrectable size limit, as log2 of the number of pages.
     pub wusl: u8,
-    /// 3: DMRL, ranges of Dataset Management.
+    /// 3: DMRL, maximum number of ranges in a Dataset Management command.
     pub dmrl: u8,
-    /// 4: DMRSL, blocks of one such range.
+    /// 4: DMRSL, maximum number of logical blocks in one Dataset Management range.
     pub dmrsl: U32,
-    /// 8: DMSL, blocks of all ranges of a command.
+    /// 8: DMSL, maximum number of logical blocks in one Dataset Management command.
     pub dmsl: U64,
 }
 

@@ -6,7 +6,7 @@ mod namespace;
 pub use controller::{IdentifyController, IdentifyControllerNvm};
 pub use namespace::{IdentifyNamespace, IdentifyNamespaceIndependent, LbaFormat, NamespaceDescriptor};
 
-/// The length of every Identify data structure.
+/// Length in bytes of every Identify data structure.
 pub const IDENTIFY_BYTES: u32 = 4096;
 
 /// CNS values: which structure Identify asks for (Base, section 5.17.1).

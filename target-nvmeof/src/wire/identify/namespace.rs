@@ -26,7 +26,7 @@ pub struct IdentifyNamespace {
     pub ncap: U64,
     /// 16: NUSE, blocks allocated.
     pub nuse: U64,
-    /// 24: NSFEAT: bit 0 thin, bit 1 the atomicity fields below count, bit 4 the hints from NPWG on count.
+    /// 24: NSFEAT: bit 0 thin provisioning, bit 1 atomicity fields valid, bit 4 NPWG to NOWS valid.
     pub nsfeat: u8,
     /// 25: NLBAF, LBA formats, 0's based.
     pub nlbaf: u8,
@@ -40,7 +40,7 @@ pub struct IdentifyNamespace {
     pub dps: u8,
     /// 30: NMIC: bit 0 shared between controllers.
     pub nmic: u8,
-    /// 31: RESCAP: bit 0 persistence through power loss, bits 1 to 6 the types, bit 7 IEKEY as of 1.3.
+    /// 31: RESCAP: bit 0 Persist Through Power Loss, bits 6:1 reservation types, bit 7 IEKEY as in NVMe 1.3.
     pub rescap: u8,
     /// 32: FPI.
     pub fpi: u8,
@@ -135,7 +135,7 @@ pub struct IdentifyNamespaceIndependent {
 
 const _: () = assert!(size_of::<IdentifyNamespaceIndependent>() == super::IDENTIFY_BYTES as usize);
 
-/// The head of a namespace identification descriptor; the identifier follows (Base, section 5.17.2.3).
+/// Header of a Namespace Identification Descriptor; the identifier follows (Base, section 5.17.2.3).
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 pub struct NamespaceDescriptor {
