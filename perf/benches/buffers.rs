@@ -1,4 +1,4 @@
-//! Taking an I/O buffer from its pool and giving it back.
+//! Benchmarks allocating and releasing pooled I/O buffers.
 
 use std::hint::black_box;
 

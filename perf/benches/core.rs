@@ -1,5 +1,5 @@
-//! What a command costs in the sans-IO core: received bytes in, the volume's answer at once, bytes to send out.
-//! No socket, no volume: a read is answered with shared zeros, a write is dropped.
+//! Benchmarks the per-command cost of the sans-IO core, from received bytes to bytes to send. There is no
+//! socket and no volume: reads return shared zeros immediately, and writes are discarded.
 
 use std::hint::black_box;
 use std::io::IoSlice;
@@ -31,7 +31,7 @@ struct Core {
 }
 
 impl Core {
-    /// A connected I/O queue.
+    /// Creates a connected I/O queue.
     fn new(digests: Digests) -> Self {
         let pool = BufPool::on_heap(PoolPlan::for_bytes(64 << 20));
         let volume = VolumeInfo {
@@ -87,7 +87,7 @@ impl Core {
         }
     }
 
-    /// Takes `bytes` in, answers every command, and returns how many bytes went out.
+    /// Receives `bytes`, completes every command, and returns the number of bytes sent.
     fn turn(&mut self, mut bytes: &[u8]) -> usize {
         while !bytes.is_empty() {
             bytes = &bytes[self.receive(bytes)..];
@@ -130,7 +130,7 @@ impl Core {
     }
 }
 
-/// The bytes of a batch of commands.
+/// Encodes a batch of commands.
 fn batch(op: u8, bytes: u32, digests: Digests) -> Vec<u8> {
     let command = |number: u16| {
         let mut sqe: Sqe = io::ranged(op, 1, u64::from(number) * 8, bytes / 512);
@@ -145,7 +145,7 @@ fn batch(op: u8, bytes: u32, digests: Digests) -> Vec<u8> {
 fn core(c: &mut Criterion) {
     let mut group = c.benchmark_group("core");
     group.throughput(Throughput::Elements(u64::from(BATCH)));
-    // A read is answered by a data PDU that needs no completion, a write by a completion.
+    // A read is answered by a C2HData PDU with the SUCCESS flag, a write by a response capsule.
     for (name, op, digests, answer) in [
         ("read", opcode::READ, Digests::NONE, 24 + 4096),
         ("write", opcode::WRITE, Digests::NONE, 24),

@@ -1,4 +1,4 @@
-//! The CRC32C of NVMe/TCP's digests.
+//! Benchmarks CRC32C, as used by NVMe/TCP digests.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Parsing and building of what passes for every command.
+//! Benchmarks parsing and building the PDUs that every command needs.
 
 use std::hint::black_box;
 

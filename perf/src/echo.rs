@@ -1,9 +1,9 @@
-//! A server that answers in the shape of NVMe/TCP and does nothing else: what it reaches is what this kernel's
-//! sockets allow a single-threaded epoll server on this machine.
+//! A minimal server that returns NVMe/TCP-shaped responses. Its throughput is the limit that this machine's
+//! kernel sockets impose on a single-threaded epoll server.
 //!
-//! It takes command capsules from the first byte on, with the data of writes in them, and answers a read with
-//! one C2HData of zeros that carries the SUCCESS flag and anything else with a response capsule. There is no
-//! set-up, no queue, no digest and no namespace. All answers to one receive leave in one send.
+//! It expects command capsules from the first byte, with write data in the capsule. A read gets one C2HData
+//! PDU of zeros with the SUCCESS flag; any other command gets a response capsule. There is no handshake,
+//! queue, digest or namespace. All responses to one receive call are batched into one send.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice, Read, Result, Write};
@@ -18,20 +18,20 @@ use rustix::event::{Timespec, epoll};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Bytes received at once, at most.
+/// Maximum number of bytes per receive call.
 const RX_BYTES: usize = 256 << 10;
-/// The largest read answered, in bytes.
+/// Maximum read size in bytes.
 const DATA_BYTES_MAX: usize = 1 << 20;
-/// Pieces given to the kernel in one call.
+/// Maximum number of slices per system call.
 const PIECES_MAX: usize = 64;
-/// Connections, at most.
+/// Maximum number of connections.
 const CONNECTIONS_MAX: usize = 1024;
 
-/// Answers on `listener` until a client asks for more than 1 MiB at once, which none of ours does, or the
-/// listener fails. Spins on epoll unless `blocking`.
+/// Serves connections on `listener` indefinitely. A client that reads more than 1 MiB in one command is
+/// disconnected. Busy-polls epoll unless `blocking` is set.
 ///
 /// # Errors
-/// The listener or epoll fails. A failing connection is only closed.
+/// If the listener or epoll fails. A failed connection is only closed.
 pub fn serve(listener: &TcpListener, blocking: bool) -> Result<()> {
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     listener.set_nonblocking(true)?;
@@ -85,7 +85,7 @@ fn accept(listener: &TcpListener, poll: impl AsFd, peers: &mut Vec<Option<Peer>>
     Ok(())
 }
 
-/// Buffers that all connections use in turn.
+/// Buffers shared by all connections.
 struct Shared {
     rx: Vec<u8>,
     zeros: Vec<u8>,
@@ -93,17 +93,17 @@ struct Shared {
 
 struct Peer {
     stream: TcpStream,
-    /// The start of a capsule that has not arrived whole.
+    /// The start of an incomplete capsule.
     carry: Vec<u8>,
-    /// Bytes of a write's data still to pass over.
+    /// Remaining bytes of write data to skip.
     skip: usize,
     tx: Answers,
-    /// Whether epoll tells when the socket takes more.
+    /// True while the socket is registered for `EPOLLOUT`.
     waiting: bool,
 }
 
 impl Peer {
-    /// Receives once, answers, sends. While answers are stuck nothing is received.
+    /// Receives once and sends the responses. Receives nothing while earlier responses are unsent.
     fn turn(&mut self, shared: &mut Shared, poll: impl AsFd, index: usize) -> Result<()> {
         if self.tx.is_empty() {
             self.receive(shared)?;
@@ -145,14 +145,14 @@ impl Peer {
     }
 }
 
-/// A piece of an answer: headers from the buffer, or so many zeros.
+/// A slice of output: a range of the header buffer, or a run of zeros.
 #[derive(Clone, Copy)]
 enum Piece {
     Header { start: usize, end: usize },
     Zeros(usize),
 }
 
-/// Answers not yet sent.
+/// Unsent responses.
 #[derive(Default)]
 struct Answers {
     headers: Vec<u8>,
@@ -199,7 +199,7 @@ impl Answers {
         }
     }
 
-    /// Sends until all is gone or the socket takes no more. True if all is gone.
+    /// Sends until the queue is empty or the socket is full. Returns true if the queue is empty.
     fn flush(&mut self, mut stream: &TcpStream, zeros: &[u8]) -> Result<bool> {
         while !self.is_empty() {
             let mut slices = [IoSlice::new(&[]); PIECES_MAX];

@@ -1,15 +1,15 @@
-//! Measuring and testing the target from outside: an NVMe/TCP host and an iSCSI initiator of our own, the load
-//! generator made of them, and the plain echo server that shows what the kernel's sockets allow.
+//! Black-box benchmarking and testing of the target: an NVMe/TCP host, an iSCSI initiator, a load generator
+//! built on them, and an echo server that shows the limit of the kernel's sockets.
 //!
-//! * [`client`]: the host. [`client::Controller`] brings a controller up, [`client::Queue`] moves commands and
-//!   data without blocking or allocating, [`client::raw`] sends whatever bytes a test wants.
-//! * [`iscsi`]: the initiator, in the same shape: [`iscsi::Session`].
-//! * [`load`]: the load: what to issue, what to check, what to report.
-//! * [`echo`]: the server that answers in the shape of NVMe/TCP and does nothing else.
-//! * [`report`]: what many measurements come to.
+//! * [`client`]: the host. [`client::Controller`] initializes a controller, [`client::Queue`] transfers
+//!   commands and data without blocking or allocating, and [`client::raw`] sends arbitrary bytes for tests.
+//! * [`iscsi`]: the initiator, with an equivalent interface in [`iscsi::Session`].
+//! * [`load`]: workload generation, data verification and results.
+//! * [`echo`]: a minimal server that returns NVMe/TCP-shaped responses.
+//! * [`report`]: aggregation of measurements.
 //!
-//! The programs are `ashlar-load`, `ashlar-echo` and `ashlar-report`; `perf/compare` runs them against Ashlar and its
-//! peers in turn, `scripts/bench` all of it.
+//! The binaries are `ashlar-load`, `ashlar-echo` and `ashlar-report`. `perf/compare` runs them against Ashlar
+//! and its peers in turn; `scripts/bench` runs all benchmarks.
 
 pub mod client;
 pub mod echo;

@@ -1,12 +1,17 @@
-//! The storage engine alone on one reactor, without network: random and sequential reads and writes of a volume on a
-//! memory device, beside the same accesses to the bare device.
+//! Benchmarks the storage engine on one reactor, without networking: random and sequential reads and writes
+//! of a volume on a memory device, compared with the same I/O on the raw device.
 //!
 //! `cargo bench -p ashlar-perf --bench engine -- [--seconds N] [--volume GiB] [--device PATH]
-//! [--compress lz4|zstd] [--only TEXT]`; with `--wear PERCENT` instead how much is written to a device that is so full, per byte
-//! that is overwritten at random (`--slot MiB`: on slots so small, as a device has many more of them than fit memory;
-//! `--overwrites N`: after so many of the whole volume, and while as many more are made; `--as-of TiB`: with memory and checkpoints as
-//! much smaller as the volume is smaller than that); as a test (`--test`) it only shows that
-//! it runs. Prints thousands of accesses a second, GB/s, and microseconds of the reactor's time each.
+//! [--compress lz4|zstd] [--only TEXT]`
+//!
+//! Prints kIOPS, GB/s and reactor CPU time per I/O in microseconds. `--test` runs only a smoke test.
+//!
+//! `--wear PERCENT` instead measures the write amplification of random overwrites at that device utilization:
+//!
+//! * `--slot MiB`: the slot size. Small slots model a real device, which has far more slots than fit in
+//!   memory.
+//! * `--overwrites N`: overwrites the volume N times to warm up, then N more times while measuring.
+//! * `--as-of TiB`: models a volume of that size by scaling memory and checkpoint limits down in proportion.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -34,9 +39,9 @@ struct Options {
     only: String,
     wear: Option<u64>,
     slot_bytes: u32,
-    /// How often volumes are overwritten before, and while, what is written to the device is counted.
+    /// Number of full-volume overwrites before, and again during, the write amplification measurement.
     overwrites: u64,
-    /// The size of the volume that this one stands for, in bytes.
+    /// Size in bytes of the volume that this one models.
     as_of_bytes: Option<u64>,
 }
 
@@ -79,7 +84,7 @@ const CASES: [Case; 9] = [
     },
 ];
 
-/// What a case came to.
+/// The result of one case.
 struct Figures {
     count: u64,
     elapsed: Duration,
@@ -130,7 +135,7 @@ pub fn main(mut arguments: Arguments) {
     runtime.shutdown();
 }
 
-/// A device with room for the volume and for garbage.
+/// Opens a device with space for the volume and its garbage.
 async fn open(env: &ReactorEnv, options: &Options, name: &str) -> Device {
     let bytes = options.volume_bytes * 3 + (512 << 20);
     let Some(path) = &options.device else { return touched(Device::memory(bytes), env).await };
@@ -175,7 +180,7 @@ fn show(figures: &Figures, case: Case) -> String {
     format!("{:.1}  {:.2}  {each_us:.2}", rate / 1e3, rate * case.bytes as f64 / 1e9)
 }
 
-/// The reactor thread's processor time.
+/// Returns the reactor thread's CPU time.
 fn cpu() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -196,7 +201,7 @@ async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &O
         env.spawn(async move {
             loop {
                 let at = next.replace(next.get() + 1);
-                // To look at the clock takes as long as a tenth of a read.
+                // Reading the clock costs 10 % of a read, so do it rarely.
                 if if fills { at >= slots } else { at.is_multiple_of(64) && Instant::now() >= end } {
                     over.set(true);
                 }
@@ -222,7 +227,8 @@ async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &O
     Figures { count: count.get(), elapsed: begun.elapsed(), cpu: cpu() - cpu_before }
 }
 
-/// Write amplification: overwrites at random, uniform and by Zipf's law, of a volume that takes `percent` of its device.
+/// Measures write amplification under uniform and Zipfian random overwrites of a volume that fills `percent`
+/// of its device.
 async fn wear(env: ReactorEnv, options: Options, percent: u64) {
     for (name, skew) in [("uniform", None), ("zipf 0.99", Some(0.99))] {
         let bytes = (options.volume_bytes * 100 / percent).next_multiple_of(16 << 20);
@@ -265,7 +271,7 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
     }
 }
 
-/// The usual sizes, or those in proportion to the volume.
+/// Returns the default lane configuration, scaled down to the volume's size if `--as-of` is given.
 fn scaled(options: &Options) -> LaneConfig {
     let usual = LaneConfig::default();
     let Some(as_of) = options.as_of_bytes else { return usual };
@@ -279,7 +285,7 @@ fn scaled(options: &Options) -> LaneConfig {
     }
 }
 
-/// Overwrites as many blocks as the volume has, so many times, 64 at a time.
+/// Issues `blocks` * `times` random single-block writes at queue depth 64.
 async fn overwrite<D: Disk + Clone>(
     env: &ReactorEnv,
     disk: &D,
@@ -309,8 +315,8 @@ async fn overwrite<D: Disk + Clone>(
     }
 }
 
-/// Numbers below a bound, small ones more often: the k-th in proportion to 1 / k^s. Gray et al., "Quickly Generating
-/// Billion-Record Synthetic Databases", SIGMOD 1994, section 3.2. What is drawn is then scattered over the volume.
+/// A Zipfian generator: rank k has a probability proportional to 1 / k^s (Gray et al., "Quickly Generating
+/// Billion-Record Synthetic Databases", SIGMOD 1994, section 3.2). Ranks are then scattered over the volume.
 struct Zipf {
     count: u64,
     alpha: f64,
@@ -338,7 +344,8 @@ impl Zipf {
         } else {
             (self.count as f64 * (self.eta * u - self.eta + 1.0).powf(self.alpha)) as u64
         };
-        // An odd multiplier is a permutation of the 64-bit numbers; folding keeps it nearly one.
+        // Multiplying by an odd number permutes the 64-bit integers; after the modulo it is nearly a
+        // permutation.
         rank.min(self.count - 1).wrapping_mul(0x9E37_79B9_7F4A_7C15) % self.count
     }
 }

@@ -1,8 +1,10 @@
-//! A volume on one reactor, and one that is spread over two, under load from both.
+//! Compares a volume on one reactor with one striped over two, under load from both.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- lanes [--seconds N] [--file PATH]`; as a test (`--test`) it only shows that it runs.
-//! Prints thousands of accesses a second to a log-structured volume, of both reactors together. Its device is memory, which
-//! one reactor has alone, or a file that is made at PATH and that both read: one in `/dev/shm` shows what processors do.
+//! `cargo bench -p ashlar-perf --bench engine -- lanes [--seconds N] [--file PATH]`
+//!
+//! Prints the combined kIOPS of both reactors on a log-structured volume. The device is either memory, which
+//! only one reactor accesses, or a file created at PATH, which both read. A file in `/dev/shm` shows the
+//! CPU-bound rate. `--test` runs only a smoke test.
 
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
@@ -31,7 +33,7 @@ use ashlar_volume::{
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
-/// What is done: name, whether it writes, blocks, depth on each reactor.
+/// The cases: name, whether it writes, blocks per I/O, queue depth per reactor.
 const CASES: [(&str, bool, u64, usize); 4] = [
     ("4 KiB random read, depth 2 x 32", false, 1, 32),
     ("4 KiB random write, depth 2 x 32", true, 1, 32),
@@ -71,7 +73,7 @@ type LogDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
 type Any = AnyVolume<ReactorEnv, LogDisk, MeshEnd<Message>, Message>;
 type Place = (ReactorId, VolumeInfo);
 
-/// A reactor's part: the engine, and what others reach of it.
+/// Per-reactor state: the engine, and the volume parts exported to other reactors.
 #[derive(Clone)]
 struct Home {
     groups: Groups<ReactorEnv, Device>,
@@ -127,7 +129,7 @@ pub fn main(mut arguments: Arguments) {
     file.map(std::fs::remove_file);
 }
 
-/// The devices are on the first reactor.
+/// Sets up one reactor's engine. The first reactor owns the devices.
 async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>, size_bytes: u64) {
     let exchange = Exchange::new(mesh.clone(), Limits::default());
     let receive: Box<dyn Fn(ReactorId, StoreMessage)>;
@@ -158,7 +160,7 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
     HOME.set(Some(Home { groups, exchange, parts: Rc::default() }));
 }
 
-/// What a new volume with parts `on` these reactors does under load from `all`.
+/// Creates a volume with parts on the reactors `on` and returns its kIOPS per case under load from `all`.
 fn measure(
     on: &[ReactorHandle<Message>],
     all: &[ReactorHandle<Message>],
@@ -200,7 +202,7 @@ fn measure(
     rates
 }
 
-/// Makes a part of the volume on this reactor.
+/// Creates one part of the volume on this reactor.
 async fn part(env: ReactorEnv, group: GroupId, at: usize, size_bytes: u64) -> VolumeInfo {
     let home = home();
     let made = home.groups.create_volume(group, VOLUME, size_bytes, Compression::None).await;
@@ -220,7 +222,7 @@ async fn part(env: ReactorEnv, group: GroupId, at: usize, size_bytes: u64) -> Vo
     info
 }
 
-/// The volume as this reactor reaches it.
+/// Returns this reactor's handle for the volume.
 fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock: FifoMutex) -> Any {
     let home = home();
     let reach = |&(at, info): &Place| match home.parts.borrow().iter().find(|part| part.info().id == info.id)
@@ -251,7 +253,7 @@ async fn data(env: &ReactorEnv, blocks: u64) -> Buf {
     data.freeze()
 }
 
-/// Writes to all of the volume; each reactor to a half.
+/// Writes one half of the volume. Each reactor fills a different half.
 async fn fill(env: &ReactorEnv, volume: &Any, first_half: bool) {
     let (data, half) = (data(env, 32).await, volume.info().blocks / 2);
     let start = if first_half { 0 } else { half };
@@ -262,7 +264,7 @@ async fn fill(env: &ReactorEnv, volume: &Any, first_half: bool) {
     }
 }
 
-/// Thousands of accesses a second.
+/// Runs one case and returns its kIOPS.
 async fn run(
     env: &ReactorEnv,
     volume: &Any,

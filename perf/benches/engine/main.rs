@@ -1,7 +1,7 @@
-//! The storage engine without network, on reactors of this process.
+//! Benchmarks of the storage engine on in-process reactors, without networking.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- [MEASUREMENT] [option]...`, where the measurement is a module here; without one it
-//! is `accesses`. As a test (`--test`) all of them only show that they run.
+//! `cargo bench -p ashlar-perf --bench engine -- [MEASUREMENT] [option]...`, where MEASUREMENT names one of
+//! the modules and defaults to `accesses`. `--test` runs all of them as smoke tests.
 
 mod accesses;
 mod device;
@@ -15,12 +15,12 @@ use std::str::FromStr;
 
 use ashlar_runtime::{Runtime, RuntimeConfig, usable_cores};
 
-/// What follows on the command line.
+/// The remaining command-line arguments.
 type Arguments = std::vec::IntoIter<String>;
 
 type Measurement = fn(Arguments);
 
-/// The first is what is measured where nothing is asked for.
+/// The benchmarks by name. The first is the default.
 const MEASUREMENTS: [(&str, Measurement); 5] = [
     ("accesses", accesses::main),
     ("lanes", lanes::main),
@@ -41,19 +41,19 @@ fn main() {
     }
 }
 
-/// The value of an option.
+/// Parses the next argument as an option's value.
 fn value<T: FromStr>(arguments: &mut Arguments) -> T {
     arguments.next().and_then(|value| value.parse().ok()).expect("a value follows")
 }
 
-/// One reactor, on the last core, with `buffer_bytes` of buffers.
+/// Starts one reactor on the last core, with `buffer_bytes` of buffers.
 fn one_reactor(buffer_bytes: usize) -> Runtime<()> {
     let core = *usable_cores().last().expect("there is a core");
     let config = RuntimeConfig { cores: vec![core], buffer_bytes, ..RuntimeConfig::default() };
     Runtime::start(config).expect("a reactor starts")
 }
 
-/// Two reactors; says so where there are no two cores for them.
+/// Starts two reactors. Prints a note and returns `None` if there are fewer than two cores.
 fn two_reactors<M: Send + 'static>() -> Option<Runtime<M>> {
     let mut cores = usable_cores();
     cores.truncate(2);

@@ -1,9 +1,12 @@
-//! A long run of random overwrites of a log-structured volume, second by second: how many, and how long they took. The
-//! volume takes a given part of its device, so that compaction and checkpoints run beside them all the time.
+//! Measures throughput and latency per second during sustained random overwrites of a log-structured volume.
+//! The volume fills a given share of its device, so that compaction and checkpoints run concurrently
+//! throughout.
 //!
-//! `perf/overwrite [--seconds N] [--depth N] [--volume GiB] [--full PERCENT] [--device PATH | --hollow CACHE] [--snapshot] [--svg FILE]`;
-//! prints a line for each second and the whole, and draws both where `--svg` says. With `--snapshot` one is cut after a third of the time,
-//! and deleted after two. As a test (`--test`) it only shows that it runs.
+//! `perf/overwrite [--seconds N] [--depth N] [--volume GiB] [--full PERCENT] [--device PATH | --hollow CACHE]
+//! [--snapshot] [--svg FILE]`
+//!
+//! Prints one line per second and a summary, and plots the run to the `--svg` file. `--snapshot` takes a
+//! snapshot after 1/3 of the run and deletes it after 2/3. `--test` runs only a smoke test.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -38,13 +41,13 @@ struct Options {
     volume_bytes: u64,
     full: u64,
     device: Option<String>,
-    /// On a device that does not keep the data, with so much memory for maps, in bytes.
+    /// If set, uses a device that does not store host data, with a map cache of this many bytes.
     hollow: Option<usize>,
     snapshot: bool,
     svg: Option<String>,
 }
 
-/// What the writers have done so far.
+/// Latency statistics of the writers.
 struct Tally {
     now: Histogram<u64>,
     all: Histogram<u64>,
@@ -116,7 +119,7 @@ async fn open(env: &ReactorEnv, options: &Options, bytes: u64) -> Device {
     opened.attach(env).expect("the reactor takes it")
 }
 
-/// How long it takes until the lane of a killed node is there again.
+/// Measures the lane's recovery time after a simulated kill.
 async fn start(env: ReactorEnv, device: Hollow, config: LaneConfig) {
     let begun = Instant::now();
     device.take_reads();
@@ -195,7 +198,7 @@ async fn overwrite<D: Disk + Clone>(
     std::mem::take(&mut tally.borrow_mut().seconds)
 }
 
-/// Cuts a snapshot after a while, and deletes it after another.
+/// Takes a snapshot after `pause`, deletes it after another `pause`, and times its reclamation.
 async fn snapshot<C: Chunks>(env: ReactorEnv, lane: Lane<ReactorEnv, C>, pause: Duration) {
     env.sleep_until(env.now().plus(pause)).await;
     let number = lane.snapshot().await.expect("there is space");
@@ -208,7 +211,7 @@ async fn snapshot<C: Chunks>(env: ReactorEnv, lane: Lane<ReactorEnv, C>, pause: 
     println!("the snapshot was let go of in {:.1} s", begun.elapsed().as_secs_f64());
 }
 
-/// The longest time for which some task had the reactor to itself, since this was last taken.
+/// Spawns a task that tracks the longest reactor stall since the returned cell was last reset.
 fn watch(env: &ReactorEnv, live: &Rc<Cell<usize>>) -> Rc<Cell<Duration>> {
     let (live, away) = (Rc::clone(live), Rc::new(Cell::new(Duration::ZERO)));
     let longest = Rc::clone(&away);
@@ -229,7 +232,7 @@ fn histogram() -> Histogram<u64> {
 }
 
 impl Tally {
-    /// A second has passed.
+    /// Ends the current one-second interval and prints it.
     fn close(&mut self, away: Duration) {
         let at = |part: f64| self.now.value_at_quantile(part) as f64 / 1e3;
         let second = Second {

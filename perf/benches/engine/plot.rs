@@ -1,15 +1,15 @@
-//! A plot of a run, as SVG: how many writes a second above, how long they took below, on a scale of powers of ten.
+//! Plots a run as SVG: write IOPS in the upper panel, latency on a logarithmic scale in the lower one.
 
 use std::fmt::Write;
 
-/// What was measured in a second.
+/// The measurements of one second.
 #[derive(Clone, Copy, Debug)]
 pub struct Second {
     pub count: u64,
     pub p50_us: f64,
     pub p99_us: f64,
     pub p999_us: f64,
-    /// The longest time for which some task had the reactor to itself.
+    /// The longest time in milliseconds for which one task monopolized the reactor.
     pub away_ms: f64,
 }
 
@@ -31,7 +31,7 @@ const RIGHT: f64 = 880.0;
 /// Names and colours of [`Second::percentiles`].
 const LATENCIES: [(&str, &str); 3] = [("p50", "#2a6fbb"), ("p99", "#d07b1f"), ("p99.9", "#b3261e")];
 
-/// A panel: where it lies, and the values at its foot and at its head.
+/// A panel's vertical position and value range.
 struct Panel {
     top: f64,
     bottom: f64,
@@ -69,7 +69,7 @@ fn text(out: &mut String, x: f64, y: f64, colour: &str, text: &str) {
     let _ = writeln!(out, r#"<text x="{x}" y="{y}" fill="{colour}">{text}</text>"#);
 }
 
-/// The plot of `seconds`.
+/// Renders `seconds` as an SVG document.
 #[must_use]
 pub fn svg(title: &str, seconds: &[Second]) -> String {
     let mut out = format!(

@@ -1,8 +1,10 @@
-//! A group beside its devices, and one on another reactor: what it costs to reach them by message.
+//! Measures the cost of reaching devices by message: compares a group on the devices' reactor with a remote
+//! one.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- reactors [--seconds N]`; as a test (`--test`) it only shows that it runs. Prints
-//! thousands of accesses a second to a volume on a memory device, of a lane that uses the pool itself (as it was before there
-//! were others), of a group on the pool's reactor, and of one elsewhere.
+//! `cargo bench -p ashlar-perf --bench engine -- reactors [--seconds N]`
+//!
+//! Prints the kIOPS of a volume on a memory device for a lane that uses the pool directly (the single-reactor
+//! baseline), a group on the pool's reactor, and a group on another reactor. `--test` runs only a smoke test.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -24,7 +26,7 @@ use ashlar_runtime::{Device, MeshEnd, ReactorEnv, ReactorHandle};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 
-/// What is done: name, whether it writes, bytes, depth.
+/// The cases: name, whether it writes, I/O size in bytes, queue depth.
 const CASES: [(&str, bool, usize, usize); 5] = [
     ("4 KiB random write, depth 32", true, 4096, 32),
     ("4 KiB random read, depth 1", false, 4096, 1),
@@ -66,7 +68,7 @@ pub fn main(mut arguments: Arguments) {
     runtime.shutdown();
 }
 
-/// Makes the pool; what a lane does that knows no other way to it.
+/// Creates the pool and returns the kIOPS per case of a lane that uses it directly.
 async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<f64> {
     let groups = Home::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
@@ -90,7 +92,7 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
     rates
 }
 
-/// Reaches the pool from another reactor.
+/// Connects another reactor to the pool.
 fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
     let pool = RemotePool::new(env, mesh, ReactorId(0));
     let (receiver, mesh) = (pool.clone(), mesh.clone());
@@ -102,7 +104,7 @@ fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
     HOME.set(Some(Home::away(env.clone(), pool, LaneConfig::default())));
 }
 
-/// What a new group of a reactor does.
+/// Creates a group on `reactor` and returns its kIOPS per case.
 fn measure(reactor: &ReactorHandle<StoreMessage>, group: u64, size: Size) -> Vec<f64> {
     let run = reactor.call(move |env, _| async move {
         let groups = HOME.with_borrow(Clone::clone).expect("it was set up");
@@ -131,7 +133,7 @@ async fn run_all<D: Disk + Clone>(env: &ReactorEnv, disk: &D, size: Size) -> Vec
     rates
 }
 
-/// Thousands of accesses a second.
+/// Runs one case and returns its kIOPS.
 async fn run<D: Disk + Clone>(
     env: &ReactorEnv,
     disk: &D,

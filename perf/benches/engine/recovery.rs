@@ -1,10 +1,12 @@
-//! How long a group takes to be there again after its node was killed: a tail of the log that no checkpoint has seen is
+//! Measures a group's recovery time after its node was killed: the log tail after the last checkpoint is
 //! read, verified and replayed.
 //!
-//! `cargo bench -p ashlar-perf --bench engine -- recovery [--tail MiB] [--volume GiB] [--bytes N] [--device PATH]`: how much
-//! was written since the last checkpoint (256 MiB), to a volume of how much (1 GiB), in writes of how much (4096 bytes), at
-//! random; on memory if no file is named. The writer is left as it stands, as by `kill -9`: nothing is flushed or closed.
-//! As a test (`--test`) it only shows that it runs.
+//! `cargo bench -p ashlar-perf --bench engine -- recovery [--tail MiB] [--volume GiB] [--bytes N]
+//! [--device PATH]`
+//!
+//! The options set the data written since the last checkpoint (default 256 MiB), the volume size (1 GiB), the
+//! size of the random writes (4096 bytes) and the device file (memory if omitted). The writer is abandoned as
+//! by `kill -9`: nothing is flushed or closed. `--test` runs only a smoke test.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -25,7 +27,7 @@ use ashlar_runtime::{Device, OpenDevice, OpenOptions, ReactorEnv};
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 const LANE: LaneId = LaneId { group: GroupId(1), lane: 0 };
 const FILL_BYTES: usize = 128 << 10;
-/// How many of the last writes are read back.
+/// Number of most recent writes to read back.
 const LOOKED_AT: usize = 1000;
 
 #[derive(Clone, Debug)]
@@ -88,8 +90,8 @@ async fn measure(env: ReactorEnv, options: Options) {
     let _ = lane.close().await;
 }
 
-/// Fills a volume, and after a checkpoint writes the tail at random. Where, and what number each write begins with: they
-/// ascend.
+/// Fills a volume, checkpoints it, then writes the tail at random offsets. Returns each tail write's offset
+/// and the ascending sequence number stored in its first bytes.
 async fn write(env: &ReactorEnv, device: &Keeps, options: &Options) -> Vec<(u64, u64)> {
     let formatting = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device.clone(), formatting).await.expect("an empty device");
@@ -109,7 +111,7 @@ async fn write(env: &ReactorEnv, device: &Keeps, options: &Options) -> Vec<(u64,
         buf[..8].fill(0);
         disk.write(start, buf.freeze(), Durability::Fua).await.expect("the device works");
     }
-    // A clean end is a checkpoint, from which the next writer goes on.
+    // A clean close writes a checkpoint, from which the next writer continues.
     lane.close().await.expect("there is space");
     let store = ChunkStore::open(env.clone(), device.clone()).await.expect("there is a store");
     store.set_reserve(reserve_slots(store.info().slots));

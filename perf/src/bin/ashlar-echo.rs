@@ -1,4 +1,4 @@
-//! `ashlar-echo`: answers in the shape of NVMe/TCP, to show what the sockets allow.
+//! `ashlar-echo`: returns NVMe/TCP-shaped responses, to measure the limit of the kernel's sockets.
 
 use std::net::TcpListener;
 use std::process::ExitCode;

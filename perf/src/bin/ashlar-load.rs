@@ -1,6 +1,6 @@
-//! `ashlar-load`: an NVMe/TCP and iSCSI load generator that checks what it reads.
+//! `ashlar-load`: an NVMe/TCP and iSCSI load generator with data verification.
 //!
-//! Exit codes: 0 done, 1 the load could not be run to its end, 2 wrong usage, 3 a read returned wrong data.
+//! Exit codes: 0 success, 1 the load failed, 2 usage error, 3 a read returned wrong data.
 
 use std::process::ExitCode;
 

@@ -1,6 +1,6 @@
-//! `ashlar-report`: tables, plots and a record of what `ashlar-load` measured.
+//! `ashlar-report`: turns `ashlar-load` measurements into tables, plots and a JSON record.
 //!
-//! Exit codes: 0 done, 1 a file cannot be read, understood or written, 2 wrong usage.
+//! Exit codes: 0 success, 1 a file cannot be read, parsed or written, 2 usage error.
 
 use std::error::Error;
 use std::fs;

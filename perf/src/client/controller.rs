@@ -1,4 +1,4 @@
-//! A controller, brought up as a real host does it: admin queue, properties, identify, I/O queues.
+//! Controller initialization as a real host performs it: admin queue, properties, Identify, I/O queues.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,13 +18,13 @@ use super::{ClientError, Digests, Result, dial};
 
 /// Entries of the admin queue.
 const ADMIN_ENTRIES: u16 = 32;
-/// What any controller takes in an admin command capsule, in bytes.
+/// In-capsule data size in bytes that every controller accepts on the admin queue.
 const ADMIN_IN_CAPSULE_BYTES: u32 = 8192;
-/// Most data sent in a command capsule though the controller would take more, in bytes: a larger write is
-/// better asked for with R2T, by every host in use.
+/// Maximum in-capsule data size in bytes, even if the controller accepts more. Larger writes are better sent
+/// by R2T, as common hosts do.
 const IN_CAPSULE_BYTES_MAX: u32 = 8192;
 
-/// Who connects, to what, and how.
+/// The host's identity and connection parameters.
 #[derive(Clone, Debug)]
 pub struct HostOptions {
     /// Host name or address, and port.
@@ -35,21 +35,21 @@ pub struct HostOptions {
     pub hostnqn: String,
     /// Identifier of this host.
     pub host_id: [u8; 16],
-    /// Digests to ask for, on every queue.
+    /// Digests to request on every queue.
     pub digests: Digests,
     /// HPDA of every queue: 0 to 31.
     pub hpda: u8,
-    /// Ask for queues without submission queue flow control, and so for the SUCCESS flag.
+    /// Requests that SQ flow control be disabled, which allows the SUCCESS flag.
     pub no_flow_control: bool,
     /// Keep-alive timeout in milliseconds; 0 for none.
     pub kato_ms: u32,
-    /// How long each step of the set-up may take.
+    /// Timeout for each setup step.
     pub timeout: Duration,
 }
 
 impl HostOptions {
-    /// A host with a fixed name that connects to `subnqn` at `addr`, without digests, flow control or
-    /// keep-alive, allowing 10 s for each step.
+    /// Returns options for a host with a fixed NQN that connects to `subnqn` at `addr`, without digests, SQ
+    /// flow control or keep-alive, and with a 10 s timeout per step.
     #[must_use]
     pub fn new(addr: &str, subnqn: &str) -> Self {
         Self {
@@ -95,7 +95,7 @@ impl Controller {
     /// Connects, enables the controller and reads its limits.
     ///
     /// # Errors
-    /// The connection fails, the controller refuses, breaks the protocol or is not ready in time.
+    /// If the connection fails, or the controller rejects a command, violates the protocol or times out.
     pub fn connect(options: &HostOptions) -> Result<Self> {
         let mut admin = Queue::open(
             dial(&options.addr, options.timeout)?,
@@ -126,7 +126,7 @@ impl Controller {
         Ok(controller)
     }
 
-    /// CC.EN = 1 with the usual entry sizes, then CSTS.RDY = 1.
+    /// Sets CC.EN with the standard entry sizes and waits for CSTS.RDY.
     fn enable(&mut self) -> Result<()> {
         let cap = self.property(property::CAPABILITIES, true)?;
         self.io_entries_max = (cap as u32 & 0xFFFF) + 1;
@@ -150,7 +150,7 @@ impl Controller {
         }
     }
 
-    /// MDTS and IOCCSZ from Identify Controller (Base, section 5.17.2.1).
+    /// Reads MDTS and IOCCSZ from Identify Controller (Base, section 5.17.2.1).
     fn read_limits(&mut self) -> Result<()> {
         let data = self.identify(cns::CONTROLLER, 0)?;
         let identity = parse::<IdentifyController>(&data)?;
@@ -169,61 +169,61 @@ impl Controller {
         Ok(())
     }
 
-    /// The controller identifier.
+    /// Returns the controller ID.
     #[must_use]
     pub fn cntlid(&self) -> u16 {
         self.cntlid
     }
 
-    /// The largest transfer of one command in bytes (MDTS).
+    /// Returns the maximum data transfer size in bytes (MDTS).
     #[must_use]
     pub fn transfer_bytes_max(&self) -> u64 {
         self.transfer_bytes_max
     }
 
-    /// The largest data of an I/O command capsule that this host will use, in bytes.
+    /// Returns the maximum in-capsule data size in bytes that this host uses on I/O queues.
     #[must_use]
     pub fn in_capsule_bytes(&self) -> u32 {
         self.in_capsule_bytes
     }
 
-    /// Entries of an I/O queue, at most.
+    /// Returns the maximum number of entries in an I/O queue.
     #[must_use]
     pub fn io_entries_max(&self) -> u32 {
         self.io_entries_max
     }
 
-    /// Sends an admin command and waits for its end. A bad status is not an error here.
+    /// Sends an admin command and waits for its completion. An error status is returned in the reply.
     ///
     /// # Errors
-    /// The connection fails or no answer comes in time.
+    /// If the connection fails or the command times out.
     pub fn admin(&mut self, sqe: Sqe, data: Data, payload: &[u8]) -> Result<Reply> {
         self.admin.call(sqe, data, payload, self.options.timeout)
     }
 
-    /// A property: 8 bytes where `wide`, else 4.
+    /// Reads a property of 8 bytes if `wide` is set, otherwise of 4.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn property(&mut self, offset: u32, wide: bool) -> Result<u64> {
         let reply = self.admin(fabrics::property_get(offset, wide), Data::None, &[])?;
         let done = expect("Property Get", &reply)?.completion;
         Ok(u64::from(done.dw0) | u64::from(done.dw1) << 32)
     }
 
-    /// Sets a property of 4 bytes.
+    /// Writes a 4-byte property.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn set_property(&mut self, offset: u32, value: u32) -> Result<()> {
         let reply = self.admin(fabrics::property_set(offset, value), Data::None, &[])?;
         expect("Property Set", &reply).map(|_| ())
     }
 
-    /// The 4096 bytes of Identify with `cns` for `nsid`.
+    /// Returns the 4096-byte Identify data structure `cns` for `nsid`.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn identify(&mut self, cns: u8, nsid: u32) -> Result<Vec<u8>> {
         let mut sqe = fabrics::command(admin::IDENTIFY, nsid);
         sqe.cdw10 = U32::new(u32::from(cns));
@@ -231,10 +231,10 @@ impl Controller {
         Ok(expect("Identify", &reply)?.data.clone())
     }
 
-    /// Size and block size of `nsid`.
+    /// Returns the size and block size of namespace `nsid`.
     ///
     /// # Errors
-    /// As [`identify`](Self::identify), or there is no such namespace.
+    /// As for [`identify`](Self::identify), or if the namespace is not active.
     pub fn namespace(&mut self, nsid: u32) -> Result<Namespace> {
         let data = self.identify(cns::NAMESPACE, nsid)?;
         let identity = parse::<IdentifyNamespace>(&data)?;
@@ -252,10 +252,10 @@ impl Controller {
         Ok(Namespace { nsid, blocks, block_bytes: 1 << shift })
     }
 
-    /// The first `bytes` of log page `lid`.
+    /// Returns the first `bytes` of log page `lid`.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn log_page(&mut self, lid: u8, nsid: u32, bytes: u32) -> Result<Vec<u8>> {
         let mut sqe = fabrics::command(admin::GET_LOG_PAGE, nsid);
         let dwords = bytes / 4 - 1;
@@ -265,10 +265,10 @@ impl Controller {
         Ok(expect("Get Log Page", &reply)?.data.clone())
     }
 
-    /// Asks for `count` I/O queues and returns how many were granted.
+    /// Requests `count` I/O queues and returns the number granted.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn request_io_queues(&mut self, count: u16) -> Result<u16> {
         let mut sqe = fabrics::command(admin::SET_FEATURES, 0);
         let asked = u32::from(count - 1);
@@ -279,10 +279,10 @@ impl Controller {
         Ok(((granted & 0xFFFF).min(granted >> 16) + 1).min(u32::from(count)) as u16)
     }
 
-    /// Connects I/O queue `qid` (from 1).
+    /// Connects I/O queue `qid` (starting at 1).
     ///
     /// # Errors
-    /// The connection fails, the depth is more than the controller allows, or the controller refuses.
+    /// If the connection fails, `depth` exceeds the controller's limit, or Connect is rejected.
     pub fn io_queue(
         &self,
         qid: u16,
@@ -297,7 +297,7 @@ impl Controller {
             QueueOptions {
                 depth,
                 payload_bytes: payload_bytes.max(1024),
-                // Connect's own data always go in the capsule.
+                // The Connect data is always sent in the capsule.
                 in_capsule_bytes: ADMIN_IN_CAPSULE_BYTES,
                 digests: options.digests,
                 hpda: options.hpda,
@@ -313,7 +313,8 @@ impl Controller {
         Ok(queue)
     }
 
-    /// Entries of a queue that takes `depth` commands: one more, where the head must be told from the tail.
+    /// Returns the queue size for `depth` commands. SQ flow control needs one extra entry to distinguish full
+    /// from empty.
     fn io_entries(&self, depth: u16) -> Result<u16> {
         let most = self.io_entries_max;
         let wanted = u32::from(depth) + u32::from(!self.options.no_flow_control);
@@ -328,21 +329,21 @@ impl Controller {
     /// Sends one Keep Alive.
     ///
     /// # Errors
-    /// As [`admin`](Self::admin), or the controller refuses.
+    /// As for [`admin`](Self::admin), or if the command fails.
     pub fn keep_alive(&mut self) -> Result<()> {
         let reply = self.admin(fabrics::command(admin::KEEP_ALIVE, 0), Data::None, &[])?;
         expect("Keep Alive", &reply).map(|_| ())
     }
 
-    /// Shuts the controller down in order (CC.SHN = 01b) and closes the admin connection.
+    /// Requests a normal shutdown (CC.SHN = 01b) and closes the admin connection.
     ///
     /// # Errors
-    /// As [`set_property`](Self::set_property).
+    /// As for [`set_property`](Self::set_property).
     pub fn shut_down(mut self) -> Result<()> {
         self.set_property(property::CONFIGURATION, 1 << 14 | 4 << 20 | 6 << 16 | 1)
     }
 
-    /// Keeps the controller alive from a thread of its own, twice in every timeout.
+    /// Spawns a thread that sends a Keep Alive every KATO / 2.
     #[must_use]
     pub fn keep_alive_in_background(self) -> KeptAlive {
         let stop = Arc::new(AtomicBool::new(false));
@@ -354,7 +355,7 @@ impl Controller {
             while !stopped.load(Ordering::Relaxed) {
                 std::thread::park_timeout(if every.is_zero() { Duration::MAX } else { every });
                 if !every.is_zero() && Instant::now() >= next {
-                    // A failure shows on the I/O queues, which the controller then closes.
+                    // The failure surfaces on the I/O queues, which the controller then closes.
                     if controller.keep_alive().is_err() {
                         return;
                     }
@@ -367,7 +368,7 @@ impl Controller {
     }
 }
 
-/// A controller that a thread keeps alive; shut down when this is dropped.
+/// A controller with a keep-alive thread. Dropping it shuts the controller down.
 pub struct KeptAlive {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,

@@ -1,13 +1,14 @@
-//! What can go wrong between this host, or initiator, and a target.
+//! Errors of the NVMe/TCP host and the iSCSI initiator.
 
 use ashlar_nvmeof::wire::Status;
 
 use crate::iscsi::Outcome;
 
-/// A result of a client.
+/// The result of a client operation.
 pub type Result<T> = std::result::Result<T, ClientError>;
 
-/// An error of a client. All but [`Status`](ClientError::Status) and [`Scsi`](ClientError::Scsi) end the connection.
+/// A client error. All except [`Status`](ClientError::Status) and [`Scsi`](ClientError::Scsi) end the
+/// connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     /// The socket failed.
@@ -32,19 +33,19 @@ pub enum ClientError {
         /// Status detail.
         detail: u8,
     },
-    /// The iSCSI target asks, in an asynchronous message, that the session or connection end.
+    /// The iSCSI target requested the end of the session or connection in an Async Message.
     #[error("the target asks for the end of the session (asynchronous event {event})")]
     Asked {
-        /// The event.
+        /// The AsyncEvent code.
         event: u8,
     },
-    /// The target sent what it must not.
+    /// The target violated the protocol.
     #[error("the target broke the protocol: {0}")]
     Protocol(String),
-    /// The target did not answer in time.
+    /// The target timed out.
     #[error("no answer to {0} in time")]
     Timeout(&'static str),
-    /// A command that had to succeed did not.
+    /// A required NVMe command failed.
     #[error("{what} failed with status {status:?} (dw0 {dw0:#010x})")]
     Status {
         /// The command.
@@ -54,12 +55,12 @@ pub enum ClientError {
         /// Dword 0 of its completion.
         dw0: u32,
     },
-    /// A SCSI command that had to succeed did not.
+    /// A required SCSI command failed.
     #[error("{what} failed with {outcome}")]
     Scsi {
         /// The command.
         what: &'static str,
-        /// How it ended.
+        /// Its outcome.
         outcome: Outcome,
     },
     /// The request cannot be made to this target.
@@ -68,12 +69,12 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Whether a later attempt on a new connection may succeed: the path failed, not the request.
+    /// Returns true if the path failed rather than the request, so a retry on a new connection may succeed.
     #[must_use]
     pub fn is_path_failure(&self) -> bool {
         match self {
             Self::Io(_) | Self::Closed | Self::Timeout(_) | Self::Terminated { .. } => true,
-            // Redirection, and a target that cannot serve now.
+            // Status class 1 is a redirection, class 3 a target error.
             Self::Login { class, .. } => matches!(class, 1 | 3),
             Self::Asked { .. } => true,
             Self::Scsi { outcome, .. } => outcome.is_transient(),

@@ -1,4 +1,4 @@
-//! The Fabrics commands and the data of Connect, as a host builds them (Base, section 6).
+//! Host-side builders for Fabrics commands and Connect data (Base, section 6).
 
 use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::fabrics::ConnectData;
@@ -6,8 +6,8 @@ use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT, Sgl, admin, fabric
 use zerocopy::FromZeros;
 use zerocopy::little_endian::{U16, U32, U64};
 
-/// The data with which `hostnqn` asks for controller `cntlid` of `subnqn`. Names longer than 255 bytes are cut,
-/// which the controller then refuses as unknown.
+/// Builds the Connect data with which `hostnqn` requests controller `cntlid` of `subnqn`. Names are truncated
+/// to 255 bytes; the controller then rejects them as unknown.
 #[must_use]
 pub fn connect_data(host_id: [u8; 16], cntlid: u16, subnqn: &str, hostnqn: &str) -> ConnectData {
     let mut data = ConnectData::new_zeroed();
@@ -23,7 +23,7 @@ fn put_name(field: &mut [u8; 256], name: &str) {
     field[..len].copy_from_slice(&name.as_bytes()[..len]);
 }
 
-/// A command with PSDT 01b, as NVMe/TCP wants it. The queue sets the CID and the SGL.
+/// Builds a command with PSDT 01b, as NVMe/TCP requires. The queue sets the CID and the SGL.
 #[must_use]
 pub fn command(opcode: u8, nsid: u32) -> Sqe {
     let mut sqe = Sqe::zeroed();
@@ -33,7 +33,7 @@ pub fn command(opcode: u8, nsid: u32) -> Sqe {
     sqe
 }
 
-/// Connect. `entries` is the queue's size, `kato_ms` the keep-alive timeout (admin queue only).
+/// Builds a Connect. `entries` is the queue size, `kato_ms` the keep-alive timeout (admin queue only).
 #[must_use]
 pub fn connect(qid: u16, entries: u16, cattr: u8, kato_ms: u32) -> Sqe {
     let mut sqe = command(admin::FABRICS, u32::from(fabrics::CONNECT));
@@ -43,7 +43,7 @@ pub fn connect(qid: u16, entries: u16, cattr: u8, kato_ms: u32) -> Sqe {
     sqe
 }
 
-/// Property Get of 8 bytes where `wide`, else 4.
+/// Builds a Property Get for 8 bytes if `wide` is set, otherwise for 4.
 #[must_use]
 pub fn property_get(offset: u32, wide: bool) -> Sqe {
     let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_GET));
@@ -52,7 +52,7 @@ pub fn property_get(offset: u32, wide: bool) -> Sqe {
     sqe
 }
 
-/// Property Set of 4 bytes.
+/// Builds a 4-byte Property Set.
 #[must_use]
 pub fn property_set(offset: u32, value: u32) -> Sqe {
     let mut sqe = command(admin::FABRICS, u32::from(fabrics::PROPERTY_SET));
@@ -61,13 +61,13 @@ pub fn property_set(offset: u32, value: u32) -> Sqe {
     sqe
 }
 
-/// The SGL of `bytes` of data in the capsule.
+/// Returns the SGL descriptor for `bytes` of in-capsule data.
 #[must_use]
 pub fn sgl_in_capsule(bytes: u32) -> Sgl {
     Sgl { address: U64::ZERO, length: U32::new(bytes), reserved: [0; 3], identifier: SGL_IN_CAPSULE }
 }
 
-/// The SGL of `bytes` of data that go by C2HData or R2T.
+/// Returns the SGL descriptor for `bytes` of data transferred by C2HData or R2T.
 #[must_use]
 pub fn sgl_transport(bytes: u32) -> Sgl {
     Sgl { address: U64::ZERO, length: U32::new(bytes), reserved: [0; 3], identifier: SGL_TRANSPORT }

@@ -1,4 +1,4 @@
-//! The I/O commands, as a host builds them (NVM, section 3).
+//! Host-side builders for I/O commands (NVM, section 3).
 
 use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::sqe::io;
@@ -9,7 +9,7 @@ use super::fabrics::command;
 /// CDW12 bit 30: Force Unit Access.
 const FUA: u32 = 1 << 30;
 
-/// A command on `blocks` blocks from `lba`; at least one block.
+/// Builds a command for `blocks` blocks (at least 1) starting at `lba`.
 #[must_use]
 pub fn ranged(opcode: u8, nsid: u32, lba: u64, blocks: u32) -> Sqe {
     let mut sqe = command(opcode, nsid);
@@ -17,7 +17,7 @@ pub fn ranged(opcode: u8, nsid: u32, lba: u64, blocks: u32) -> Sqe {
     sqe
 }
 
-/// Moves a ranged command to `blocks` blocks from `lba`, leaving its flags.
+/// Sets a command's range to `blocks` blocks starting at `lba`, preserving its flags.
 #[inline]
 pub fn set_range(sqe: &mut Sqe, lba: u64, blocks: u32) {
     sqe.cdw10 = U32::new(lba as u32);
@@ -25,13 +25,13 @@ pub fn set_range(sqe: &mut Sqe, lba: u64, blocks: u32) {
     sqe.cdw12 = U32::new(sqe.cdw12.get() & 0xFFFF_0000 | (blocks - 1) & 0xFFFF);
 }
 
-/// Read.
+/// Builds a Read.
 #[must_use]
 pub fn read(nsid: u32, lba: u64, blocks: u32) -> Sqe {
     ranged(io::READ, nsid, lba, blocks)
 }
 
-/// Write; with `fua` it is durable when it completes.
+/// Builds a Write. With `fua`, the data is durable on completion.
 #[must_use]
 pub fn write(nsid: u32, lba: u64, blocks: u32, fua: bool) -> Sqe {
     let mut sqe = ranged(io::WRITE, nsid, lba, blocks);
@@ -41,19 +41,19 @@ pub fn write(nsid: u32, lba: u64, blocks: u32, fua: bool) -> Sqe {
     sqe
 }
 
-/// Compare with the data sent.
+/// Builds a Compare.
 #[must_use]
 pub fn compare(nsid: u32, lba: u64, blocks: u32) -> Sqe {
     ranged(io::COMPARE, nsid, lba, blocks)
 }
 
-/// Write Zeroes.
+/// Builds a Write Zeroes.
 #[must_use]
 pub fn write_zeroes(nsid: u32, lba: u64, blocks: u32) -> Sqe {
     ranged(io::WRITE_ZEROES, nsid, lba, blocks)
 }
 
-/// Flush.
+/// Builds a Flush.
 #[must_use]
 pub fn flush(nsid: u32) -> Sqe {
     command(io::FLUSH, nsid)

@@ -1,11 +1,11 @@
-//! An NVMe/TCP host in plain non-blocking sockets.
+//! An NVMe/TCP host on plain non-blocking sockets.
 //!
-//! It is strict: whatever the specification does not allow a controller to send ends the connection with an
-//! error that says what was wrong, because its second use is to test the target. It asks for no more than the
-//! target needs to answer: one outstanding R2T per command, data in order, digests only on request.
+//! The host also serves to test the target, so it is strict: any protocol violation by the controller ends
+//! the connection with a descriptive error. It uses a minimal feature set: one outstanding R2T per command,
+//! in-order data, and digests only on request.
 //!
-//! Nothing here spawns a thread or sleeps while a [`Queue`] is polled; the waiting helpers
-//! ([`Queue::call`] and all of [`Controller`]) yield the processor between polls and give up at a deadline.
+//! Polling a [`Queue`] never spawns a thread or sleeps. The blocking helpers ([`Queue::call`] and all of
+//! [`Controller`]) yield the CPU between polls and time out at a deadline.
 
 mod controller;
 pub(crate) mod error;
@@ -39,27 +39,27 @@ impl Digests {
     /// Both digests.
     pub const BOTH: Self = Self { header: true, data: true };
 
-    /// The DGST field of ICReq and ICResp.
+    /// Encodes the DGST field of ICReq and ICResp.
     #[must_use]
     pub const fn field(self) -> u8 {
         self.header as u8 | (self.data as u8) << 1
     }
 
-    /// Bytes that a header digest adds.
+    /// Returns the size of the header digest in bytes.
     pub(crate) const fn header_bytes(self) -> usize {
         if self.header { 4 } else { 0 }
     }
 
-    /// Bytes that a data digest adds.
+    /// Returns the size of the data digest in bytes.
     pub(crate) const fn data_bytes(self) -> usize {
         if self.data { 4 } else { 0 }
     }
 }
 
-/// Connects to `addr` within `timeout`, with Nagle's algorithm off.
+/// Connects to `addr` within `timeout`, with Nagle's algorithm disabled.
 ///
 /// # Errors
-/// The name does not resolve, or no address of it accepts.
+/// If the name does not resolve, or none of its addresses accepts the connection.
 pub fn dial(addr: &str, timeout: Duration) -> Result<TcpStream> {
     let mut last = None;
     for to in addr.to_socket_addrs()? {

@@ -16,60 +16,60 @@ use super::rx::{CARRY_BYTES_MAX, Rx, Sink};
 use super::tx::Tx;
 use super::{ClientError, Digests, Result};
 
-/// The bits of a CID that number the slot; the others count its uses, so that an answer that comes twice or
-/// too late is noticed.
+/// Number of CID bits for the slot index. The remaining bits are a generation counter that exposes duplicate
+/// and stale completions.
 const SLOT_BITS: u32 = 12;
 const SLOT_MASK: u16 = (1 << SLOT_BITS) - 1;
 
-/// How a queue is made.
+/// The parameters of a queue.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueOptions {
-    /// Commands in flight, at most: 1 to 4096.
+    /// Maximum number of commands in flight: 1 to 4096.
     pub depth: u16,
-    /// The largest transfer of one command, in bytes. Each slot has a payload of this size.
+    /// Maximum transfer size in bytes. Each slot has a payload buffer of this size.
     pub payload_bytes: usize,
-    /// The largest data sent in a command capsule, in bytes; larger data wait for R2T.
+    /// Maximum in-capsule data size in bytes. Larger transfers use R2T.
     pub in_capsule_bytes: u32,
-    /// The digests to ask for.
+    /// The digests to request.
     pub digests: Digests,
-    /// HPDA: data from the controller are to be aligned to (HPDA + 1) * 4 bytes.
+    /// HPDA: requests that controller-to-host data be aligned to (HPDA + 1) * 4 bytes.
     pub hpda: u8,
-    /// Copy what reads return into the payload; otherwise it is passed over.
+    /// Copies read data into the payload buffer. Otherwise it is discarded.
     pub keep_read_data: bool,
 }
 
-/// What a command transfers.
+/// A command's data transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
-    /// Nothing.
+    /// No data.
     None,
-    /// So many bytes from the controller.
+    /// Controller to host, with the length in bytes.
     FromController(u32),
-    /// The first so many bytes of the slot's payload, to the controller.
+    /// Host to controller: this many bytes from the start of the slot's payload buffer.
     ToController(u32),
 }
 
 /// A finished command.
 #[derive(Clone, Copy, Debug)]
 pub struct Completion {
-    /// The slot it had, free again.
+    /// The command's slot, which is now free.
     pub slot: u16,
-    /// Its status. A wrong data digest shows as Transient Transport Error.
+    /// Completion status. A data digest error is reported as Transient Transport Error.
     pub status: Status,
     /// Dword 0 of the completion.
     pub dw0: u32,
     /// Dword 1 of the completion.
     pub dw1: u32,
-    /// SQHD as the controller sent it; 0 where the SUCCESS flag stood for the completion.
+    /// SQHD as sent by the controller; 0 if the SUCCESS flag replaced the response capsule.
     pub sq_head: u16,
 }
 
-/// What [`Queue::call`] returns.
+/// The result of [`Queue::call`].
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// The completion.
     pub completion: Completion,
-    /// What the controller sent.
+    /// Controller-to-host data.
     pub data: Vec<u8>,
 }
 
@@ -78,17 +78,17 @@ struct Slot {
     cid: u16,
     busy: bool,
     data: Data,
-    /// Bytes received or asked for with R2T so far.
+    /// Bytes received, or requested by R2T, so far.
     moved: u32,
     digest_wrong: bool,
 }
 
-/// How the controller's R2T and data PDUs may look.
+/// The negotiated transport parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// The digests agreed.
+    /// The negotiated digests.
     pub digests: Digests,
-    /// MAXH2CDATA: the largest data of one H2CData, in bytes.
+    /// MAXH2CDATA: maximum data length of an H2CData PDU, in bytes.
     pub h2c_data_bytes_max: u32,
 }
 
@@ -101,8 +101,8 @@ pub struct Queue {
     state: State,
 }
 
-/// What a write sends as long as nobody says otherwise: bytes that neither compress nor read as nothing, since a target
-/// may see to either.
+/// Generates the default write payload. It is incompressible and non-zero, because a target may optimize
+/// compressible data and zeros.
 fn noise(bytes: usize, seed: u64) -> Box<[u8]> {
     // Vigna's splitmix64.
     let mut state = seed.wrapping_mul(0xA076_1D64_78BD_642F);
@@ -120,7 +120,7 @@ fn noise(bytes: usize, seed: u64) -> Box<[u8]> {
     words.into_boxed_slice()
 }
 
-/// All of a queue but its socket and parser: what the parser reports to.
+/// A queue's state apart from its socket and parser. It is the parser's sink.
 struct State {
     tx: Tx,
     options: QueueOptions,
@@ -132,10 +132,11 @@ struct State {
 }
 
 impl Queue {
-    /// A queue over `stream`, after ICReq and ICResp.
+    /// Creates a queue over `stream` and exchanges ICReq and ICResp.
     ///
     /// # Errors
-    /// The options are impossible, the controller does not answer in `timeout`, or not as it must.
+    /// If the options are invalid, or the controller violates the protocol or does not respond within
+    /// `timeout`.
     pub fn open(stream: TcpStream, options: QueueOptions, timeout: Duration) -> Result<Self> {
         let mut queue = Self::new(stream, options)?;
         let mut request = IcReq::new_zeroed();
@@ -153,10 +154,10 @@ impl Queue {
         Ok(queue)
     }
 
-    /// A queue over `stream` to a peer with which nothing is negotiated, as [`echo`](crate::echo) is.
+    /// Creates a queue over `stream` without a handshake, for a peer such as [`echo`](crate::echo).
     ///
     /// # Errors
-    /// The options are impossible or the socket refuses to be non-blocking.
+    /// If the options are invalid or the socket cannot be made non-blocking.
     pub fn open_unnegotiated(stream: TcpStream, options: QueueOptions) -> Result<Self> {
         let mut queue = Self::new(stream, options)?;
         queue.state.shape = Some(Shape { digests: options.digests, h2c_data_bytes_max: u32::MAX });
@@ -184,57 +185,57 @@ impl Queue {
         Ok(Self { stream, rx, carry: [0; CARRY_BYTES_MAX], carry_len: 0, state })
     }
 
-    /// Sets how much data may go in a command capsule, in bytes.
+    /// Sets the maximum in-capsule data size in bytes.
     pub fn set_in_capsule_bytes(&mut self, bytes: u32) {
         self.state.options.in_capsule_bytes = bytes;
     }
 
-    /// How many commands may still be submitted.
+    /// Returns how many more commands can be submitted.
     #[must_use]
     pub fn free_slots(&self) -> usize {
         self.state.free.len()
     }
 
-    /// The slot that the next command will get, if any.
+    /// Returns the slot that the next command will use, if one is free.
     #[must_use]
     pub fn next_slot(&self) -> Option<u16> {
         self.state.free.last().copied()
     }
 
-    /// The payload of `slot`: what a write sends, or what a read brought.
+    /// Returns the payload buffer of `slot`, which holds its write or read data.
     #[must_use]
     pub fn payload(&self, slot: u16) -> &[u8] {
         &self.state.payloads[usize::from(slot)]
     }
 
-    /// The payload of `slot`, to be filled before a write is submitted.
+    /// Returns the payload buffer of `slot`, to fill before submitting a write.
     pub fn payload_mut(&mut self, slot: u16) -> &mut [u8] {
         &mut self.state.payloads[usize::from(slot)]
     }
 
-    /// What was agreed when the connection was set up.
+    /// Returns the negotiated transport parameters.
     ///
     /// # Panics
-    /// Never: a queue is handed out only after it was agreed.
+    /// Never: the constructors return only after the parameters are set.
     #[must_use]
     pub fn shape(&self) -> Shape {
         self.state.shape.expect("the connection is set up")
     }
 
-    /// Lays `sqe` ready to be sent by the next [`flush`](Self::flush); CID and SGL are set here. None if no slot
-    /// is free. Returns the slot.
+    /// Queues `sqe` for the next [`flush`](Self::flush), setting its CID and SGL. Returns its slot, or `None`
+    /// if no slot is free.
     ///
     /// # Panics
-    /// If `data` are more than the payload of a slot.
+    /// If `data` exceeds a slot's payload buffer.
     #[inline]
     pub fn submit(&mut self, sqe: Sqe, data: Data) -> Option<u16> {
         self.state.submit(sqe, data)
     }
 
-    /// Sends what lies ready. True if all of it went.
+    /// Sends queued output. Returns true if all of it was sent.
     ///
     /// # Errors
-    /// The connection failed.
+    /// If the connection has failed.
     #[inline]
     pub fn flush(&mut self) -> Result<bool> {
         if self.state.tx.is_empty() {
@@ -243,11 +244,12 @@ impl Queue {
         self.state.tx.flush(&self.stream, &self.state.payloads)
     }
 
-    /// Receives once into `buffer` (any contents, [`RX_BYTES`](super::RX_BYTES) long for speed, 4096 at least)
-    /// and appends what finished to `done`. Returns the bytes received, 0 if there are none now.
+    /// Receives once into the scratch space `buffer` and appends completions to `done`. `buffer` needs at
+    /// least 4096 bytes; [`RX_BYTES`](super::RX_BYTES) is fastest. Returns the number of bytes received, or 0
+    /// if none are available.
     ///
     /// # Errors
-    /// The connection failed or the controller broke the protocol.
+    /// If the connection has failed or the controller violated the protocol.
     #[inline]
     pub fn poll(&mut self, buffer: &mut [u8], done: &mut Vec<Completion>) -> Result<usize> {
         let carried = self.carry_len;
@@ -269,11 +271,12 @@ impl Queue {
         Ok(received)
     }
 
-    /// Sends one command with `payload` and waits for its end. Completions of other commands are dropped, so
-    /// this is for queues that do nothing else meanwhile.
+    /// Sends one command with `payload` and waits for its completion. Discards other completions, so the
+    /// queue must otherwise be idle.
     ///
     /// # Errors
-    /// No slot is free, the connection fails, or `timeout` passes. A status is not an error here.
+    /// If no slot is free, the connection fails, or `timeout` expires. An error status is returned in the
+    /// reply.
     pub fn call(&mut self, sqe: Sqe, data: Data, payload: &[u8], timeout: Duration) -> Result<Reply> {
         let Some(slot) = self.next_slot() else {
             return Err(ClientError::Setup("all slots of the queue are in use".into()));
@@ -370,7 +373,7 @@ impl State {
         }
     }
 
-    /// The slot of outstanding command `cid`.
+    /// Returns the slot of the outstanding command `cid`.
     #[inline]
     fn slot_of(&self, cid: u16, what: &str) -> Result<u16> {
         let index = cid & SLOT_MASK;
@@ -481,7 +484,7 @@ impl Sink for State {
 }
 
 impl State {
-    /// Answers `r2t` with as many H2CData as the controller's limit asks for.
+    /// Answers `r2t` with H2CData PDUs of at most MAXH2CDATA bytes each.
     fn send_h2c_data(&mut self, slot: u16, r2t: &R2t) {
         let max = self.shape.map_or(u32::MAX, |shape| shape.h2c_data_bytes_max);
         let digests = self.options.digests;

@@ -1,7 +1,7 @@
-//! A connection that sends whatever bytes it is told to, for tests of what a target does with them.
+//! A connection that sends arbitrary bytes, to test how a target handles them.
 //!
-//! Nothing is checked on the way out. On the way in a PDU is split off by its length field alone, so a test can
-//! look at everything the target said.
+//! Outgoing bytes are not validated. Incoming PDUs are framed by PLEN only, so a test can inspect everything
+//! the target sent.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -17,10 +17,10 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 use super::fabrics::{self, sgl_in_capsule};
 use super::{ClientError, Digests, Result, dial};
 
-/// The largest PDU this reads, in bytes.
+/// Maximum size of a received PDU, in bytes.
 const PDU_BYTES_MAX: usize = 2 << 20;
 
-/// A PDU as it was received, whole.
+/// A complete PDU, as received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawPdu {
     /// All its bytes, the common header first.
@@ -28,7 +28,7 @@ pub struct RawPdu {
 }
 
 impl RawPdu {
-    /// The common header.
+    /// Returns the common header.
     ///
     /// # Panics
     /// Never: a PDU has at least 8 bytes.
@@ -37,13 +37,13 @@ impl RawPdu {
         self.read::<Header>().expect("a PDU has 8 bytes")
     }
 
-    /// The start of the PDU as a `T`. None if it is shorter.
+    /// Parses the start of the PDU as a `T`. Returns `None` if the PDU is too short.
     #[must_use]
     pub fn read<T: FromBytes>(&self) -> Option<T> {
         T::read_from_prefix(&self.bytes).ok().map(|(value, _)| value)
     }
 
-    /// The completion, if this is a response capsule.
+    /// Returns the CQE if this is a response capsule.
     #[must_use]
     pub fn cqe(&self) -> Option<Cqe> {
         if self.header().kind != kind::CAPSULE_RESP {
@@ -52,7 +52,7 @@ impl RawPdu {
         self.read::<CapsuleResp>().map(|pdu| pdu.cqe)
     }
 
-    /// Fatal error status and information, if this ends the connection.
+    /// Returns FES and FEI if this is a C2HTermReq.
     #[must_use]
     pub fn terminated(&self) -> Option<(u16, u32)> {
         if self.header().kind != kind::C2H_TERM {
@@ -62,14 +62,14 @@ impl RawPdu {
     }
 }
 
-/// What came of waiting for a PDU.
+/// The result of waiting for a PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
     /// A PDU.
     Pdu(RawPdu),
     /// The target closed the connection, or reset it.
     Closed,
-    /// Nothing came in time.
+    /// The wait timed out.
     Nothing,
 }
 
@@ -83,30 +83,30 @@ impl RawClient {
     /// Connects to `addr`.
     ///
     /// # Errors
-    /// The target does not accept within `timeout`.
+    /// If the target does not accept within `timeout`.
     pub fn dial(addr: &str, timeout: Duration) -> Result<Self> {
         Ok(Self { stream: dial(addr, timeout)?, received: Vec::new() })
     }
 
-    /// The socket, for what else a test wants to do to it.
+    /// Returns the socket, for direct use by tests.
     #[must_use]
     pub fn stream(&self) -> &TcpStream {
         &self.stream
     }
 
-    /// Sends `bytes` as they are.
+    /// Sends `bytes` unmodified.
     ///
     /// # Errors
-    /// The connection failed, or the target takes no more for 10 s.
+    /// If the connection fails, or sending stalls for 10 s.
     pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.set_write_timeout(Some(Duration::from_secs(10)))?;
         Ok(self.stream.write_all(bytes)?)
     }
 
-    /// Sends `bytes` one by one, each in a segment of its own as far as the kernel lets it.
+    /// Sends `bytes` one at a time, each in its own TCP segment as far as the kernel allows.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// As for [`send`](Self::send).
     pub fn send_bytewise(&mut self, bytes: &[u8]) -> Result<()> {
         bytes.iter().try_for_each(|byte| self.send(&[*byte]))
     }
@@ -122,8 +122,7 @@ impl RawClient {
     /// Waits up to `timeout` for a PDU.
     ///
     /// # Errors
-    /// The socket fails otherwise than by being closed, or the PDU says it is longer than 2 MiB or shorter
-    /// than its header.
+    /// On a socket error other than a close, or if PLEN is above 2 MiB or below the common header's size.
     pub fn hear(&mut self, timeout: Duration) -> Result<Heard> {
         let deadline = Instant::now() + timeout;
         let mut chunk = [0; 16 << 10];
@@ -162,10 +161,10 @@ impl RawClient {
         Ok(Some(RawPdu { bytes: std::mem::replace(&mut self.received, rest) }))
     }
 
-    /// Waits for a PDU that must come.
+    /// Returns the next PDU.
     ///
     /// # Errors
-    /// As [`hear`](Self::hear), or none comes.
+    /// As for [`hear`](Self::hear), or if the connection closes or the wait times out.
     pub fn expect_pdu(&mut self, timeout: Duration) -> Result<RawPdu> {
         match self.hear(timeout)? {
             Heard::Pdu(pdu) => Ok(pdu),
@@ -174,11 +173,11 @@ impl RawClient {
         }
     }
 
-    /// Waits until the target has closed the connection, passing over what it sends before. The last
-    /// C2HTermReq passed over is returned.
+    /// Waits until the target closes the connection, discarding its PDUs. Returns FES and FEI of the last
+    /// C2HTermReq, if any.
     ///
     /// # Errors
-    /// As [`hear`](Self::hear), or it does not close in time.
+    /// As for [`hear`](Self::hear), or if the connection is still open after `timeout`.
     pub fn expect_close(&mut self, timeout: Duration) -> Result<Option<(u16, u32)>> {
         let deadline = Instant::now() + timeout;
         let mut terminated = None;
@@ -191,10 +190,10 @@ impl RawClient {
         }
     }
 
-    /// ICReq and ICResp.
+    /// Sends an ICReq and returns the ICResp.
     ///
     /// # Errors
-    /// No ICResp comes within `timeout`.
+    /// If no ICResp arrives within `timeout`.
     pub fn negotiate(&mut self, digests: Digests, timeout: Duration) -> Result<RawPdu> {
         self.send(ic_req(digests).as_bytes())?;
         let pdu = self.expect_pdu(timeout)?;
@@ -204,7 +203,7 @@ impl RawClient {
     /// Sends Connect for queue `qid` and waits for its completion.
     ///
     /// # Errors
-    /// Something else than a completion comes, or nothing within `timeout`.
+    /// If another PDU arrives, or none within `timeout`.
     pub fn connect(&mut self, qid: u16, data: &ConnectData, timeout: Duration) -> Result<Cqe> {
         let mut sqe = fabrics::connect(qid, 32, 0, 0);
         sqe.sgl = sgl_in_capsule(1024);
@@ -218,7 +217,7 @@ fn unexpected(pdu: &RawPdu) -> ClientError {
     ClientError::Protocol(format!("an unexpected PDU: {:?}", pdu.header()))
 }
 
-/// A well-formed ICReq, to be sent or spoilt.
+/// Builds a well-formed ICReq, for tests to send or corrupt.
 #[must_use]
 pub fn ic_req(digests: Digests) -> IcReq {
     let mut request = IcReq::new_zeroed();
@@ -227,7 +226,8 @@ pub fn ic_req(digests: Digests) -> IcReq {
     request
 }
 
-/// A well-formed command capsule with `data` in it, to be sent or spoilt. The SQE goes in as it is.
+/// Builds a well-formed command capsule with in-capsule `data`, for tests to send or corrupt. The SQE is not
+/// modified.
 #[must_use]
 pub fn capsule(sqe: Sqe, data: &[u8], digests: Digests) -> Vec<u8> {
     let hlen = size_of::<CapsuleCmd>();
@@ -236,8 +236,8 @@ pub fn capsule(sqe: Sqe, data: &[u8], digests: Digests) -> Vec<u8> {
     pdu(CapsuleCmd { header, sqe }.as_bytes(), data, digests)
 }
 
-/// Completes a PDU: `header` (its own length is HLEN), then `data` if any, both with the digests wanted. Flags,
-/// PDO and PLEN are set; everything else stays as given.
+/// Builds a PDU from `header` (of length HLEN), optional `data` and the requested digests. Sets the digest
+/// flags, PDO and PLEN, and leaves all other fields unchanged.
 ///
 /// # Panics
 /// If `header` is shorter than the common header.

@@ -1,8 +1,8 @@
-//! What a queue makes of the bytes it receives.
+//! The receive path of a queue.
 //!
-//! PDUs are parsed where they lie in the receive buffer; the data of C2HData are looked at (digest), copied
-//! into the slot's payload if somebody wants them, and otherwise passed over. Only the start of a PDU that has
-//! not arrived whole is kept from one call to the next, so one buffer serves any number of connections.
+//! PDUs are parsed in place in the receive buffer. C2HData payload is checked against its digest, then either
+//! copied into the slot's payload buffer or discarded. Only the start of an incomplete PDU is carried over
+//! between calls, so one receive buffer can serve any number of connections.
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, IcResp, R2t, TermReq, flags, kind};
@@ -12,29 +12,30 @@ use zerocopy::FromBytes;
 use super::error::protocol;
 use super::{ClientError, Digests, Result};
 
-/// The length of a receive buffer that suits [`Queue::poll`](super::Queue::poll), in bytes.
+/// Recommended receive buffer size in bytes for [`Queue::poll`](super::Queue::poll).
 pub const RX_BYTES: usize = 512 << 10;
 
-/// Bytes of an unfinished PDU start that may have to be kept: the header and up to 255 bytes of offset.
+/// Maximum number of bytes carried over from an incomplete PDU: its header and a data offset of up to 255
+/// bytes.
 pub(super) const CARRY_BYTES_MAX: usize = 512;
 
-/// What the parser tells its queue.
+/// Callbacks from the parser to its queue.
 pub(super) trait Sink {
-    /// ICResp arrived.
+    /// Handles an ICResp.
     fn ic_resp(&mut self, resp: &IcResp) -> Result<()>;
-    /// Data for command `cid` begin. Returns its slot.
+    /// Handles a C2HData header for command `cid`. Returns the command's slot.
     fn data_begins(&mut self, cid: u16, offset: u32, length: u32, last: bool) -> Result<u16>;
-    /// Data for `slot` at `offset` of its transfer.
+    /// Handles data for `slot` at byte `offset` of its transfer.
     fn data(&mut self, slot: u16, offset: u32, bytes: &[u8]);
-    /// The data of `slot` did not fit their digest.
+    /// Handles a data digest error for `slot`.
     fn data_digest_wrong(&mut self, slot: u16);
-    /// A completion arrived, or was implied by the SUCCESS flag.
+    /// Handles a completion, either received or implied by the SUCCESS flag.
     fn completion(&mut self, cqe: &Cqe) -> Result<()>;
-    /// R2T arrived.
+    /// Handles an R2T.
     fn r2t(&mut self, r2t: &R2t) -> Result<()>;
 }
 
-/// Data that are arriving.
+/// A C2HData PDU that is being received.
 #[derive(Clone, Copy)]
 struct Incoming {
     cid: u16,
@@ -56,7 +57,7 @@ impl Rx {
         Self { digests, incoming: None }
     }
 
-    /// Parses `bytes` and returns how many were used; the rest is the start of something unfinished.
+    /// Parses `bytes` and returns the number consumed. The rest is the start of an incomplete PDU.
     pub(super) fn parse(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<usize> {
         let mut used = 0;
         loop {
@@ -72,7 +73,7 @@ impl Rx {
         }
     }
 
-    /// Goes on with the data of a C2HData. None if it needs more bytes.
+    /// Continues with a C2HData payload. Returns the bytes consumed, or `None` if more are needed.
     #[inline]
     fn data(&mut self, mut now: Incoming, rest: &[u8], sink: &mut impl Sink) -> Result<Option<usize>> {
         if now.left > 0 {
@@ -108,7 +109,7 @@ impl Rx {
         if now.success { sink.completion(&Cqe::new(now.cid, Status::SUCCESS, 0, 0)) } else { Ok(()) }
     }
 
-    /// Takes the header of the next PDU. None if it needs more bytes.
+    /// Parses the next PDU header. Returns the bytes consumed, or `None` if more are needed.
     #[inline]
     fn pdu(&mut self, rest: &[u8], sink: &mut impl Sink) -> Result<Option<usize>> {
         let Ok((header, _)) = Header::ref_from_prefix(rest) else { return Ok(None) };
@@ -173,7 +174,7 @@ impl Rx {
         Ok(Some(pdo))
     }
 
-    /// A PDU of 24 bytes without data, and its length with its digest.
+    /// Parses a 24-byte PDU without data. Returns it with its length, including the header digest.
     fn header_only<'a, T>(&self, rest: &'a [u8], what: &str) -> Result<Option<(&'a T, usize)>>
     where
         T: FromBytes + zerocopy::KnownLayout + zerocopy::Immutable + zerocopy::Unaligned,

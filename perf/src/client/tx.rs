@@ -1,6 +1,7 @@
-//! What a queue or session has still to send: headers, laid end to end, and references to the slots' payloads.
+//! The send queue of an NVMe queue or iSCSI session: concatenated headers, and references to payload buffers.
 //!
-//! Headers are copied (they are small, and many adjacent ones become one piece), payloads are not.
+//! Headers are copied, because they are small and adjacent ones merge into one slice. Payloads are not
+//! copied.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice, Write};
@@ -8,9 +9,9 @@ use std::net::TcpStream;
 
 use super::{ClientError, Result};
 
-/// Pieces given to the kernel in one call.
+/// Maximum number of slices per system call.
 const PIECES_MAX: usize = 128;
-/// Sent header bytes that are kept before the rest is moved down.
+/// The header buffer is compacted once this many of its bytes have been sent.
 const SENT_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Copy)]
@@ -51,7 +52,7 @@ impl Tx {
         self.pieces.is_empty()
     }
 
-    /// Sends until all is gone or the socket takes no more. True if all is gone.
+    /// Sends until the queue is empty or the socket is full. Returns true if the queue is empty.
     pub(crate) fn flush(&mut self, stream: &TcpStream, payloads: &[Box<[u8]>]) -> Result<bool> {
         while !self.pieces.is_empty() {
             let sent = match self.write(stream, payloads) {
@@ -119,7 +120,7 @@ impl Tx {
         }
     }
 
-    /// Gives up the headers already sent, so that a peer that reads slowly does not make this grow.
+    /// Drops the headers already sent, so that a slow peer does not make the buffer grow.
     fn compact(&mut self) {
         let first = self.pieces.iter().find_map(|piece| match piece {
             Piece::Header { start, .. } => Some(*start),

@@ -1,4 +1,4 @@
-//! What READ CAPACITY(16) tells (SBC-4, section 5.21).
+//! READ CAPACITY(16) parameter data (SBC-4, section 5.21).
 
 use crate::client::Result;
 use crate::client::error::protocol;

@@ -1,4 +1,4 @@
-//! The SCSI commands that a load and its set-up need (SBC-4, SPC-5), as an initiator builds them.
+//! Initiator-side builders for the SCSI commands that the load generator needs (SBC-4, SPC-5).
 
 /// A command descriptor block, padded with zeros to 16 bytes.
 pub type Cdb = [u8; 16];
@@ -19,7 +19,7 @@ const SERVICE_ACTION_IN_16: u8 = 0x9E;
 /// The service action READ CAPACITY(16).
 const READ_CAPACITY_16: u8 = 0x10;
 
-/// A command on `blocks` blocks from `lba`: LBA in bytes 2 to 9, the number of blocks in bytes 10 to 13.
+/// Builds a CDB with `lba` in bytes 2 to 9 and `blocks` in bytes 10 to 13.
 #[inline]
 #[must_use]
 fn ranged(opcode: u8, lba: u64, blocks: u32) -> Cdb {
@@ -30,33 +30,33 @@ fn ranged(opcode: u8, lba: u64, blocks: u32) -> Cdb {
     cdb
 }
 
-/// READ(16).
+/// Builds a READ(16).
 #[inline]
 #[must_use]
 pub fn read(lba: u64, blocks: u32) -> Cdb {
     ranged(READ_16, lba, blocks)
 }
 
-/// WRITE(16).
+/// Builds a WRITE(16).
 #[inline]
 #[must_use]
 pub fn write(lba: u64, blocks: u32) -> Cdb {
     ranged(WRITE_16, lba, blocks)
 }
 
-/// WRITE SAME(16) of the one block that is sent, everywhere in the range.
+/// Builds a WRITE SAME(16), which writes one transferred block to the entire range.
 #[must_use]
 pub fn write_same(lba: u64, blocks: u32) -> Cdb {
     ranged(WRITE_SAME_16, lba, blocks)
 }
 
-/// SYNCHRONIZE CACHE(16) of the whole unit.
+/// Builds a SYNCHRONIZE CACHE(16) for the entire logical unit.
 #[must_use]
 pub fn synchronize_cache() -> Cdb {
     ranged(SYNCHRONIZE_CACHE_16, 0, 0)
 }
 
-/// READ CAPACITY(16) with room for `allocation` bytes.
+/// Builds a READ CAPACITY(16) with an allocation length of `allocation` bytes.
 #[must_use]
 pub fn read_capacity(allocation: u32) -> Cdb {
     let mut cdb = ranged(SERVICE_ACTION_IN_16, 0, allocation);

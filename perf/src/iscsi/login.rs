@@ -1,4 +1,4 @@
-//! Login without authentication (RFC 7143, sections 6 and 11.12): one stage, the operational one.
+//! Login without authentication (RFC 7143, sections 6 and 11.12). Only the operational stage is used.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -15,35 +15,36 @@ use crate::client::{ClientError, Digests, Result};
 
 /// CSG = 1 (operational), NSG = 3 (full feature phase).
 const STAGES: u8 = 1 << 2 | 3;
-/// Requests of one login, at most.
+/// Maximum number of requests in one login.
 const EXCHANGES_MAX: usize = 16;
-/// Data of a login response, in bytes (section 6.1: MaxRecvDataSegmentLength has its default during login).
+/// Maximum data length of a Login Response in bytes (section 6.1: the default MaxRecvDataSegmentLength
+/// applies during login).
 const TEXT_BYTES_MAX: u32 = 8192;
-/// What a target takes in one data segment unless it says otherwise, in bytes.
+/// The target's default MaxRecvDataSegmentLength, in bytes.
 const DATA_SEGMENT_DEFAULT: u32 = 8192;
-/// The tag of the login.
+/// The ITT of the login.
 const LOGIN_TAG: u32 = 0x4C6F_6769;
 /// The CmdSN of the login and of the first command.
 const FIRST_CMD_SN: u32 = 1;
 
-/// What a session and its target agreed on.
+/// The negotiated session parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Agreed {
     /// Digests.
     pub digests: Digests,
-    /// Data beyond the immediate ones wait for R2T.
+    /// InitialR2T: all data other than immediate data requires an R2T.
     pub initial_r2t: bool,
-    /// Data may travel with the command.
+    /// ImmediateData: the command PDU may carry data.
     pub immediate_data: bool,
-    /// Unsolicited data of a command, at most, in bytes.
+    /// FirstBurstLength: maximum unsolicited data per command, in bytes.
     pub first_burst_bytes: u32,
-    /// Data of one R2T or one sequence of Data-In, at most, in bytes.
+    /// MaxBurstLength: maximum data per R2T or Data-In sequence, in bytes.
     pub max_burst_bytes: u32,
-    /// Data of one PDU to the target, at most, in bytes.
+    /// The target's MaxRecvDataSegmentLength: maximum data per PDU, in bytes.
     pub data_segment_bytes: u32,
 }
 
-/// Where the numbering of a session stands.
+/// A session's sequence numbers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Numbers {
     pub(super) cmd_sn: u32,
@@ -61,8 +62,8 @@ pub(super) fn log_in(
         .run(options)
 }
 
-/// An ISID of the random format (section 11.12.5): bits of the process in the middle, `index` as the qualifier. A
-/// process that connects again therefore takes the place of its earlier session.
+/// Builds a random-format ISID (section 11.12.5) from the process ID, with `index` as the qualifier. A
+/// process that reconnects therefore reinstates its earlier session.
 fn isid(index: u16) -> [u8; 6] {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     let [high, low] = index.to_be_bytes();
@@ -168,7 +169,7 @@ impl Login<'_> {
     }
 }
 
-/// A socket that gave up is a target that did not answer.
+/// Maps socket timeouts and end of stream to client errors.
 fn late(error: std::io::Error) -> ClientError {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => ClientError::Timeout("the login"),
@@ -185,7 +186,7 @@ fn digest(wanted: bool) -> &'static str {
     if wanted { "CRC32C" } else { "None" }
 }
 
-/// The keys this initiator sends, all in the first request.
+/// Builds the keys that this initiator offers, all in the first request.
 fn offer(options: &InitiatorOptions) -> Vec<u8> {
     let mut text = Text::default();
     text.put("InitiatorName", &options.initiator);
@@ -212,8 +213,8 @@ fn offer(options: &InitiatorOptions) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Makes of the target's answers what both must keep to. Keys it leaves out have their default where the offer
-/// allows that (section 13).
+/// Derives the session parameters from the target's answers. Omitted keys take their default, as far as the
+/// offer allows (section 13).
 fn agree(options: &InitiatorOptions, answers: &[u8]) -> Result<Agreed> {
     let mut agreed = Agreed {
         digests: options.digests,
@@ -240,7 +241,7 @@ fn agree(options: &InitiatorOptions, answers: &[u8]) -> Result<Agreed> {
 }
 
 impl Agreed {
-    /// Takes the target's answer, or declaration, of `key`.
+    /// Applies the target's answer to, or declaration of, `key`.
     fn take(&mut self, options: &InitiatorOptions, key: &str, value: &str) -> Result<()> {
         let refusal = || ClientError::Protocol(format!("{key}={value}"));
         let wrong = || Err(refusal());
@@ -275,7 +276,7 @@ impl Agreed {
     }
 }
 
-/// Checks the answer to the offer of one digest, or of none.
+/// Checks the target's answer to a digest key.
 fn check_digest(key: &str, wanted: bool, value: &str) -> Result<()> {
     match value {
         _ if value == digest(wanted) => Ok(()),

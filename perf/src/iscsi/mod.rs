@@ -1,12 +1,11 @@
-//! An iSCSI initiator in plain non-blocking sockets (RFC 7143), with as much SCSI as a load needs.
+//! An iSCSI initiator on plain non-blocking sockets (RFC 7143), with the SCSI commands that a load needs.
 //!
-//! It is as strict as the NVMe/TCP host: whatever the specification does not allow a target to send ends the
-//! session with an error that says what was wrong. It asks for error recovery level 0, one connection per session,
-//! one outstanding R2T per command and data in order, as every initiator in wide use does; it does not
-//! authenticate.
+//! It is as strict as the NVMe/TCP host: any protocol violation by the target ends the session with a
+//! descriptive error. Like all common initiators, it negotiates error recovery level 0, one connection per
+//! session, one outstanding R2T per command and in-order data. It does not authenticate.
 //!
-//! [`Session::log_in`] brings a session up, [`Session::poll`] and [`Session::flush`] move commands and data without
-//! blocking or allocating.
+//! [`Session::log_in`] establishes a session. [`Session::poll`] and [`Session::flush`] transfer commands and
+//! data without blocking or allocating.
 
 mod capacity;
 pub mod cdb;
@@ -28,7 +27,7 @@ use std::time::Duration;
 
 use crate::client::Digests;
 
-/// Who logs in, to what, and what it offers.
+/// The initiator's identity, its target, and the parameters it offers.
 #[derive(Clone, Debug)]
 pub struct InitiatorOptions {
     /// Host name or address, and port.
@@ -39,25 +38,25 @@ pub struct InitiatorOptions {
     pub initiator: String,
     /// The logical unit: 0 to 16383.
     pub lun: u16,
-    /// Digests to ask for; the target must then agree.
+    /// Digests to request. Login fails if the target declines them.
     pub digests: Digests,
-    /// Insist on R2T before data that do not travel with their command.
+    /// InitialR2T to offer.
     pub initial_r2t: bool,
-    /// Send data with their command if the target agrees.
+    /// ImmediateData to offer.
     pub immediate_data: bool,
-    /// The largest data segment to receive, in bytes.
+    /// MaxRecvDataSegmentLength to declare, in bytes.
     pub data_segment_bytes: u32,
     /// FirstBurstLength to offer, in bytes.
     pub first_burst_bytes: u32,
     /// MaxBurstLength to offer, in bytes.
     pub max_burst_bytes: u32,
-    /// How long each step of the set-up may take.
+    /// Timeout for each setup step.
     pub timeout: Duration,
 }
 
 impl InitiatorOptions {
-    /// An initiator with a fixed name that uses LUN 0 of `target` at `addr` and offers what open-iscsi offers, but
-    /// no digests; allowing 10 s for each step.
+    /// Returns options for an initiator with a fixed name that uses LUN 0 of `target` at `addr`. It offers
+    /// open-iscsi's parameters, without digests, and has a 10 s timeout per step.
     #[must_use]
     pub fn new(addr: &str, target: &str) -> Self {
         Self {
@@ -76,16 +75,17 @@ impl InitiatorOptions {
     }
 }
 
-/// How a session is used.
+/// Per-session parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionOptions {
-    /// Which session of this process: part of the ISID, so that sessions do not replace each other.
+    /// Index of the session within this process. It is part of the ISID, so that sessions do not replace each
+    /// other.
     pub index: u16,
-    /// Commands in flight, at most: 1 to 4096. The target's command window may allow fewer.
+    /// Maximum number of commands in flight: 1 to 4096. The target's command window may allow fewer.
     pub depth: u16,
-    /// The largest transfer of one command, in bytes. Each slot has a payload of this size, unless they have one between them.
+    /// Maximum transfer size in bytes, which is the size of each payload buffer.
     pub payload_bytes: usize,
-    /// Copy what reads return into the payload; otherwise it is passed over, and all slots have one payload between them,
-    /// so that what writes send is in the processor's cache.
+    /// Copies read data into per-slot payload buffers. Otherwise read data is discarded and all slots share
+    /// one buffer, which keeps write data in the CPU cache.
     pub keep_read_data: bool,
 }

@@ -1,4 +1,4 @@
-//! How a SCSI command ended.
+//! The outcome of a SCSI command.
 
 use std::fmt;
 
@@ -20,7 +20,7 @@ const UNIT_ATTENTION: u8 = 0x6;
 /// ABORTED COMMAND.
 const ABORTED_COMMAND: u8 = 0xB;
 
-/// Sense data, as far as they are told apart here.
+/// The sense data fields that this initiator uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sense {
     /// Sense key.
@@ -32,8 +32,8 @@ pub struct Sense {
 }
 
 impl Sense {
-    /// From sense data in fixed (70h, 71h) or descriptor format (72h, 73h; SPC-5, section 4.4). None if they are
-    /// neither, or too short.
+    /// Parses sense data in fixed (70h, 71h) or descriptor format (72h, 73h; SPC-5, section 4.4). Returns
+    /// `None` for any other format or truncated data.
     #[must_use]
     pub fn parse(data: &[u8]) -> Option<Self> {
         match data.first()? & 0x7F {
@@ -44,19 +44,19 @@ impl Sense {
     }
 }
 
-/// How the data moved differ from what was expected.
+/// The difference between the actual and the expected transfer length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Residual {
-    /// Not at all.
+    /// No residual.
     #[default]
     None,
-    /// So many bytes fewer.
+    /// Fewer bytes than expected, by this count.
     Underflow(u32),
-    /// The target had, or wanted, so many bytes more.
+    /// The target had or wanted more bytes than expected, by this count.
     Overflow(u32),
 }
 
-/// How a SCSI command ended.
+/// The outcome of a SCSI command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
     /// iSCSI response: 0 if the command was completed at the target.
@@ -65,12 +65,12 @@ pub struct Outcome {
     pub status: u8,
     /// Sense data; zeros if there were none.
     pub sense: Sense,
-    /// How the data moved differ from what was expected.
+    /// The difference between the actual and the expected transfer length.
     pub residual: Residual,
 }
 
 impl Outcome {
-    /// GOOD, with all data.
+    /// GOOD status without a residual.
     pub const SUCCESS: Self = Self {
         response: 0,
         status: GOOD,
@@ -78,20 +78,20 @@ impl Outcome {
         residual: Residual::None,
     };
 
-    /// Completed with GOOD, whatever the residual.
+    /// Returns true if the status is GOOD, regardless of the residual.
     #[inline]
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.response == 0 && self.status == GOOD
     }
 
-    /// Whether this is a unit attention: the command was not done and may be repeated.
+    /// Returns true for a unit attention. The command was not executed and may be retried.
     #[must_use]
     pub fn is_unit_attention(&self) -> bool {
         self.response == 0 && self.status == CHECK_CONDITION && self.sense.key == UNIT_ATTENTION
     }
 
-    /// Whether the command may succeed later: the path or the moment was wrong, not the request.
+    /// Returns true if the failure is temporary or path-related, so that a retry may succeed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self.status {

@@ -1,8 +1,8 @@
-//! What a session makes of the bytes it receives.
+//! The receive path of a session.
 //!
-//! PDUs are parsed where they lie in the receive buffer; the data of Data-In are looked at (digest), copied into
-//! the slot's payload if somebody wants them, and otherwise passed over. Only the start of a PDU that has not
-//! arrived whole is kept from one call to the next, so one buffer serves any number of sessions.
+//! PDUs are parsed in place in the receive buffer. Data-In payload is checked against its digest, then either
+//! copied into the slot's payload buffer or discarded. Only the start of an incomplete PDU is carried over
+//! between calls, so one receive buffer can serve any number of sessions.
 
 use ashlar_codec::{crc32c, crc32c_append};
 use zerocopy::FromBytes;
@@ -11,24 +11,24 @@ use super::wire::{Answer, BHS_BYTES, answer, padding};
 use crate::client::error::protocol;
 use crate::client::{Digests, Result};
 
-/// Data of any PDU but Data-In, at most, in bytes: Linux drops a connection that carries more.
+/// Maximum data length in bytes of any PDU other than Data-In. Linux drops the connection above this.
 const SMALL_DATA_BYTES_MAX: u32 = 8192;
-/// Bytes of an unfinished PDU that may have to be kept: any but Data-In, whole, with both digests.
+/// Maximum number of bytes carried over from an incomplete PDU: an entire non-Data-In PDU with both digests.
 pub(super) const CARRY_BYTES_MAX: usize = BHS_BYTES + SMALL_DATA_BYTES_MAX as usize + 8;
 
-/// What the parser tells its session.
+/// Callbacks from the parser to its session.
 pub(super) trait Sink {
-    /// A Data-In begins. Returns the slot of its command.
+    /// Handles a Data-In header. Returns the command's slot.
     fn data_begins(&mut self, header: &Answer) -> Result<u16>;
-    /// Data for `slot` at `offset` of its transfer.
+    /// Handles data for `slot` at byte `offset` of its transfer.
     fn data(&mut self, slot: u16, offset: u32, bytes: &[u8]);
-    /// A Data-In has arrived whole.
+    /// Handles the end of a Data-In PDU.
     fn data_ends(&mut self, slot: u16, header: &Answer) -> Result<()>;
-    /// Any other PDU, with its data.
+    /// Handles any other PDU and its data.
     fn pdu(&mut self, header: &Answer, data: &[u8]) -> Result<()>;
 }
 
-/// A Data-In that is arriving.
+/// A Data-In PDU that is being received.
 #[derive(Clone, Copy)]
 struct Incoming {
     header: Answer,
@@ -51,7 +51,7 @@ impl Rx {
         Self { digests, incoming: None }
     }
 
-    /// Parses `bytes` and returns how many were used; the rest is the start of something unfinished.
+    /// Parses `bytes` and returns the number consumed. The rest is the start of an incomplete PDU.
     pub(super) fn parse(&mut self, bytes: &[u8], sink: &mut impl Sink) -> Result<usize> {
         let mut used = 0;
         loop {
@@ -67,7 +67,7 @@ impl Rx {
         }
     }
 
-    /// Goes on with the data of a Data-In. None if it needs more bytes.
+    /// Continues with a Data-In payload. Returns the bytes consumed, or `None` if more are needed.
     #[inline]
     fn data(&mut self, rest: &[u8], sink: &mut impl Sink) -> Result<Option<usize>> {
         let Some(now) = &mut self.incoming else { return Ok(None) };
@@ -101,7 +101,8 @@ impl Rx {
         Ok(Some(used))
     }
 
-    /// Takes the header of the next PDU, and all of it if it is not a Data-In. None if it needs more bytes.
+    /// Parses the next PDU, or only its header if it is a Data-In. Returns the bytes consumed, or `None` if
+    /// more are needed.
     #[inline]
     fn header(&mut self, rest: &[u8], sink: &mut impl Sink) -> Result<Option<usize>> {
         let start = BHS_BYTES + self.digests.header_bytes();
@@ -144,8 +145,8 @@ impl Rx {
     }
 }
 
-/// Checks the digest at the end of `trailer`. It covers the padding before it as well as the data, whose CRC is
-/// `crc`.
+/// Checks the data digest at the end of `trailer`. The digest covers the data, whose CRC is `crc`, and the
+/// padding.
 fn check_data_digest(crc: u32, trailer: &[u8]) -> Result<()> {
     let Some((padding, digest)) = trailer.split_last_chunk::<4>() else { return Ok(()) };
     if crc32c_append(crc, padding).to_le_bytes() != *digest {

@@ -13,15 +13,15 @@ use super::wire::lun_field;
 use super::{InitiatorOptions, Outcome, Residual, SessionOptions};
 use crate::client::{ClientError, Result, dial};
 
-/// Unit attentions that a unit may report one after the other when a session begins.
+/// Maximum number of consecutive unit attentions to clear at the start of a session.
 const ATTENTIONS_MAX: u32 = 32;
 
-/// What [`Session::call`] returns.
+/// The result of [`Session::call`].
 #[derive(Clone, Debug)]
 pub struct Reply {
-    /// How the command ended.
+    /// The command's outcome.
     pub outcome: Outcome,
-    /// What the target sent, residual left out.
+    /// The data received, excluding the residual.
     pub data: Vec<u8>,
 }
 
@@ -36,10 +36,10 @@ pub struct Session {
 }
 
 impl Session {
-    /// Connects, logs in, and takes the unit attentions that await a new session.
+    /// Connects, logs in, and clears the new session's unit attentions.
     ///
     /// # Errors
-    /// The options are impossible, the connection or the login fails, or the unit does not become ready.
+    /// If the options are invalid, the connection or login fails, or the logical unit does not become ready.
     pub fn log_in(initiator: &InitiatorOptions, options: SessionOptions) -> Result<Self> {
         let Some(lun) = lun_field(initiator.lun) else {
             return Err(ClientError::Setup(format!("LUN {} is not 0 to 16383", initiator.lun)));
@@ -59,7 +59,7 @@ impl Session {
         Ok(session)
     }
 
-    /// TEST UNIT READY until no unit attention is left.
+    /// Repeats TEST UNIT READY until no unit attention is pending.
     fn await_ready(&mut self) -> Result<()> {
         let mut outcome = Outcome::SUCCESS;
         for _ in 0..ATTENTIONS_MAX {
@@ -71,19 +71,19 @@ impl Session {
         expect("TEST UNIT READY", outcome)
     }
 
-    /// What was agreed at login.
+    /// Returns the parameters negotiated at login.
     #[must_use]
     pub fn agreed(&self) -> Agreed {
         self.state.agreed()
     }
 
-    /// The size of the unit.
+    /// Returns the capacity of the logical unit.
     ///
     /// # Errors
-    /// As [`call`](Self::call), or the target refuses or says what cannot be.
+    /// As for [`call`](Self::call), or if the command fails or returns invalid data.
     ///
     /// # Panics
-    /// If the payload of a slot is smaller than 32 bytes.
+    /// If a slot's payload buffer is smaller than 32 bytes.
     pub fn capacity(&mut self) -> Result<Capacity> {
         let reply = self.call(&cdb::read_capacity(CAPACITY_BYTES), Data::In(CAPACITY_BYTES), &[])?;
         let short = matches!(reply.outcome.residual, Residual::Underflow(_));
@@ -95,62 +95,63 @@ impl Session {
         Capacity::parse(&reply.data)
     }
 
-    /// How many commands may be submitted now: slots are free and the command window is open.
+    /// Returns how many commands can be submitted now, limited by free slots and the command window.
     #[inline]
     #[must_use]
     pub fn room(&self) -> usize {
         self.state.room()
     }
 
-    /// Commands submitted and not finished.
+    /// Returns the number of outstanding commands.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.state.in_flight()
     }
 
-    /// The slot that the next command will get, if any is free.
+    /// Returns the slot that the next command will use, if one is free.
     #[inline]
     #[must_use]
     pub fn next_slot(&self) -> Option<u16> {
         self.state.next_slot()
     }
 
-    /// The payload of `slot`: what a write sends, or what a read brought.
+    /// Returns the payload buffer of `slot`, which holds its write or read data.
     #[must_use]
     pub fn payload(&self, slot: u16) -> &[u8] {
         &self.state.payloads[self.state.place(slot)]
     }
 
-    /// The payload of `slot`, to be filled before a write is submitted.
+    /// Returns the payload buffer of `slot`, to fill before submitting a write.
     pub fn payload_mut(&mut self, slot: u16) -> &mut [u8] {
         let place = self.state.place(slot);
         &mut self.state.payloads[place]
     }
 
-    /// Lays a command ready to be sent by the next [`flush`](Self::flush). None if there is no [`room`](Self::room).
-    /// Returns the slot.
+    /// Queues a command for the next [`flush`](Self::flush). Returns its slot, or `None` if
+    /// [`room`](Self::room) is 0.
     ///
     /// # Panics
-    /// If `data` are more than the payload of a slot.
+    /// If `data` exceeds a slot's payload buffer.
     #[inline]
     pub fn submit(&mut self, cdb: &Cdb, data: Data) -> Option<u16> {
         self.state.submit(cdb, data)
     }
 
-    /// Sends what lies ready. True if all of it went.
+    /// Sends queued output. Returns true if all of it was sent.
     ///
     /// # Errors
-    /// The connection failed.
+    /// If the connection has failed.
     #[inline]
     pub fn flush(&mut self) -> Result<bool> {
         self.state.flush(&self.stream)
     }
 
-    /// Receives once into `buffer` (any contents, [`RX_BYTES`](crate::client::RX_BYTES) long for speed, 16 KiB at
-    /// least) and appends what finished to `done`. Returns the bytes received, 0 if there are none now.
+    /// Receives once into the scratch space `buffer` and appends completions to `done`. `buffer` needs at
+    /// least 16 KiB; [`RX_BYTES`](crate::client::RX_BYTES) is fastest. Returns the number of bytes received,
+    /// or 0 if none are available.
     ///
     /// # Errors
-    /// The connection failed, the target wants the session to end, or broke the protocol.
+    /// If the connection has failed, or the target requests the end of the session or violates the protocol.
     #[inline]
     pub fn poll(&mut self, buffer: &mut [u8], done: &mut Vec<Completion>) -> Result<usize> {
         let carried = self.carry_len;
@@ -172,14 +173,15 @@ impl Session {
         Ok(received)
     }
 
-    /// Sends one command with `payload` and waits for its end. Completions of other commands are dropped, so this
-    /// is for sessions that do nothing else meanwhile.
+    /// Sends one command with `payload` and waits for its completion. Discards other completions, so the
+    /// session must otherwise be idle.
     ///
     /// # Errors
-    /// There is no room, the connection fails, or the time of the options passes. A status is not an error here.
+    /// If the command cannot be submitted, the connection fails, or the timeout expires. An error status is
+    /// returned in the reply.
     ///
     /// # Panics
-    /// If `data` or `payload` are more than the payload of a slot.
+    /// If `data` or `payload` exceeds a slot's payload buffer.
     pub fn call(&mut self, cdb: &Cdb, data: Data, payload: &[u8]) -> Result<Reply> {
         if let Some(slot) = self.next_slot() {
             self.payload_mut(slot)[..payload.len()].copy_from_slice(payload);
@@ -212,10 +214,10 @@ impl Session {
         })
     }
 
-    /// Ends the session in order. Commands in flight are given up.
+    /// Logs out, abandoning any commands in flight.
     ///
     /// # Errors
-    /// The connection fails, or the target does not answer in the time of the options.
+    /// If the connection fails or the logout times out.
     pub fn log_out(mut self) -> Result<()> {
         self.state.log_out();
         let mut done = Vec::new();
@@ -247,7 +249,7 @@ impl Session {
     }
 }
 
-/// An error unless the command succeeded with all its data.
+/// Returns an error unless the command succeeded without a residual.
 fn expect(what: &'static str, outcome: Outcome) -> Result<()> {
     if outcome == Outcome::SUCCESS { Ok(()) } else { Err(ClientError::Scsi { what, outcome }) }
 }

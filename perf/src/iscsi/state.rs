@@ -1,4 +1,4 @@
-//! The tasks of a session and its numbers: what the parser reports to, and what fills the send side.
+//! A session's tasks and sequence numbers. This state is the parser's sink and fills the send queue.
 
 use std::net::TcpStream;
 
@@ -15,34 +15,35 @@ use crate::client::error::protocol;
 use crate::client::tx::Tx;
 use crate::client::{ClientError, Result};
 
-/// The bits of an ITT that number the slot; the others count its uses, so that an answer that comes twice or too
-/// late is noticed.
+/// Number of ITT bits for the slot index. The remaining bits are a generation counter that exposes duplicate
+/// and stale responses.
 const SLOT_BITS: u32 = 13;
 const SLOT_MASK: u32 = (1 << SLOT_BITS) - 1;
-/// Commands in flight, at most; half the slot numbers, so that no slot ever has one of the two tags below.
+/// Maximum number of commands in flight. It uses half the slot indices, so that no ITT equals `LOGOUT_TAG` or
+/// `NO_TAG`.
 const DEPTH_MAX: u16 = 4096;
-/// The tag of the logout.
+/// The ITT of the logout.
 const LOGOUT_TAG: u32 = NO_TAG - 1;
-/// The asynchronous event that concerns a logical unit only.
+/// The AsyncEvent code of a SCSI event, which affects only a logical unit.
 const SCSI_EVENT: u8 = 0;
 
-/// What a command transfers.
+/// A command's data transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
-    /// Nothing.
+    /// No data.
     None,
-    /// So many bytes from the target.
+    /// Target to initiator, with the length in bytes.
     In(u32),
-    /// The first so many bytes of the slot's payload, to the target.
+    /// Initiator to target: this many bytes from the start of the slot's payload buffer.
     Out(u32),
 }
 
 /// A finished command.
 #[derive(Clone, Copy, Debug)]
 pub struct Completion {
-    /// The slot it had, free again.
+    /// The command's slot, which is now free.
     pub slot: u16,
-    /// How it ended.
+    /// The command's outcome.
     pub outcome: Outcome,
 }
 
@@ -51,19 +52,19 @@ struct Slot {
     itt: u32,
     busy: bool,
     data: Data,
-    /// Bytes received, sent unasked, or asked for with R2T so far.
+    /// Bytes received, sent unsolicited, or requested by R2T so far.
     moved: u32,
-    /// Bytes of the sequence of Data-In that is arriving.
+    /// Bytes received in the current Data-In sequence.
     burst: u32,
-    /// DataSN or R2TSN that comes next.
+    /// The next expected DataSN or R2TSN.
     sn: u32,
 }
 
-/// All of a session but its socket and parser.
+/// A session's state apart from its socket and parser.
 pub(super) struct State {
     tx: Tx,
     agreed: Agreed,
-    /// The largest data segment this side takes, in bytes.
+    /// This initiator's MaxRecvDataSegmentLength, in bytes.
     data_in_bytes_max: u32,
     keep_read_data: bool,
     lun: [u8; 8],
@@ -104,7 +105,7 @@ impl State {
         })
     }
 
-    /// Where the payload of a slot is.
+    /// Returns the index of a slot's payload buffer.
     #[inline]
     pub(super) fn place(&self, slot: u16) -> usize {
         if self.payloads.len() == 1 { 0 } else { usize::from(slot) }
@@ -114,7 +115,7 @@ impl State {
         self.agreed
     }
 
-    /// Sets whether read data are copied into the payloads; returns what was set before.
+    /// Sets whether read data is copied into the payload buffers. Returns the previous setting.
     pub(super) fn keep_read_data(&mut self, keep: bool) -> bool {
         std::mem::replace(&mut self.keep_read_data, keep)
     }
@@ -124,7 +125,7 @@ impl State {
         self.free.len().min(self.window() as usize)
     }
 
-    /// Commands that the target's window still takes (RFC 7143, section 4.2.2.1).
+    /// Returns how many more commands the target's command window admits (RFC 7143, section 4.2.2.1).
     #[inline]
     fn window(&self) -> u32 {
         let window = self.numbers.max_cmd_sn.wrapping_sub(self.numbers.cmd_sn).wrapping_add(1);
@@ -187,7 +188,7 @@ impl State {
         Some(index)
     }
 
-    /// How many of the `bytes` of a write go with the command, and up to where data go unasked.
+    /// Returns the immediate data length and the end offset of the unsolicited data for a write of `bytes`.
     #[inline]
     fn unasked(&self, bytes: u32) -> (u32, u32) {
         let agreed = &self.agreed;
@@ -196,7 +197,7 @@ impl State {
         (immediate, if agreed.initial_r2t { immediate } else { burst })
     }
 
-    /// Sends the payload of `slot` from `offset` to `end` in as many Data-Out as the target's limit asks for.
+    /// Queues bytes `offset..end` of the slot's payload as Data-Out PDUs within the target's segment limit.
     fn send_sequence(&mut self, slot: u16, itt: u32, ttt: u32, mut offset: u32, end: u32) {
         let mut data_sn = 0;
         while offset < end {
@@ -212,7 +213,7 @@ impl State {
         }
     }
 
-    /// Lays `header` with `length` bytes from `offset` of the payload of `slot` ready to be sent.
+    /// Queues `header`, followed by `length` bytes of the slot's payload starting at `offset`.
     #[inline]
     fn send(&mut self, mut header: Request, slot: u16, offset: u32, length: u32) {
         header.lun = self.lun;
@@ -235,7 +236,7 @@ impl State {
         }
     }
 
-    /// Lays a logout of the session ready to be sent.
+    /// Queues a Logout Request for the session.
     pub(super) fn log_out(&mut self) {
         let mut header = Request::new(request::LOGOUT | request::IMMEDIATE, flags::FINAL);
         header.itt = U32::new(LOGOUT_TAG);
@@ -243,7 +244,7 @@ impl State {
         self.send_header(&mut header);
     }
 
-    /// Answers a ping of the target, with its data.
+    /// Answers a NOP-In ping from the target, echoing its data.
     fn pong(&mut self, ping: &Answer, data: &[u8]) {
         let mut header = Request::new(request::NOP_OUT | request::IMMEDIATE, flags::FINAL);
         header.set_data_bytes(data.len() as u32);
@@ -257,7 +258,7 @@ impl State {
         }
     }
 
-    /// The slot of outstanding task `itt`.
+    /// Returns the slot of the outstanding task `itt`.
     #[inline]
     fn slot_of(&self, itt: u32, what: &str) -> Result<u16> {
         let index = itt & SLOT_MASK;
@@ -267,7 +268,7 @@ impl State {
         }
     }
 
-    /// Takes StatSN of a PDU that carries a status.
+    /// Checks the StatSN of a PDU that carries a status, and advances ExpStatSN.
     #[inline]
     fn count_status(&mut self, header: &Answer) -> Result<()> {
         let (found, next) = (header.stat_sn.get(), self.numbers.exp_stat_sn);
@@ -278,7 +279,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes MaxCmdSN; an older one than known, or one below ExpCmdSN - 1, is ignored.
+    /// Updates MaxCmdSN. Ignores a value that is older than the current one or below ExpCmdSN - 1.
     #[inline]
     fn move_window(&mut self, header: &Answer) {
         let (least, most) = (header.exp_cmd_sn.get().wrapping_sub(1), header.max_cmd_sn.get());
@@ -312,7 +313,7 @@ impl State {
     }
 }
 
-/// Padding and, if `digest`, the digest of `data` and padding.
+/// Queues the padding for `data` and, if `digest` is set, the digest of both.
 #[inline]
 fn send_trailer(tx: &mut Tx, digest: bool, data: &[u8]) {
     let padding = &[0; 3][..padding(data.len() as u32) as usize];
@@ -324,7 +325,7 @@ fn send_trailer(tx: &mut Tx, digest: bool, data: &[u8]) {
     }
 }
 
-/// The residual of a SCSI Response or of a Data-In with status.
+/// Parses the residual of a SCSI Response or of a Data-In with status.
 #[inline]
 fn residual(header: &Answer) -> Result<Residual> {
     let bytes = header.length.get();
@@ -336,7 +337,7 @@ fn residual(header: &Answer) -> Result<Residual> {
     }
 }
 
-/// The sense data of a SCSI Response: a length of two bytes, then so many (section 11.4.7.2).
+/// Parses the sense data of a SCSI Response: a 2-byte SenseLength, then the data (section 11.4.7.2).
 fn sense(data: &[u8]) -> Result<Sense> {
     let Some((length, rest)) = data.split_first_chunk::<2>() else { return Ok(Sense::default()) };
     let length = usize::from(u16::from_be_bytes(*length));

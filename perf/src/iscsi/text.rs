@@ -1,4 +1,4 @@
-//! Text of login: `key=value` pairs, each ended by a zero byte (RFC 7143, section 6.1).
+//! Login text: NUL-terminated `key=value` pairs (RFC 7143, section 6.1).
 
 use std::fmt::Display;
 
@@ -20,7 +20,7 @@ impl Text {
         self.bytes
     }
 
-    /// The pairs of received text, in their order.
+    /// Parses received text into key-value pairs, in order.
     pub(super) fn parse(bytes: &[u8]) -> Result<Vec<(&str, &str)>> {
         let Ok(text) = std::str::from_utf8(bytes) else { return protocol("text that is not UTF-8") };
         let pair = |piece| match str::split_once(piece, '=') {

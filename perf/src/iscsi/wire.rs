@@ -1,15 +1,15 @@
-//! The PDUs of iSCSI as an initiator sees them (RFC 7143, section 11).
+//! iSCSI PDUs from the initiator's side (RFC 7143, section 11).
 //!
-//! All requests share one layout and all answers another, apart from a few fields that [`Request`] and [`Answer`]
-//! name by their place. The structures are this initiator's own, on purpose: read with those of the target, a
-//! field in the wrong place would look right.
+//! All requests share one layout and all responses another, apart from a few opcode-specific fields that
+//! [`Request`] and [`Answer`] name by position. The structures are deliberately independent of the target's:
+//! with shared definitions, a misplaced field would go unnoticed.
 
 use zerocopy::big_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The length of a basic header segment, in bytes.
 pub const BHS_BYTES: usize = 48;
-/// The tag that stands for none, in ITT and TTT.
+/// The reserved ITT and TTT value that means "no tag".
 pub const NO_TAG: u32 = u32::MAX;
 
 /// Opcodes of an initiator.
@@ -24,7 +24,7 @@ pub mod request {
     pub const DATA_OUT: u8 = 0x05;
     /// Logout Request.
     pub const LOGOUT: u8 = 0x06;
-    /// To be or-ed to an opcode: immediate delivery, outside the order of CmdSN.
+    /// Opcode flag for immediate delivery, outside CmdSN order.
     pub const IMMEDIATE: u8 = 0x40;
 }
 
@@ -52,19 +52,19 @@ pub mod answer {
 pub mod flags {
     /// Final; in a login PDU: transit.
     pub const FINAL: u8 = 0x80;
-    /// SCSI Command: data come.
+    /// SCSI Command: the command reads data.
     pub const READ: u8 = 0x40;
-    /// SCSI Command: data go.
+    /// SCSI Command: the command writes data.
     pub const WRITE: u8 = 0x20;
     /// SCSI Command: the task attribute SIMPLE.
     pub const SIMPLE: u8 = 0x01;
-    /// Login: the text goes on in the next PDU.
+    /// Login: the text continues in the next PDU.
     pub const CONTINUE: u8 = 0x40;
-    /// SCSI Response and Data-In: more was there than was asked for.
+    /// SCSI Response and Data-In: residual overflow.
     pub const OVERFLOW: u8 = 0x04;
-    /// SCSI Response and Data-In: less was there than was asked for.
+    /// SCSI Response and Data-In: residual underflow.
     pub const UNDERFLOW: u8 = 0x02;
-    /// Data-In: the status of the command is here.
+    /// Data-In: the PDU carries the command's status.
     pub const STATUS: u8 = 0x01;
 }
 
@@ -86,8 +86,8 @@ pub struct Request {
     pub lun: [u8; 8],
     /// Initiator task tag.
     pub itt: U32,
-    /// SCSI Command: expected data transfer length. Data-Out, NOP-Out: target transfer tag. Login, Logout: CID in
-    /// the upper half.
+    /// SCSI Command: expected data transfer length. Data-Out, NOP-Out: target transfer tag. Login, Logout:
+    /// CID in the upper half.
     pub tag: U32,
     /// CmdSN; zero in Data-Out.
     pub cmd_sn: U32,
@@ -137,7 +137,7 @@ pub struct Answer {
 const _: () = assert!(size_of::<Request>() == BHS_BYTES && size_of::<Answer>() == BHS_BYTES);
 
 impl Request {
-    /// A header of `opcode` with `flags`, everything else zero.
+    /// Creates a header with `opcode` and `flags`; all other fields are zero.
     #[must_use]
     pub fn new(opcode: u8, flags: u8) -> Self {
         let mut request = Self::new_zeroed();
@@ -158,7 +158,7 @@ impl Request {
 }
 
 impl Answer {
-    /// The length of the data segment without padding, in bytes.
+    /// Returns the length of the data segment without padding, in bytes.
     #[inline]
     #[must_use]
     pub fn data_bytes(&self) -> u32 {
@@ -167,15 +167,15 @@ impl Answer {
     }
 }
 
-/// Bytes that fill `bytes` up to a multiple of 4.
+/// Returns the number of bytes that pad `bytes` to a multiple of 4.
 #[inline]
 #[must_use]
 pub const fn padding(bytes: u32) -> u32 {
     bytes.wrapping_neg() & 3
 }
 
-/// LUN `lun` as 8 bytes: single level, peripheral addressing below 256, flat space addressing above (SAM-5,
-/// section 4.7). None above 16383.
+/// Encodes `lun` as an 8-byte single-level LUN: peripheral device addressing below 256, otherwise flat space
+/// addressing (SAM-5, section 4.7). Returns `None` above 16383.
 #[must_use]
 pub fn lun_field(lun: u16) -> Option<[u8; 8]> {
     let field = match lun {

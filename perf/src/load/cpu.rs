@@ -1,4 +1,4 @@
-//! CPU time of processes, and where this one runs.
+//! Process CPU time and CPU affinity.
 
 use std::fs;
 use std::io;
@@ -10,11 +10,11 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 /// Clock ticks of `/proc/PID/stat` in a second; the kernel's ABI fixes it at 100 (USER_HZ).
 const TICKS_PER_SECOND: u64 = 100;
 
-/// The CPU time that the live threads of process `pid` have used, from the scheduler's nanosecond counters
-/// where the kernel has them, else from `/proc/PID/stat` in steps of 10 ms.
+/// Returns the CPU time used by the live threads of process `pid`. Uses the scheduler's nanosecond counters
+/// if available, otherwise `/proc/PID/stat` with 10 ms resolution.
 ///
 /// # Errors
-/// There is no such process.
+/// If the process does not exist.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     let process = PathBuf::from(format!("/proc/{pid}"));
     match scheduler_time(&process) {
@@ -23,7 +23,7 @@ pub fn cpu_time(pid: u32) -> io::Result<Duration> {
     }
 }
 
-/// The sum over the threads of the first field of `schedstat`: nanoseconds spent on a core.
+/// Sums the first field of `schedstat`, the on-CPU time in nanoseconds, over all threads.
 fn scheduler_time(process: &Path) -> Option<Duration> {
     let mut total_ns = 0;
     for task in fs::read_dir(process.join("task")).ok()? {
@@ -38,7 +38,8 @@ fn tick_time(process: &Path) -> io::Result<Duration> {
     parse_stat(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected /proc/PID/stat"))
 }
 
-/// User and system time of a `stat` line: fields 14 and 15. The name in field 2 may hold anything, `)` too.
+/// Sums user and system time (fields 14 and 15) of a `stat` line. The name in field 2 may contain any
+/// character, including `)`.
 fn parse_stat(text: &str) -> Option<Duration> {
     let (_, fields) = text.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
@@ -47,10 +48,10 @@ fn parse_stat(text: &str) -> Option<Duration> {
     Some(Duration::from_millis((user + system) * 1000 / TICKS_PER_SECOND))
 }
 
-/// Keeps this thread, and threads it starts, on `core`.
+/// Pins this thread, and the threads it spawns, to `core`.
 ///
 /// # Errors
-/// There is no such core, or this process may not use it.
+/// If the core does not exist or this process may not use it.
 pub fn pin_to(core: usize) -> io::Result<()> {
     if core >= CpuSet::MAX_CPU {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("there is no core {core}")));

@@ -6,14 +6,14 @@ use super::port::{IscsiPort, NvmePort, Port, Unit};
 use crate::client::{ClientError, Controller, Digests, KeptAlive, Queue, QueueOptions, Result, dial};
 use crate::iscsi::{Session, SessionOptions};
 
-/// The size that `ashlar-echo` is taken to have, if the options do not say.
+/// Assumed capacity of `ashlar-echo` in bytes, unless `--span` is given.
 const ECHO_BYTES: u64 = 1 << 30;
-/// The block size that `ashlar-echo` is taken to have, in bytes.
+/// Assumed block size of `ashlar-echo` in bytes.
 const ECHO_BLOCK_BYTES: u32 = 512;
-/// The smallest payload of an iSCSI slot: what the set-up asks for must fit, in bytes.
+/// Minimum payload buffer size in bytes of an iSCSI slot, so that the setup commands' data fits.
 const PAYLOAD_BYTES_MIN: u64 = 4096;
 
-/// What a command does.
+/// The type of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Read,
@@ -26,22 +26,22 @@ pub(super) enum Kind {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Op {
     pub(super) kind: Kind,
-    /// Which unit of the block size.
+    /// Offset in units of the I/O size.
     pub(super) unit: u64,
-    /// Number of the write in this run.
+    /// Sequence number of the write in this run.
     pub(super) sequence: u64,
-    /// When it was issued, in nanoseconds of the run.
+    /// Submission time in nanoseconds since the start of the run.
     pub(super) at_ns: u64,
 }
 
-/// The size of what is loaded: a namespace or a logical unit.
+/// The capacity of the namespace or logical unit under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) blocks: u64,
     pub(super) block_bytes: u32,
 }
 
-/// One connection and what is in flight on it.
+/// One connection and its in-flight commands.
 pub(super) struct Lane {
     pub(super) port: Port,
     pub(super) ops: Vec<Option<Op>>,
@@ -49,7 +49,7 @@ pub(super) struct Lane {
     pub(super) writes_to_flush: u32,
 }
 
-/// All connections. The controller goes last, after its queues.
+/// All connections. The controller is dropped last, after its queues.
 pub(super) struct Lanes {
     pub(super) lanes: Vec<Lane>,
     pub(super) extent: Extent,
@@ -57,7 +57,7 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    /// Connects as the options say. The span of the cursors is theirs or the whole extent.
+    /// Opens the connections. The cursors cover `--span` if given, otherwise the entire capacity.
     pub(super) fn connect(options: &Options) -> Result<Self> {
         match options.protocol() {
             Protocol::Nvme => Self::connect_nvme(options),
@@ -148,13 +148,13 @@ impl Lanes {
         Ok(ports.into_iter().enumerate().map(lane).collect())
     }
 
-    /// Ends the connections in order.
+    /// Closes the connections gracefully.
     pub(super) fn close(self) {
         self.lanes.into_iter().for_each(|lane| lane.port.close());
     }
 }
 
-/// Checks that accesses of `bytes` are whole blocks.
+/// Checks that the I/O size `bytes` is a multiple of the block size.
 fn check_blocks(bytes: u64, extent: Extent) -> Result<()> {
     let block = extent.block_bytes;
     if bytes == 0 || !bytes.is_multiple_of(u64::from(block)) {
@@ -163,7 +163,7 @@ fn check_blocks(bytes: u64, extent: Extent) -> Result<()> {
     Ok(())
 }
 
-/// How many units of the block size the load uses.
+/// Returns the size of the tested range in units of the I/O size.
 pub(super) fn units(options: &Options, extent: Extent) -> Result<u64> {
     let size = extent.blocks * u64::from(extent.block_bytes);
     let span = options.span.map_or(size, ashlar_config::Bytes::get).min(size);

@@ -1,4 +1,4 @@
-//! The load: what is issued, what is checked, and what is reported.
+//! The load generator: workload generation, data verification and results.
 
 mod cpu;
 mod lanes;

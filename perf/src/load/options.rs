@@ -1,4 +1,4 @@
-//! What the load generator is asked to do.
+//! Command-line options of the load generator.
 
 use std::net::ToSocketAddrs;
 use std::time::Duration;
@@ -18,14 +18,14 @@ pub enum Pattern {
     Random,
 }
 
-/// What is spoken to the target.
+/// The protocol used to reach the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// NVMe/TCP.
     Nvme,
     /// iSCSI.
     Iscsi,
-    /// What `ashlar-echo` answers.
+    /// The NVMe/TCP subset that `ashlar-echo` implements.
     Echo,
 }
 
@@ -133,7 +133,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// What is spoken.
+    /// Returns the selected protocol.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         match () {
@@ -143,7 +143,7 @@ impl Options {
         }
     }
 
-    /// What floods another volume, if anything is to.
+    /// Returns the options for the flood of another volume, if `--flood` is given.
     #[must_use]
     pub fn flooding(&self) -> Option<Self> {
         let name = self.flood.clone()?;
@@ -165,7 +165,7 @@ impl Options {
         Some(flood)
     }
 
-    /// Address and port of the target.
+    /// Returns the address and port of the target.
     #[must_use]
     pub fn address(&self) -> String {
         let default = match self.protocol() {
@@ -179,7 +179,7 @@ impl Options {
         if self.digest { Digests::BOTH } else { Digests::NONE }
     }
 
-    /// How to log in by iSCSI.
+    /// Returns the iSCSI login options.
     #[must_use]
     pub fn initiator(&self) -> InitiatorOptions {
         let mut initiator = InitiatorOptions::new(&self.address(), self.iqn.as_deref().unwrap_or_default());
@@ -193,7 +193,7 @@ impl Options {
         initiator
     }
 
-    /// How to connect by NVMe/TCP.
+    /// Returns the NVMe/TCP connection options.
     #[must_use]
     pub fn host(&self) -> HostOptions {
         let mut host = HostOptions::new(&self.address(), self.nqn.as_deref().unwrap_or_default());
@@ -206,7 +206,7 @@ impl Options {
         host
     }
 
-    /// How long to try to connect again.
+    /// Returns the reconnect timeout.
     #[must_use]
     pub fn reconnect_for(&self) -> Duration {
         Duration::from_secs_f64(self.survive_reconnect)

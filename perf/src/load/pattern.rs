@@ -1,8 +1,8 @@
-//! Where the accesses go and which kind each is.
+//! Access patterns: the offset and type of each I/O.
 
 use super::Pattern;
 
-/// SplitMix64: the generator of the access pattern. Any seed will do.
+/// The SplitMix64 generator for the access pattern. Any seed is valid.
 #[derive(Clone, Debug)]
 pub(super) struct Random(u64);
 
@@ -17,13 +17,14 @@ impl Random {
         mix(self.0)
     }
 
-    /// A number below `limit`, by multiplication: the bias is below 2^-32 for any namespace in use.
+    /// Returns a number below `limit`, by multiplication. The bias is below 2^-32 for realistic namespace
+    /// sizes.
     #[inline]
     pub(super) fn below(&mut self, limit: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(limit)) >> 64) as u64
     }
 
-    /// True in `percent` of the cases.
+    /// Returns true with a probability of `percent` %.
     #[inline]
     pub(super) fn percent(&mut self, percent: u8) -> bool {
         match percent {
@@ -34,7 +35,7 @@ impl Random {
     }
 }
 
-/// The finaliser of SplitMix64: every bit of the input moves every bit of the output.
+/// Applies the SplitMix64 finalizer, in which every input bit affects every output bit.
 #[inline]
 pub(super) const fn mix(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -42,7 +43,7 @@ pub(super) const fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
-/// The next access of one connection, as the number of a unit of the block size.
+/// Generates one connection's offsets, in units of the I/O size.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor {
     pattern: Pattern,
@@ -53,8 +54,8 @@ pub(super) struct Cursor {
 }
 
 impl Cursor {
-    /// The cursor of connection `index` of `count` over `units` units. A connection whose part would be empty
-    /// shares the whole.
+    /// Creates the cursor of connection `index` of `count` over `units` units. If the per-connection share
+    /// would be empty, it covers the entire range.
     pub(super) fn new(pattern: Pattern, units: u64, index: u64, count: u64) -> Self {
         let share = units / count;
         let (first, end) = if share == 0 { (0, units) } else { (share * index, share * (index + 1)) };

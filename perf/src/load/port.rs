@@ -1,4 +1,4 @@
-//! A connection that the load's commands go over, in either protocol.
+//! A protocol-independent connection for the load generator.
 
 use std::fmt;
 
@@ -13,12 +13,12 @@ use crate::iscsi::{self, Outcome, Session, cdb};
 pub enum Failure {
     /// Status of an NVMe completion.
     Nvme(Status),
-    /// End of a SCSI command.
+    /// Outcome of a SCSI command.
     Scsi(Outcome),
 }
 
 impl Failure {
-    /// The same as an error of the client.
+    /// Converts the failure of the command `what` into a client error.
     pub(super) fn of(self, what: &'static str) -> ClientError {
         match self {
             Self::Nvme(status) => ClientError::Status { what, status, dw0: 0 },
@@ -39,19 +39,19 @@ impl fmt::Display for Failure {
 /// A finished command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Finished {
-    /// The slot it had, free again.
+    /// The command's slot, which is now free.
     pub(super) slot: u16,
     pub(super) failure: Option<Failure>,
 }
 
-/// The units of a load.
+/// The I/O size of a load.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unit {
     /// The size in bytes.
     bytes: u32,
-    /// The same in blocks of the volume.
+    /// The size in logical blocks.
     blocks: u32,
-    /// The size of such a block in bytes.
+    /// The logical block size in bytes.
     block_bytes: u32,
 }
 
@@ -69,7 +69,7 @@ pub(super) enum Port {
 }
 
 impl Port {
-    /// How many commands may be issued now.
+    /// Returns how many commands can be issued now.
     #[inline]
     pub(super) fn room(&self) -> usize {
         match self {
@@ -78,7 +78,7 @@ impl Port {
         }
     }
 
-    /// Commands issued and not finished.
+    /// Returns the number of outstanding commands.
     pub(super) fn in_flight(&self) -> usize {
         match self {
             Self::Nvme(port) => usize::from(port.depth) - port.queue.free_slots(),
@@ -86,7 +86,7 @@ impl Port {
         }
     }
 
-    /// The slot that the next command will get, if any is free.
+    /// Returns the slot that the next command will use, if one is free.
     #[inline]
     pub(super) fn next_slot(&self) -> Option<u16> {
         match self {
@@ -109,7 +109,7 @@ impl Port {
         }
     }
 
-    /// Lays `op` ready to be sent. None if there is no room. Returns its slot.
+    /// Queues `op` for sending. Returns its slot, or `None` if the connection is at its limit.
     #[inline]
     pub(super) fn issue(&mut self, op: &Op) -> Option<u16> {
         match self {
@@ -118,7 +118,7 @@ impl Port {
         }
     }
 
-    /// Sends what lies ready.
+    /// Sends queued output. Returns true if all of it was sent.
     #[inline]
     pub(super) fn flush(&mut self) -> Result<bool> {
         match self {
@@ -127,7 +127,7 @@ impl Port {
         }
     }
 
-    /// Receives once into `buffer` and appends what finished to `done`. Returns the bytes received.
+    /// Receives once into `buffer` and appends completions to `done`. Returns the number of bytes received.
     #[inline]
     pub(super) fn poll(&mut self, buffer: &mut [u8], done: &mut Vec<Finished>) -> Result<usize> {
         match self {
@@ -136,10 +136,10 @@ impl Port {
         }
     }
 
-    /// Ends the connection in order, where the protocol has one.
+    /// Closes the connection, with a logout for iSCSI.
     pub(super) fn close(self) {
         if let Self::Iscsi(port) = self {
-            // Whoever does not answer a logout loses nothing: the connection closes either way.
+            // A failed logout is harmless: the connection closes anyway.
             let _ = port.session.log_out();
         }
     }

@@ -1,4 +1,4 @@
-//! What a run measured.
+//! The results of a run.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::Options;
 
-/// The longest latency told apart, in nanoseconds.
+/// Upper bound of the latency histogram, in nanoseconds.
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
 
 /// Latencies and count of one kind of command.
@@ -50,7 +50,7 @@ impl Tally {
 pub struct Latency {
     /// Commands finished.
     pub count: u64,
-    /// Commands finished in a second.
+    /// Completions per second.
     pub per_second: f64,
     /// Mean latency in microseconds.
     pub mean_us: f64,
@@ -64,22 +64,22 @@ pub struct Latency {
     pub max_us: f64,
 }
 
-/// What a run measured.
+/// The results of a run.
 #[derive(Clone, Debug, Serialize)]
 pub struct Report {
     /// Connections.
     pub connections: u16,
-    /// Commands in flight on each.
+    /// Queue depth per connection.
     pub depth: u16,
-    /// Bytes of each access.
+    /// I/O size in bytes.
     pub block_bytes: u64,
     /// Reads, in percent.
     pub read_percent: u8,
-    /// How long was measured, in seconds.
+    /// Measurement time in seconds.
     pub seconds: f64,
-    /// Reads and writes finished in a second.
+    /// Reads and writes completed per second.
     pub iops: f64,
-    /// Bytes of data moved in a second.
+    /// Throughput in bytes per second.
     pub bytes_per_second: f64,
     /// Reads.
     pub read: Option<Latency>,
@@ -87,21 +87,21 @@ pub struct Report {
     pub write: Option<Latency>,
     /// CPU seconds of the target per million reads and writes.
     pub target_cpu_seconds_per_million: Option<f64>,
-    /// How much of one core the target used.
+    /// CPU utilization of the target, in cores.
     pub target_cores: Option<f64>,
-    /// Polls that found something, in percent. Near 100: this generator may be what limits.
+    /// Percentage of polls that received data. Near 100, the load generator may be the bottleneck.
     pub busy_polls_percent: f64,
-    /// Sectors read and found to be right.
+    /// Number of sectors read and verified.
     pub sectors_verified: u64,
-    /// Times the connection was lost and made again.
+    /// Number of reconnects.
     pub reconnects: u64,
-    /// Commands finished in all, also before and after what was measured.
+    /// Total completed commands, including those before and after the measurement.
     pub finished: u64,
-    /// What the flood of another volume finished in a second.
+    /// IOPS of the flood on the other volume.
     pub flood_iops: Option<f64>,
 }
 
-/// What a report is made of.
+/// The raw measurements behind a report.
 pub(super) struct Measured {
     pub(super) elapsed: Duration,
     pub(super) read: Tally,

@@ -1,8 +1,7 @@
-//! The loop that issues commands, takes their completions and counts.
+//! The main loop, which issues commands, reaps completions and records statistics.
 //!
-//! One thread polls all connections in turn and never sleeps. What one receive brings is handled as a batch:
-//! one look at the clock, then as many new commands as there were completions, then one send. In the steady
-//! state nothing is allocated.
+//! One thread polls all connections round-robin and never sleeps. Each receive is handled as a batch: one
+//! clock read, one new command per completion, then one send. The steady state does not allocate.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -14,14 +13,14 @@ use super::shadow::{Fault, Known, SECTOR_BYTES, Shadow, check_sectors, fill_sect
 use super::{Options, Report, cpu_time};
 use crate::client::{ClientError, RX_BYTES};
 
-/// How long commands in flight may take to finish once no more are issued.
+/// Timeout for in-flight commands to complete after the load has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Rounds between looks whether the time is up.
+/// Number of polling rounds between checks of the end time.
 const ROUNDS_PER_LOOK: u32 = 8;
-/// Bytes that a flood receives at once. The load beside it is looked at in between, so that its latencies are not those of
-/// this generator.
+/// Receive buffer size of the flood, in bytes. It is small so that the main load is polled often, and its
+/// latencies do not reflect this generator's own delay.
 const FLOOD_RX_BYTES: usize = 32 << 10;
-/// Pause between attempts to connect again.
+/// Delay between reconnect attempts.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a run ended early.
@@ -30,39 +29,39 @@ pub enum LoadError {
     /// The connection or the target failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A command failed for good.
+    /// A command failed permanently.
     #[error("{kind} at byte {byte} failed with {failure}")]
     Command {
-        /// Which command.
+        /// The command's name.
         kind: &'static str,
-        /// Where.
+        /// Its offset in bytes.
         byte: u64,
         /// Its status.
         failure: Failure,
     },
-    /// A read returned something else than was acknowledged.
+    /// A read returned data other than the last acknowledged write.
     #[error("wrong data: {0}")]
     Data(Fault),
-    /// The target was away for longer than allowed.
+    /// The target was unreachable for longer than the reconnect timeout.
     #[error("no connection for {seconds:.0} s; the last attempt: {last}")]
     Away {
-        /// How long it was tried.
+        /// The reconnect timeout in seconds.
         seconds: f64,
         /// Why the last attempt failed.
         last: ClientError,
     },
-    /// Commands did not finish.
+    /// Commands did not complete within the drain timeout.
     #[error("{0} commands did not finish in {1:?}")]
     Stuck(usize, Duration),
-    /// The process to be measured is not there.
+    /// The process to measure does not exist.
     #[error("process {0}: {1}")]
     Target(u32, std::io::Error),
 }
 
-/// Runs the load and reports.
+/// Runs the load and returns its results.
 ///
 /// # Errors
-/// As [`LoadError`] says.
+/// See [`LoadError`].
 pub fn run(options: &Options) -> Result<Report, LoadError> {
     let flooding = options.flooding();
     let mut runner = Runner::new(options, RX_BYTES)?;
@@ -108,14 +107,14 @@ fn target_cpu(options: &Options) -> Result<Option<Duration>, LoadError> {
     cpu_time(pid).map(Some).map_err(|error| LoadError::Target(pid, error))
 }
 
-/// What is issued now.
+/// The phase of a run, which determines the commands issued.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// The load asked for.
+    /// The requested workload.
     Load,
-    /// Nothing but what has to be repeated after a reconnect.
+    /// Only retries, such as those after a reconnect.
     Drain,
-    /// A read of each unit written, from this one on.
+    /// Verification reads of each written unit, starting at this one.
     Check(u64),
 }
 
@@ -125,17 +124,17 @@ struct Runner<'a> {
     work: Work<'a>,
     rx: Vec<u8>,
     done: Vec<Finished>,
-    /// What keeps another volume busy.
+    /// The runner that floods another volume.
     flood: Option<Box<Runner<'a>>>,
 }
 
-/// All but the connections.
+/// A run's state apart from its connections.
 struct Work<'a> {
     options: &'a Options,
     phase: Phase,
     counting: bool,
     started: Instant,
-    /// Nothing new before.
+    /// No new command is issued before this time (`--pause-us`).
     resume_ns: u64,
     random: Random,
     shadow: Option<Shadow>,
@@ -143,7 +142,7 @@ struct Work<'a> {
     sequence: u64,
     unit_bytes: u32,
     units: u64,
-    /// What was in flight when the connection was lost, or failed for now.
+    /// Commands to retry: those in flight when the connection was lost, and those that failed transiently.
     repeat: Vec<Op>,
     read: Tally,
     write: Tally,
@@ -163,7 +162,7 @@ impl<'a> Runner<'a> {
         Ok(Self { options, lanes, work, rx, done, flood: None })
     }
 
-    /// Commands that the flood has finished so far.
+    /// Returns the number of commands that the flood has completed.
     fn flooded(&self) -> Option<u64> {
         self.flood.as_ref().map(|flood| flood.work.finished)
     }
@@ -175,27 +174,27 @@ impl<'a> Runner<'a> {
         }
         let end_ns = self.work.now_ns() + duration.as_nanos() as u64;
         while self.work.now_ns() < end_ns {
-            // The clock costs as much as an empty poll.
+            // Reading the clock costs as much as an empty poll.
             for _ in 0..ROUNDS_PER_LOOK {
                 self.round()?;
                 if let Some(flood) = &mut self.flood {
                     flood.round()?;
                 }
             }
-            // Where a disk's interrupts come to this core, threads of the kernel wait for it. Else they would for
-            // milliseconds, and the disk would seem to be that slow.
+            // Let kernel threads run. If the disk's interrupts arrive on this core, they would otherwise wait
+            // for milliseconds and inflate the measured disk latency.
             std::thread::yield_now();
         }
         Ok(())
     }
 
-    /// Issues nothing new and waits for what is in flight.
+    /// Stops issuing new commands and waits for those in flight.
     fn drain(&mut self) -> Result<(), LoadError> {
         self.work.phase = Phase::Drain;
         self.finish()
     }
 
-    /// Reads everything that was written.
+    /// Reads back and verifies everything that was written.
     fn check_all(&mut self) -> Result<(), LoadError> {
         if self.work.shadow.is_none() {
             return Ok(());
@@ -222,7 +221,7 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// One turn over all connections; a lost connection is made again if that is allowed.
+    /// Polls all connections once. Reconnects after a path failure, if enabled.
     #[inline]
     fn round(&mut self) -> Result<(), LoadError> {
         match self.turn() {
@@ -254,7 +253,7 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Connects again and arranges that what was in flight is repeated.
+    /// Reconnects and queues the commands that were in flight for retry.
     fn reconnect(&mut self, lost: ClientError) -> Result<(), LoadError> {
         self.done.clear();
         for lane in &mut self.lanes.lanes {
@@ -435,7 +434,7 @@ impl<'a> Work<'a> {
         if self.shadow.is_some() { self.note(lane, done.slot, op) } else { Ok(()) }
     }
 
-    /// Checks what was read, remembers what was written.
+    /// Verifies a completed read, or records a completed write.
     fn note(&mut self, lane: &Lane, slot: u16, op: Op) -> Result<(), LoadError> {
         let first = self.first_sector(op.unit);
         let Some(shadow) = &mut self.shadow else { return Ok(()) };
@@ -456,7 +455,7 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    /// Repeats a command that may succeed later, if the load is to survive that; else ends the run.
+    /// Queues a transiently failed command for retry if `--survive-reconnect` is set. Otherwise ends the run.
     fn failed(&mut self, op: Op, failure: Failure) -> Result<(), LoadError> {
         let kind = match op.kind {
             Kind::Read => "Read",
@@ -465,7 +464,7 @@ impl<'a> Work<'a> {
             Kind::Flush => "Flush",
         };
         if failure.of(kind).is_path_failure() && self.options.survive_reconnect > 0.0 {
-            // Repeated by a later turn, not at once: the pause keeps this from spinning on a refusal.
+            // Back off, so that a persistent rejection does not cause a busy loop.
             std::thread::sleep(Duration::from_millis(1));
             self.repeat.push(op);
             return Ok(());

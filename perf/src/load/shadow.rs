@@ -1,9 +1,9 @@
-//! What the target has acknowledged, and data that say where and when they were written.
+//! Data verification: a shadow map of acknowledged writes, and self-describing sector contents.
 //!
-//! The namespace is divided into units of the block size. A unit has at most one command in flight that
-//! changes it, and none that reads it meanwhile, so what a read must return is always known: exactly what was
-//! last acknowledged. Each sector of 512 bytes tells its place, the sequence number of its write, and the run,
-//! under a checksum; so a lost, stale, torn, misplaced or damaged write is told apart.
+//! The namespace is divided into units of the I/O size. A unit has at most one modifying command in flight,
+//! and no concurrent reads, so a read must return exactly the last acknowledged data. Each 512-byte sector
+//! holds its offset, its write's sequence number and the run ID, under a checksum. This distinguishes lost,
+//! stale, torn, misdirected and corrupt writes.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 use super::pattern::mix;
 
-/// The unit of checking, in bytes; no block of a namespace is smaller.
+/// Verification granularity in bytes. No namespace has smaller blocks.
 pub(super) const SECTOR_BYTES: usize = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"ASHLOAD1");
 const FILL_WORDS: usize = 59;
@@ -23,41 +23,41 @@ const FILL_WORDS: usize = 59;
 #[repr(C)]
 struct Sector {
     magic: U64,
-    /// Which sector of the namespace, in units of 512 bytes.
+    /// Offset in the namespace, in units of 512 bytes.
     number: U64,
-    /// Which write of the run, from 1.
+    /// Sequence number of the write within the run, starting at 1.
     sequence: U64,
-    /// Which run.
+    /// Run ID.
     run: U64,
-    /// Numbers that follow from the three above, so that no two sectors look alike.
+    /// Pseudo-random words derived from the three fields above, so that every sector is distinct.
     fill: [U64; FILL_WORDS],
     reserved: U32,
-    /// CRC32C of all before.
+    /// CRC32C of all preceding bytes.
     crc: U32,
 }
 
 const _: () = assert!(size_of::<Sector>() == SECTOR_BYTES);
 
-/// What a unit is known to hold.
+/// The expected contents of a unit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Known {
-    /// Nothing: this run has not written it.
+    /// Unknown: this run has not written the unit.
     #[default]
     Nothing,
     /// Zeros.
     Zeros,
-    /// The data of this write.
+    /// The data of the write with this sequence number.
     Written(u64),
 }
 
-/// A sector that is not what was acknowledged.
+/// A sector that does not match the last acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Which sector, in units of 512 bytes from the start of the namespace.
+    /// Offset in the namespace, in units of 512 bytes.
     pub sector: u64,
-    /// What it should have held.
+    /// The expected contents.
     pub expected: Known,
-    /// What was found instead.
+    /// A description of the actual contents.
     pub found: String,
 }
 
@@ -91,10 +91,10 @@ pub fn fill_sectors(payload: &mut [u8], first: u64, sequence: u64, run: u64) {
     }
 }
 
-/// Checks that `payload`, read at sector `first`, is what is known of it.
+/// Verifies `payload`, read from sector `first`, against `expected`.
 ///
 /// # Errors
-/// The first sector that is not.
+/// The first mismatching sector.
 pub fn check_sectors(payload: &[u8], first: u64, expected: Known, run: u64) -> Result<(), Fault> {
     for (number, bytes) in (first..).zip(payload.as_chunks::<SECTOR_BYTES>().0) {
         let found = match expected {
@@ -145,20 +145,20 @@ struct Unit {
     writing: bool,
 }
 
-/// What is known of every unit.
+/// The expected contents of every unit.
 pub struct Shadow {
     units: Vec<Unit>,
 }
 
 impl Shadow {
-    /// Of `units` units nothing is known.
+    /// Creates a shadow map of `units` units with unknown contents.
     #[must_use]
     pub fn new(units: u64) -> Self {
         Self { units: vec![Unit::default(); units as usize] }
     }
 
-    /// The first unit from `from` on, round the end, that a command may use now: to change it if `change`,
-    /// else to read it. It is then in use. None if all are.
+    /// Claims the first available unit at or after `from`, wrapping around: exclusively if `change` is set,
+    /// otherwise for reading. Returns `None` if none is available.
     pub fn claim(&mut self, from: u64, change: bool) -> Option<u64> {
         let count = self.units.len() as u64;
         let found = (from..count).chain(0..from).find(|&unit| self.is_free(unit, change))?;
@@ -176,26 +176,26 @@ impl Shadow {
         !unit.writing && (!change || unit.readers == 0)
     }
 
-    /// What `unit` is known to hold.
+    /// Returns the expected contents of `unit`.
     #[must_use]
     pub fn known(&self, unit: u64) -> Known {
         self.units[unit as usize].known
     }
 
-    /// The change of `unit` was acknowledged: it holds `now`.
+    /// Records that a write to `unit` was acknowledged with contents `now`, and releases the unit.
     ///
     /// # Panics
-    /// If it was not claimed.
+    /// If the unit was not claimed for writing.
     pub fn changed(&mut self, unit: u64, now: Known) {
         let unit = &mut self.units[unit as usize];
         assert!(unit.writing && unit.readers == 0, "a unit is changed only by who claimed it");
         (unit.known, unit.writing) = (now, false);
     }
 
-    /// A read of `unit` ended.
+    /// Releases `unit` after a read.
     ///
     /// # Panics
-    /// If it was not claimed.
+    /// If the unit was not claimed for reading.
     pub fn was_read(&mut self, unit: u64) {
         let unit = &mut self.units[unit as usize];
         assert!(unit.readers > 0 && !unit.writing, "a unit is released only by who claimed it");

@@ -1,4 +1,4 @@
-//! The machine that a record is of.
+//! A description of the benchmark machine.
 
 use std::fmt;
 use std::fs;
@@ -6,7 +6,7 @@ use std::process::Command;
 
 use serde::Serialize;
 
-/// What a reader of figures must know of the machine.
+/// The machine properties needed to interpret results.
 #[derive(Clone, Debug, Serialize)]
 pub struct Machine {
     /// The processor's name.
@@ -17,14 +17,14 @@ pub struct Machine {
     pub memory_gib: u64,
     /// The kernel's release.
     pub kernel: String,
-    /// Whether a hypervisor is below.
+    /// True if running under a hypervisor.
     pub virtualized: bool,
-    /// The commit that was measured, with a mark when files differ from it.
+    /// The measured commit, marked as dirty if the working tree differs.
     pub commit: String,
 }
 
 impl Machine {
-    /// This one. What it does not tell is left empty.
+    /// Describes the local machine. Unavailable properties are left empty.
     #[must_use]
     pub fn this() -> Self {
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
@@ -54,7 +54,7 @@ impl fmt::Display for Machine {
     }
 }
 
-/// The value of the first line `name : value`.
+/// Returns the value of the first `name : value` line.
 fn field<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let named = |line: &'a str| line.split_once(':').filter(|(key, _)| key.trim() == name);
     text.lines().find_map(named).map(|(_, value)| value.trim())

@@ -1,7 +1,8 @@
-//! What many measurements come to: medians with their spread, ratios between targets, plots, and a record to keep.
+//! Aggregates measurements into medians with their spread, ratios between targets, plots and a JSON record.
 //!
-//! A measurement is a line of JSON: what `ashlar-load --json` prints, and before it `protocol`, `volume`, `target`,
-//! `case` and `round`. Ratios pair the measurements of one round, which the machine disturbed alike.
+//! A measurement is one line of JSON: the output of `ashlar-load --json`, preceded by `protocol`, `volume`,
+//! `target`, `case` and `round`. Ratios pair measurements from the same round, which saw similar machine
+//! noise.
 
 mod machine;
 mod plot;

@@ -1,4 +1,4 @@
-//! Suites as pictures: a bar for each target and case, with the spread of its measurements.
+//! Bar charts of suites: one bar per target and case, with the spread of its measurements.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use plotters::prelude::*;
 
 use super::{Spread, Suite};
 
-/// Colours of the targets, in their order; told apart by the colour-blind, too (Okabe and Ito).
+/// Colours of the targets, in order, from the colour-blind-safe Okabe-Ito palette.
 const COLOURS: [RGBColor; 6] = [
     RGBColor(0, 114, 178),
     RGBColor(230, 159, 0),
@@ -19,10 +19,10 @@ const COLOURS: [RGBColor; 6] = [
 const WIDTH: u32 = 1000;
 /// Height of a bar, in pixels.
 const BAR: u32 = 14;
-/// What a case has of its row; the rest keeps it from its neighbours.
+/// Fraction of a row that a case's bars fill; the rest is spacing.
 const FILLED: f64 = 0.8;
 
-/// A picture that could not be drawn.
+/// A plot could not be drawn.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw {file}: {why}")]
 pub struct PlotError {

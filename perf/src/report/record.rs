@@ -1,16 +1,16 @@
-//! What is kept of a comparison.
+//! The stored record of a comparison.
 
 use serde::Serialize;
 
 use super::{Machine, Suite};
 
-/// A comparison, with where it was made.
+/// A comparison and the machine it ran on.
 #[derive(Clone, Debug, Serialize)]
 pub struct Record {
-    /// When, in seconds since 1970.
+    /// Time of the record, in seconds since the Unix epoch.
     pub at_unix_seconds: u64,
-    /// Where.
+    /// The benchmark machine.
     pub machine: Machine,
-    /// What was measured.
+    /// The results.
     pub suites: Vec<Suite>,
 }

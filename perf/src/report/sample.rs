@@ -4,40 +4,40 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What `ashlar-load` measured of a case on a target in a round, or how many instructions that took the target.
+/// The result of one case on one target in one round: either `ashlar-load` output or an instruction count.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Sample {
     /// `nvme` or `iscsi`.
     pub protocol: String,
     /// The kind of volume.
     pub volume: String,
-    /// What was measured.
+    /// The target's name.
     pub target: String,
     /// The name of the load.
     pub case: String,
-    /// Which round it was, from 1.
+    /// Round number, starting at 1.
     pub round: u32,
-    /// Reads and writes finished in a second; none where instructions were counted, which may slow the target.
+    /// Reads and writes per second. `None` for an instruction count, because counting may slow the target.
     pub iops: Option<f64>,
     /// Latencies of reads.
     pub read: Option<Latency>,
     /// Latencies of writes.
     pub write: Option<Latency>,
-    /// CPU seconds of the target per million reads and writes: microseconds of each.
+    /// CPU seconds of the target per million I/Os, which equals microseconds per I/O.
     pub target_cpu_seconds_per_million: Option<f64>,
     /// Instructions of the target per read or write.
     pub instructions: Option<f64>,
-    /// How these were counted.
+    /// How the instructions were counted.
     pub counted_by: Option<Counter>,
 }
 
-/// What counted instructions.
+/// The source of an instruction count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Counter {
-    /// The processor, by `perf stat`.
+    /// Hardware counters, through `perf stat`.
     Perf,
-    /// The processor, by `perf stat`, where this user may not see the kernel.
+    /// Hardware counters, through `perf stat`, for user space only because kernel profiling is not permitted.
     #[serde(rename = "perf:u")]
     PerfUser,
     /// Valgrind's callgrind.
@@ -63,7 +63,7 @@ pub struct Latency {
     pub p99_us: f64,
 }
 
-/// A line that is no measurement.
+/// A line that is not a valid measurement.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line} is no measurement: {source}")]
 pub struct SampleError {
@@ -72,17 +72,17 @@ pub struct SampleError {
 }
 
 impl Sample {
-    /// The latencies of its reads, or of its writes where it has none.
+    /// Returns the read latencies, or the write latencies if there were no reads.
     #[must_use]
     pub fn latency(&self) -> Option<Latency> {
         self.read.or(self.write)
     }
 }
 
-/// The measurements in `text`, one on a line.
+/// Parses the measurements in `text`, one per line.
 ///
 /// # Errors
-/// A line is none.
+/// If a line is not a valid measurement.
 pub fn read_samples(text: &str) -> Result<Vec<Sample>, SampleError> {
     let parse =
         |(index, line)| serde_json::from_str(line).map_err(|source| SampleError { line: index + 1, source });

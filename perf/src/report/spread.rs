@@ -1,20 +1,20 @@
-//! A median and how far the measurements lie apart.
+//! The median and range of measurements.
 
 use serde::Serialize;
 
-/// Median, least and greatest of some measurements.
+/// Median, minimum and maximum of a set of measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Spread {
-    /// Half are above, half below.
+    /// The median.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub min: f64,
-    /// The greatest.
+    /// The maximum.
     pub max: f64,
 }
 
 impl Spread {
-    /// Of `values`; `None` without any.
+    /// Computes the spread of `values`. Returns `None` if there are none.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();

@@ -1,4 +1,4 @@
-//! Measurements in order: by protocol and volume, case, and target.
+//! Groups measurements by protocol and volume kind, then by case and target.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{Counter, Sample, Spread};
 
-/// What was measured of one protocol and kind of volume.
+/// The results for one protocol and volume kind.
 #[derive(Clone, Debug, Serialize)]
 pub struct Suite {
     /// As in [`Sample`].
@@ -15,25 +15,25 @@ pub struct Suite {
     pub volume: String,
     /// The targets, in the order in which they were measured; each is compared with those after it.
     pub targets: Vec<String>,
-    /// How instructions were counted; `None` where they were not.
+    /// How instructions were counted; `None` if they were not.
     pub counted_by: Option<Counter>,
     /// The cases, in the order in which they were measured.
     pub cases: Vec<Case>,
 }
 
-/// A load and what the targets did with it.
+/// The results of all targets for one workload.
 #[derive(Clone, Debug, Serialize)]
 pub struct Case {
     /// Its name.
     pub name: String,
-    /// What was measured, by target.
+    /// The results, by target.
     pub targets: BTreeMap<String, Measured>,
 }
 
-/// What a target did with a load.
+/// The results of one target for one workload.
 #[derive(Clone, Debug, Serialize)]
 pub struct Measured {
-    /// Reads and writes in a second.
+    /// Reads and writes per second.
     pub iops: Spread,
     /// Median latency in microseconds.
     pub p50_us: Option<Spread>,
@@ -43,11 +43,11 @@ pub struct Measured {
     pub cpu_us: Option<Spread>,
     /// Instructions of the target per read or write.
     pub instructions: Option<Spread>,
-    /// This target's IOPS divided by those of each after it, round by round.
+    /// Per-round ratios of this target's IOPS to those of each later target.
     pub ratios: BTreeMap<String, Spread>,
 }
 
-/// Sorts `samples` into suites, keeping the order in which things first occur.
+/// Groups `samples` into suites, in order of first occurrence.
 #[must_use]
 pub fn suites(samples: &[Sample]) -> Vec<Suite> {
     let kinds = unique(samples.iter().map(|sample| (&sample.protocol, &sample.volume)));
@@ -81,7 +81,7 @@ fn case(samples: &[&Sample], name: &str, targets: &[&String]) -> Case {
     Case { name: name.into(), targets: measured.collect() }
 }
 
-/// `None` where only instructions were counted.
+/// Aggregates one target's samples. Returns `None` if they are only instruction counts.
 fn measured(samples: &[&Sample], ratios: BTreeMap<String, Spread>) -> Option<Measured> {
     let spread =
         |part: fn(&Sample) -> Option<f64>| Spread::of(samples.iter().filter_map(|sample| part(sample)));
@@ -95,7 +95,7 @@ fn measured(samples: &[&Sample], ratios: BTreeMap<String, Spread>) -> Option<Mea
     })
 }
 
-/// The IOPS of `ours` divided by those of `others`, for the rounds that both have.
+/// Returns the IOPS ratio of `ours` to `others` for each round that both have.
 fn ratios(ours: &[&Sample], others: &[&Sample]) -> Vec<f64> {
     let iops_in = |round| ours.iter().filter(|sample| sample.round == round).find_map(|sample| sample.iops);
     let of = |other: &&Sample| Some(iops_in(other.round)? / other.iops.filter(|&iops| iops > 0.0)?);

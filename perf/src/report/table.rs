@@ -1,10 +1,10 @@
-//! Suites for people.
+//! Formats suites as text tables.
 
 use comfy_table::{CellAlignment, Table, presets};
 
 use super::{Counter, Measured, Spread, Suite};
 
-/// What the columns of all tables are.
+/// Returns the legend that explains the table columns.
 #[must_use]
 pub fn legend(counted_by: Option<Counter>) -> String {
     let instructions = match counted_by {
@@ -22,7 +22,7 @@ pub fn legend(counted_by: Option<Counter>) -> String {
     )
 }
 
-/// The table of a suite: a row for each case and target.
+/// Formats a suite with one row per case and target.
 #[must_use]
 pub fn table(suite: &Suite) -> String {
     let others = suite.targets.get(1..).unwrap_or_default();
@@ -62,7 +62,7 @@ fn cells(measured: &Measured, others: &[String]) -> Vec<String> {
     cells
 }
 
-/// How far the measurements lie from the median, at most.
+/// Formats the largest deviation from the median as a percentage.
 fn percent(spread: Spread) -> String {
     let far = (spread.max - spread.median).max(spread.median - spread.min);
     format!("+-{:.0}%", if spread.median > 0.0 { far / spread.median * 100.0 } else { 0.0 })

@@ -1,4 +1,5 @@
-//! The host against a target in this process: what it sends is checked there, what it refuses here.
+//! Tests the NVMe/TCP host against an in-process target. The target validates what the host sends; these
+//! tests check what the host rejects.
 
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ fn call(queue: &mut Queue, sqe: Sqe, data: Data, payload: &[u8]) -> Result<Reply
     queue.call(sqe, data, payload, TIMEOUT)
 }
 
-/// One command of each kind, with data in the capsule and by R2T.
+/// Runs one command of each kind, with in-capsule and R2T data.
 fn move_data(digests: Digests) {
     let fake = Fake::start(Flaw::None);
     let (mut controller, mut queue) = connect(&fake, digests);
@@ -90,7 +91,7 @@ fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply, ClientError> {
     let fake = Fake::start(flaw);
     let (_controller, mut queue) = connect(&fake, digests);
     call(&mut queue, io::read(1, 0, 8), Data::FromController(4096), &[])?;
-    // A second completion arrives with or after the first, and at the latest before the next.
+    // A duplicate completion arrives no later than the completion of the next command.
     call(&mut queue, io::read(1, 0, 8), Data::FromController(4096), &[])
 }
 

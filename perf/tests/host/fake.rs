@@ -1,6 +1,6 @@
-//! A small NVMe/TCP target in this process: one subsystem, one namespace in memory, a thread per connection.
+//! A minimal in-process NVMe/TCP target: one subsystem, one in-memory namespace, one thread per connection.
 //!
-//! It does just enough for a host to come up and move data, and misbehaves on request.
+//! It implements just enough for a host to connect and do I/O, and injects faults on request.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -20,23 +20,23 @@ pub const BLOCKS: u64 = 4096;
 pub const BLOCK_BYTES: u64 = 512;
 /// MAXH2CDATA, small so that one R2T takes several H2CData.
 const MAX_H2C_DATA: u32 = 8192;
-/// Data of one C2HData and of one R2T, so that large transfers take several.
+/// Maximum data length of one C2HData or R2T, in bytes, so that large transfers need several.
 const PIECE_BYTES: u32 = 20_480;
 
-/// What the target does wrong.
+/// The fault that the target injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flaw {
     #[default]
     None,
-    /// Acknowledges a write and does not do it, once in 50.
+    /// Acknowledges one write in 50 without executing it.
     LostWrite,
-    /// Flips one bit of the data of every read, after the digest was made.
+    /// Flips one data bit in every read, after computing the digest.
     BitFlip,
     /// Completes every read twice.
     CompletesTwice,
-    /// Says a read succeeded after half its data.
+    /// Reports success for a read after sending half its data.
     ShortRead,
-    /// Closes the connection at every 50th I/O command, before doing it.
+    /// Closes the connection on every 50th I/O command, before executing it.
     Hangs,
 }
 
@@ -75,7 +75,7 @@ impl Fake {
         Self { addr, shared }
     }
 
-    /// I/O commands received so far.
+    /// Returns the number of I/O commands received.
     pub fn commands(&self) -> u64 {
         self.shared.commands.load(Ordering::Relaxed)
     }
@@ -93,11 +93,11 @@ struct Connection {
     shared: Arc<Shared>,
     digests: Digests,
     qid: u16,
-    /// Capsules that came while data were awaited.
+    /// Capsules that arrived while waiting for H2CData.
     early: VecDeque<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The connection is over.
+/// The connection has ended.
 struct Over;
 
 impl<E: std::error::Error> From<E> for Over {
@@ -131,7 +131,7 @@ impl Connection {
         }
     }
 
-    /// A PDU: its header and its data. Digests are checked.
+    /// Receives a PDU, checks its digests, and returns its header and data.
     fn receive(&mut self) -> Result<(Vec<u8>, Vec<u8>), Over> {
         let mut common = [0; 8];
         self.stream.read_exact(&mut common)?;
@@ -163,7 +163,7 @@ impl Connection {
                 self.qid = (sqe.cdw10.get() >> 16) as u16;
                 self.complete(sqe, Status::SUCCESS, 7, 0)
             }
-            // CAP: 128 entries. CSTS: ready. VS and CC are not asked for.
+            // CAP: 128 entries. CSTS: ready. The host does not read VS or CC.
             fabrics::PROPERTY_GET if sqe.cdw11.get() == 0 => self.complete(sqe, Status::SUCCESS, 127, 0),
             fabrics::PROPERTY_GET => self.complete(sqe, Status::SUCCESS, 1, 0),
             _ => self.complete(sqe, Status::SUCCESS, 0, 0),
@@ -227,7 +227,7 @@ impl Connection {
         }
     }
 
-    /// The data of a write: those in the capsule, or asked for piece by piece.
+    /// Returns a write's data, from the capsule or through a series of R2Ts.
     fn take_data(&mut self, sqe: &Sqe, in_capsule: &[u8], len: usize) -> Result<Vec<u8>, Over> {
         assert_eq!(sqe.sgl.length.get() as usize, len);
         if sqe.sgl.identifier == SGL_IN_CAPSULE {
@@ -264,7 +264,7 @@ impl Connection {
         Ok(self.stream.write_all(&pdu(r2t.as_bytes(), &[], self.digests))?)
     }
 
-    /// Sends `data` in pieces; the last says that the command succeeded.
+    /// Sends `data` as C2HData PDUs, the last with the SUCCESS flag.
     fn send_data(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Over> {
         let flaw = if self.qid == 0 { Flaw::None } else { self.shared.flaw };
         let data = if flaw == Flaw::ShortRead { &data[..data.len() / 2] } else { data };

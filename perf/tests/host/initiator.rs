@@ -1,4 +1,5 @@
-//! The initiator against a target in this process: what it sends is checked there, what it refuses here.
+//! Tests the iSCSI initiator against an in-process target. The target validates what the initiator sends;
+//! these tests check what the initiator rejects.
 
 use crate::portal::{BLOCK_BYTES, BLOCKS, Flaw, Portal};
 use ashlar_perf::client::{ClientError, Digests, Result};
@@ -15,7 +16,7 @@ fn log_in(portal: &Portal, change: impl Fn(&mut InitiatorOptions)) -> Result<Ses
     )
 }
 
-/// Writes and reads of many sizes.
+/// Writes and reads back data of many sizes.
 fn move_data(change: impl Fn(&mut InitiatorOptions)) {
     let portal = Portal::start(Flaw::None);
     let mut session = log_in(&portal, change).unwrap();
@@ -78,7 +79,7 @@ fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply> {
     let portal = Portal::start(flaw);
     let mut session = log_in(&portal, |options| options.digests = digests)?;
     session.call(&cdb::read(0, 256), Data::In(131_072), &[])?;
-    // A second completion arrives with or after the first, and at the latest before the next.
+    // A duplicate completion arrives no later than the completion of the next command.
     session.call(&cdb::read(0, 256), Data::In(131_072), &[])
 }
 

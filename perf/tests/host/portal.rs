@@ -1,8 +1,8 @@
-//! A small iSCSI target in this process: one unit in memory, a thread per session.
+//! A minimal in-process iSCSI target: one in-memory logical unit, one thread per session.
 //!
-//! It does just enough for an initiator to log in and move data, checks what the initiator sends, and misbehaves on
-//! request. Headers are written and read by their byte positions (RFC 7143, section 11), apart from the structures
-//! of the initiator.
+//! It implements just enough for an initiator to log in and do I/O, validates what the initiator sends, and
+//! injects faults on request. It accesses headers by byte offset (RFC 7143, section 11), independently of the
+//! initiator's structures.
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -20,27 +20,27 @@ const SEGMENT_BYTES: usize = 8192;
 const FIRST_BURST_BYTES: usize = 16_384;
 /// MaxBurstLength.
 const MAX_BURST_BYTES: usize = 65_536;
-/// Data of one Data-In and of one R2T, so that large transfers take several.
+/// Maximum data length of one Data-In or R2T, in bytes, so that large transfers need several.
 const PIECE_BYTES: usize = 20_480;
-/// Data-In of one sequence: no more than MaxBurstLength.
+/// Number of Data-In PDUs per sequence, within MaxBurstLength.
 const PIECES_OF_BURST: usize = MAX_BURST_BYTES / PIECE_BYTES;
-/// Commands that the window takes.
+/// Size of the command window.
 const WINDOW: u32 = 8;
 /// The target transfer tag of every R2T.
 const R2T_TAG: u32 = 99;
 
-/// What the target does wrong.
+/// The fault that the target injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flaw {
     #[default]
     None,
-    /// Acknowledges a write and does not do it, once in 50.
+    /// Acknowledges one write in 50 without executing it.
     LostWrite,
-    /// Flips one bit of the data of every read, after the digest was made.
+    /// Flips one data bit in every read, after computing the digest.
     BitFlip,
     /// Completes every read twice.
     CompletesTwice,
-    /// Says a read succeeded after half its data, without a residual.
+    /// Reports success for a read after sending half its data, without a residual.
     ShortRead,
     /// Sends a whole read as one sequence.
     LongBurst,
@@ -48,11 +48,11 @@ pub enum Flaw {
     WrongDataSn,
     /// Skips a StatSN with every read.
     WrongStatSn,
-    /// Closes the connection at every 50th command, before doing it.
+    /// Closes the connection on every 50th command, before executing it.
     Hangs,
     /// Refuses every login with 03/01, service unavailable.
     Refuses,
-    /// Asks for a logout at the first read.
+    /// Requests a logout on the first read.
     AsksForLogout,
 }
 
@@ -91,23 +91,23 @@ impl Portal {
         Self { addr, shared }
     }
 
-    /// Reads and writes received so far.
+    /// Returns the number of I/O commands received.
     pub fn commands(&self) -> u64 {
         self.shared.commands.load(Ordering::Relaxed)
     }
 
-    /// Pings that were answered.
+    /// Returns the number of answered pings.
     pub fn pongs(&self) -> u64 {
         self.shared.pongs.load(Ordering::Relaxed)
     }
 
-    /// Sessions ended in order.
+    /// Returns the number of logouts.
     pub fn logouts(&self) -> u64 {
         self.shared.logouts.load(Ordering::Relaxed)
     }
 }
 
-/// The connection is over.
+/// The connection has ended.
 struct Over;
 
 impl<E: std::error::Error> From<E> for Over {
@@ -129,7 +129,7 @@ struct Connection {
     exp_cmd_sn: u32,
     /// Unit attentions still to be reported.
     attentions: u32,
-    /// Commands that came while data were awaited.
+    /// Commands that arrived while waiting for Data-Out.
     early: VecDeque<Pdu>,
 }
 
@@ -178,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// A PDU; lengths, padding and digests are checked.
+    /// Receives a PDU and checks its lengths, padding and digests.
     fn receive(&mut self) -> Result<Pdu, Over> {
         let mut header = [0; 48];
         self.stream.read_exact(&mut header)?;
@@ -202,7 +202,7 @@ impl Connection {
         Ok(bytes)
     }
 
-    /// Sends a PDU with the numbers filled in; `counted` if it takes a StatSN.
+    /// Sends a PDU with its sequence numbers filled in. If `counted` is set, it consumes a StatSN.
     fn send(&mut self, mut header: [u8; 48], data: &[u8], counted: bool) -> Result<(), Over> {
         header[5..8].copy_from_slice(&(data.len() as u32).to_be_bytes()[1..]);
         put(&mut header, 24, self.stat_sn);
@@ -259,7 +259,7 @@ impl Connection {
             offered("InitialR2T"),
             offered("ImmediateData"),
         );
-        // The text in two pieces, the first of which says that it goes on.
+        // Send the text in two PDUs, the first with the Continue bit.
         let (first, second) = answers.as_bytes().split_at(40);
         let mut part = response;
         part[1] = 0x44;
@@ -352,7 +352,7 @@ impl Connection {
         }
     }
 
-    /// The data of a write: with the command, unasked after it, then asked for piece by piece.
+    /// Returns a write's data: immediate data, then unsolicited Data-Out, then a series of R2Ts.
     fn take_data(&mut self, header: &[u8; 48], immediate: &[u8], len: usize) -> Result<Vec<u8>, Over> {
         assert_eq!(word(header, 20) as usize, len);
         let burst = len.min(FIRST_BURST_BYTES);
@@ -379,7 +379,7 @@ impl Connection {
         Ok(data)
     }
 
-    /// Data-Out until `data` has `end` bytes.
+    /// Receives Data-Out PDUs until `data` has `end` bytes.
     fn take_sequence(
         &mut self,
         command: &[u8; 48],
@@ -400,7 +400,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The next Data-Out of `command`; what else comes meanwhile is kept.
+    /// Returns the next Data-Out of `command`, queueing any other PDUs for later.
     fn next_data(&mut self, command: &[u8; 48]) -> Result<Pdu, Over> {
         let wanted = |(header, _): &Pdu| header[0] == 0x05 && header[16..20] == command[16..20];
         if let Some(at) = self.early.iter().position(wanted) {
@@ -415,7 +415,7 @@ impl Connection {
         }
     }
 
-    /// Sends `data` in pieces; the last says that the command succeeded.
+    /// Sends `data` as Data-In PDUs, the last with GOOD status.
     fn send_data(&mut self, command: &[u8; 48], data: &[u8], flaw: Flaw) -> Result<(), Over> {
         let data = if flaw == Flaw::ShortRead { &data[..data.len() / 2] } else { data };
         let pieces = data.chunks(PIECE_BYTES);

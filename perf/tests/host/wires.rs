@@ -1,4 +1,4 @@
-//! The initiator's headers against the target's: two descriptions of one specification, made apart.
+//! Cross-checks the initiator's header definitions against the target's, which were written independently.
 
 use ashlar_iscsi::wire::request::{DataOut, Login, NopOut, ScsiCommand};
 use ashlar_iscsi::wire::response::{

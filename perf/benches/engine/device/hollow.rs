@@ -13,14 +13,15 @@ use ashlar_env::{Buf, BufMut};
 const PAGE_BYTES: usize = 4096;
 const GRANULE_BYTES: usize = 64;
 
-/// What is written at a time.
+/// Bytes written between yields.
 const TOGETHER_BYTES: usize = 32 << 10;
 
-/// What hosts write to it: the same 64 bytes again and again, wherever it comes to lie.
+/// The 64-byte pattern that the benchmark repeats as host data.
 pub const FILLING: [u8; GRANULE_BYTES] =
     *b"What stands for the data of hosts, so that nobody must keep it.\n";
 
-/// Keeps of each page of 4 KiB only the granules of 64 bytes that are not [`FILLING`]; what was never written reads as that.
+/// A sparse device that stores, for each 4 KiB page, only the 64-byte granules that differ from [`FILLING`].
+/// Unwritten space reads as that pattern.
 #[derive(Clone)]
 pub struct Hollow {
     size_bytes: u64,
@@ -28,14 +29,14 @@ pub struct Hollow {
     reads: Rc<Cell<Reads>>,
 }
 
-/// What has been read of it.
+/// Read statistics.
 #[derive(Clone, Copy, Default)]
 pub struct Reads {
     pub count: u64,
     pub bytes: u64,
 }
 
-/// Which granules it keeps, a bit each, and these.
+/// A bitmap of the stored granules, and their contents.
 struct Page {
     kept: u64,
     granules: Box<[[u8; GRANULE_BYTES]]>,
@@ -46,12 +47,12 @@ impl Hollow {
         Self { size_bytes, pages: Rc::default(), reads: Rc::default() }
     }
 
-    /// What has been read since the last call.
+    /// Returns and resets the read statistics.
     pub fn take_reads(&self) -> Reads {
         self.reads.take()
     }
 
-    /// What it keeps, in bytes.
+    /// Returns the number of bytes stored.
     pub fn kept_bytes(&self) -> usize {
         self.pages.borrow().values().map(|page| size_of_val(&*page.granules)).sum()
     }
@@ -113,7 +114,7 @@ impl Disk for Hollow {
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let disk = self.clone();
         async move {
-            // A disk would do this by itself: others get their turn.
+            // A real disk would write asynchronously, so let other tasks run.
             for (at, piece) in (start..).step_by(TOGETHER_BYTES).zip(data.chunks(TOGETHER_BYTES)) {
                 if at > start {
                     yield_now().await;
@@ -134,7 +135,7 @@ impl Disk for Hollow {
         for number in range.start.div_ceil(page)..range.end() / page {
             pages.remove(&number);
         }
-        // Many come one after the other, and no device does that at once.
+        // Discards come in long runs, and no real device completes them immediately.
         async {
             yield_now().await;
             Ok(())

@@ -1,4 +1,4 @@
-//! Memory devices as benches want them.
+//! Memory devices for the benchmarks.
 
 pub mod hollow;
 
@@ -11,7 +11,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, BufMut, Env, Rng};
 use ashlar_runtime::{Device, ReactorEnv};
 
-/// Bytes that do not compress.
+/// Returns `bytes` of incompressible data.
 pub async fn pattern(env: &ReactorEnv, bytes: usize) -> Buf {
     let mut buf = env.buffers().alloc(bytes).await;
     for word in buf.as_chunks_mut::<8>().0 {
@@ -20,7 +20,7 @@ pub async fn pattern(env: &ReactorEnv, bytes: usize) -> Buf {
     buf.freeze()
 }
 
-/// `device`, whose memory has been given out by the kernel: what is measured is not that.
+/// Writes all of `device` once, so that page faults do not distort the measurement.
 pub async fn touched(device: Device, env: &ReactorEnv) -> Device {
     let some = pattern(env, 1 << 20).await;
     for start in (0..device.info().size_bytes).step_by(1 << 20) {
@@ -29,7 +29,8 @@ pub async fn touched(device: Device, env: &ReactorEnv) -> Device {
     device
 }
 
-/// A memory device that counts what is written, and keeps what is discarded: taking memory back from the kernel is not the engine's work.
+/// A device wrapper that counts written bytes and reports no discard support, because refaulting discarded
+/// memory is the kernel's cost, not the engine's.
 #[derive(Clone)]
 pub struct Keeps(pub Device, pub Rc<Cell<u64>>);
 
