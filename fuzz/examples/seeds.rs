@@ -1,4 +1,4 @@
-//! Writes the corpora anew: `cargo run --example seeds` in this folder.
+//! Regenerates the seed corpora: run `cargo run --example seeds` in this folder.
 
 use std::path::Path;
 use std::{fs, io};
@@ -25,7 +25,7 @@ fn main() -> io::Result<()> {
 
 type Seeds = Vec<(String, Vec<u8>)>;
 
-/// The defaults, and the files of the crate's own tests.
+/// Returns configuration seeds: the defaults, and the test files of the config crate.
 fn configs(root: &Path) -> io::Result<Seeds> {
     let mut seeds = vec![("defaults".to_owned(), ashlar_config::DEFAULTS.as_bytes().to_vec())];
     for entry in fs::read_dir(root.join("../config/tests/errors"))? {

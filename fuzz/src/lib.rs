@@ -1,4 +1,4 @@
-//! The fuzz targets of what is read from files, disks and the API, as functions. `examples/seeds.rs` writes the
+//! Fuzz targets for input from files, disks and the API, as functions. `examples/seeds.rs` writes the
 //! corpora.
 
 use ashlar_cluster::api::{
@@ -12,11 +12,11 @@ use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
 use ashlar_volume::Reservations;
 use serde_json::Value;
 
-/// A node's file: accepted or refused with lines that exist, never a panic. Its lines, one by one, are sizes and
-/// durations as well.
+/// Fuzzes the node configuration parser, which must accept the file or return an error, never panic. Each
+/// line is also parsed as a size and as a duration.
 ///
 /// # Panics
-/// If the parser breaks a rule.
+/// If an error message is malformed, or a value does not round-trip.
 pub fn config(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match Config::parse("node.toml", text) {
@@ -33,11 +33,11 @@ pub fn config(data: &[u8]) {
     }
 }
 
-/// A stored reservation state: what is accepted survives the round trip, and so does what becomes of it by the
-/// actions that follow the first line.
+/// Fuzzes persisted reservation state. An accepted state must round-trip, as must the result of each action
+/// encoded after the first line.
 ///
 /// # Panics
-/// If a state that was accepted, or made, could not be read back.
+/// If a state does not round-trip, or a failed action changes it.
 pub fn reservation_record(data: &[u8]) {
     let (record, actions) = data.iter().position(|byte| *byte == b'\n').map_or((data, &[][..]), |at| {
         let (record, rest) = data.split_at(at);
@@ -78,11 +78,12 @@ fn action(which: u8, key: u64, more: u8) -> ReservationAction {
     }
 }
 
-/// Bodies of requests and stored commands: the first byte says which. What is accepted survives the round trip;
-/// commands, one a line, go on to a state, which must keep its own rules and be readable afterwards.
+/// Fuzzes API request bodies and stored commands; the first byte selects the type. Accepted input must
+/// round-trip. Commands, one per line, are applied to a state, which must keep its invariants and remain
+/// decodable.
 ///
 /// # Panics
-/// If a rule is broken.
+/// If a round trip or an invariant fails.
 pub fn api_request(data: &[u8]) {
     let Some((&which, body)) = data.split_first() else { return };
     match which % 16 {
@@ -109,13 +110,13 @@ pub fn api_request(data: &[u8]) {
     }
 }
 
-/// Names, one a line: what is accepted is written as it was read.
+/// Checks that snapshot names, one per line, round-trip through parsing and formatting.
 fn snapshot_names(body: &[u8]) {
     let Ok(text) = std::str::from_utf8(body) else { return };
     for line in text.lines().take(100) {
         match SnapshotName::parse(line) {
             Ok(name) => assert_eq!(name.to_string(), line),
-            // Two names are quoted, each of 80 characters that have 10 bytes when they are escaped.
+            // The message quotes two names of 80 characters, and an escaped character takes up to 10 bytes.
             Err(error) => assert!(error.to_string().len() < 2000, "{error}"),
         }
         if let Ok(name) = SnapshotVolumeName::parse(line) {
