@@ -45,16 +45,18 @@ pub(super) enum Priority {
     Reclaim,
     /// Checkpoints: 5/6 of it. The rest is for other files, such as the control state.
     Checkpoint,
-    /// A lane's first log segment after recovery. It is created even without space, or the lane could not be read.
+    /// A lane's first log segment after recovery. It is created even without space, or the lane could not be
+    /// read.
     Recovery,
 }
 
-/// What a store knows about the storage below its device.
+/// The state of the storage below a store's device.
 #[derive(Default)]
 pub(super) struct Backing {
     /// The result of the last probe, if the device is a file.
     file: Cell<Option<FileSpace>>,
-    /// True from an out-of-space error until a trial write succeeds. Quotas and thin block devices show only so.
+    /// True from an out-of-space error until a trial write succeeds. This is the only sign of an exhausted
+    /// quota or thin block device.
     has_refused: Cell<bool>,
     /// True if the storage was seen full since `recoveries` was last incremented.
     was_full: Cell<bool>,
@@ -140,7 +142,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         self.backing.has_refused.get() || !self.has_room(Priority::Data)
     }
 
-    /// Updates the free space of the file system. Returns the device's size in bytes; `None` if the probe failed.
+    /// Updates the free space of the file system. Returns the device's size in bytes; `None` if the probe
+    /// failed.
     pub(super) async fn probe(&self) -> Option<u64> {
         let probe = self.device.disk.probe().await.ok()?;
         self.backing.file.set(probe.file);

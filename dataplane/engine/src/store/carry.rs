@@ -1,10 +1,10 @@
-//! Operations that go on, whoever polls them.
+//! Operations that run to completion even if their futures are dropped or not polled.
 //!
-//! What changes the store is begun by the call itself: an append has taken its place, a seal has closed the chunk. So
-//! it has to end, also when the future handed out is dropped, and also when it is kept and not polled: a writer that
-//! waits for a seal may not be polling its own appends at that moment, which the seal waits for. As long as nobody else
-//! depends on it, an operation is polled in place by its future. When that is dropped, or somebody in the store begins
-//! to wait, a task of the store (the carrier) takes over.
+//! A mutating store operation takes effect in the call itself: an append has claimed its range, a seal has
+//! closed the chunk. It must therefore complete even if its future is dropped, or is held but not polled. For
+//! example, a writer that awaits a seal may not be polling its own appends, which the seal waits for. An
+//! operation is polled in place by its future until that future is dropped or any store operation starts to
+//! wait. Then a background task of the store (the carrier) adopts it.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -16,21 +16,21 @@ use ashlar_env::Spawn;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// An operation under way, whatever comes of it.
+/// An operation in flight, with its output type erased.
 trait Step {
-    /// Goes on with it. Whether it has ended.
+    /// Polls the operation. Returns true if it has completed.
     fn step(&self, cx: &mut Context<'_>) -> bool;
 
-    /// The carrier polls it from now on. Whether it did before.
+    /// Hands the operation to the carrier task. Returns true if it was already adopted.
     fn adopt(&self) -> bool;
 }
 
 struct Operation<T> {
-    /// `None` while it is polled, and once it has ended.
+    /// `None` while the operation is being polled, and after it has completed.
     future: Cell<Option<Boxed<T>>>,
     output: Cell<Option<T>>,
     adopted: Cell<bool>,
-    /// Whoever holds the operation's future.
+    /// Wakes the task that holds the operation's future.
     waker: Cell<Option<Waker>>,
 }
 
@@ -57,29 +57,30 @@ impl<T> Step for Operation<T> {
     }
 }
 
-/// Knows all operations under way, and polls some.
+/// Tracks all operations in flight and polls the adopted ones.
 #[derive(Default)]
 pub(crate) struct Carrier {
-    /// By the number of their place.
+    /// The operations, indexed by `Carried::place`.
     live: RefCell<Vec<Option<Weak<dyn Step>>>>,
-    /// Places not in use.
+    /// Unused indexes of `live`.
     free: RefCell<Vec<usize>>,
-    /// Adopted, and not yet seen by the task.
+    /// Adopted operations that the carrier task has not picked up yet.
     adopted: RefCell<Vec<Rc<dyn Step>>>,
     waker: Cell<Option<Waker>>,
-    /// The task is gone, with its reactor: nothing goes on any more.
+    /// True once the carrier task has been dropped with its reactor. Nothing is polled in the background
+    /// then.
     gone: Cell<bool>,
 }
 
 impl Carrier {
-    /// A carrier, and the task that it is.
+    /// Creates a carrier and spawns its task.
     pub fn start(spawn: &impl Spawn) -> Rc<Self> {
         let carrier = Rc::new(Self::default());
         spawn.spawn(carry(Rc::downgrade(&carrier)));
         carrier
     }
 
-    /// Hands out `operation`, which is polled to its end in any case.
+    /// Returns a future for `operation`, which runs to completion even if that future is dropped.
     pub fn run<T: 'static>(self: &Rc<Self>, operation: impl Future<Output = T> + 'static) -> Carried<T> {
         let operation = Rc::new(Operation {
             future: Cell::new(Some(Box::pin(operation))),
@@ -97,7 +98,8 @@ impl Carrier {
         Carried { operation, place, carrier: Rc::clone(self) }
     }
 
-    /// Somebody waits for what others have begun: all of it goes on by itself from now on.
+    /// Adopts every operation in flight. Called before a task waits on operations that it does not poll
+    /// itself.
     pub fn adopt_all(&self) {
         let live = self.live.borrow();
         let steps = live.iter().flatten().filter_map(Weak::upgrade).filter(|step| !step.adopt());
@@ -139,7 +141,8 @@ impl<T> Future for Carried<T> {
         if let Some(output) = operation.output.take() {
             return Poll::Ready(output);
         }
-        // Also while it is polled here: it may be adopted and end before the next poll.
+        // Register even when polling in place: the operation may be adopted and complete before the next
+        // poll.
         operation.waker.set(Some(cx.waker().clone()));
         Poll::Pending
     }
@@ -160,7 +163,8 @@ impl<T> Drop for Carried<T> {
     }
 }
 
-/// Drops what nobody will carry on when the task goes: operations hold the store, which holds them.
+/// Drops the adopted operations when the carrier task is dropped, breaking their reference cycle with the
+/// store.
 struct Alive(Weak<Carrier>);
 
 impl Drop for Alive {
@@ -173,8 +177,10 @@ impl Drop for Alive {
     }
 }
 
-/// Polls what was adopted to its end; ends when that and the store are gone. It is little and rare, so each wake polls
-/// all of it. What ends meanwhile may drop further operations, and the store: both wake this task again.
+/// Polls the adopted operations to completion. Exits when none is left and the store has been dropped.
+///
+/// Adopted operations are few and rare, so each wakeup polls all of them. A completing operation may drop
+/// other operations or the store; either wakes this task again.
 async fn carry(carrier: Weak<Carrier>) {
     let alive = Alive(carrier);
     let mut carried: Vec<Rc<dyn Step>> = Vec::new();

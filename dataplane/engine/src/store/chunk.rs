@@ -1,4 +1,4 @@
-//! A chunk of a store on a disk.
+//! A chunk of a local store.
 //!
 //! ```text
 //!            create                 seal                        delete
@@ -6,12 +6,12 @@
 //!                        |                                                  ^
 //!                        +--------------------------------------------------+
 //!            copy
-//!   (slot) ----------> copying -> sealed, or the slot is free at the next start
+//!   (slot) ----------> copying -> sealed, or the slot is free at the next startup
 //! ```
 //!
-//! A handle holds the chunk's state itself, so nothing is looked up per operation. To seal waits for the appends that
-//! are in flight, to delete for appends and reads: a slot is handed out again when nobody can write to it or read from
-//! it under its former name.
+//! A handle references the chunk's state directly, so operations need no lookup. A seal waits for appends in
+//! flight, and a delete waits for appends and reads. A slot is therefore reused only when no I/O can reach it
+//! under its former chunk ID.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -31,7 +31,7 @@ use super::{ChunkStore, Inner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::ids::Epoch;
 
-/// Where a chunk is in its life. See the diagram above.
+/// The lifecycle state of a chunk. See the diagram in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     Open,
@@ -42,34 +42,34 @@ pub(crate) enum State {
     Deleted,
 }
 
-/// What a store knows of a chunk.
+/// The in-memory state of a chunk.
 pub(crate) struct Held {
     pub label: Label,
     pub slot: u32,
-    /// Where its data begin on the device, in bytes.
+    /// Device offset of the chunk's data, in bytes.
     data_start: u64,
     pub state: Cell<State>,
     /// The group's fence, so that an append need not look it up.
     pub fence: Cell<Epoch>,
-    /// Where the next append begins, those in flight included; `None` where that is not known: the chunk was open when
-    /// the store was opened.
+    /// Offset of the next append, counting appends in flight. `None` if unknown because the chunk was already
+    /// open when the store was opened.
     end: Cell<Option<u32>>,
     /// The offset of the first append that ran out of space. The chunk has a gap there and takes no more.
     gap: Cell<Option<u32>>,
     /// Offset and length of the last append.
     last: Cell<(u32, u32)>,
-    /// Where the appends in flight begin.
+    /// Offsets of the appends in flight.
     appending: RefCell<SmallVec<[u32; 4]>>,
     reading: Cell<u32>,
-    /// A header of the slot is being written.
+    /// True while the slot's header is being written.
     pub writing_header: Cell<bool>,
     pub changed: Waiters,
 }
 
-/// What an append comes to.
+/// The action that an append requires.
 enum Claim {
     Write,
-    /// the last append once more
+    /// A retry of the last append.
     Repeated,
     Nothing,
 }
@@ -99,7 +99,7 @@ impl Held {
         }
     }
 
-    /// Whether the chunk is there for its users.
+    /// Returns true if the chunk is visible to users of the store.
     pub fn is_there(&self) -> bool {
         matches!(self.state.get(), State::Open | State::Sealing(_) | State::Sealed(_))
     }
@@ -120,13 +120,13 @@ impl Held {
         self.reading.get() > 0
     }
 
-    /// Refuses writers that a newer one has replaced.
+    /// Fails with `StoreError::Fenced` if a newer writer has superseded `epoch`.
     pub fn admit(&self, epoch: Epoch) -> Result<(), StoreError> {
         let least = self.label.epoch.max(self.fence.get());
         if epoch < least { Err(StoreError::Fenced { fence: least.0 }) } else { Ok(()) }
     }
 
-    /// Takes the place of an append of `len` bytes.
+    /// Validates an append of `len` bytes at `offset` and claims its range.
     fn claim(&self, epoch: Epoch, offset: u32, len: u32, capacity: u32) -> Result<Claim, StoreError> {
         match self.state.get() {
             State::Open | State::Copying => {}
@@ -134,7 +134,7 @@ impl Held {
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
         }
         self.admit(epoch)?;
-        // A newer writer, or a later life of the store, ends the chunk and never goes on with it.
+        // A newer writer, or any writer after the store was reopened, may seal the chunk but not append.
         let Some(end) = self.end.get().filter(|_| epoch == self.label.epoch) else {
             return Err(StoreError::Sealed);
         };
@@ -168,7 +168,7 @@ impl Held {
         self.changed.wake();
     }
 
-    /// Whether the chunk may be sealed so, or is already.
+    /// Validates `seal`. Returns false if the chunk is already sealed, or being sealed, with the same seal.
     fn may_seal(&self, seal: Seal, capacity: u32) -> Result<bool, StoreError> {
         match self.state.get() {
             State::Open | State::Copying => {}
@@ -186,7 +186,7 @@ impl Held {
     }
 }
 
-/// Keeps a chunk from being deleted while it is read.
+/// A guard that delays deletion of a chunk during a read.
 struct Reading(Rc<Held>);
 
 impl Reading {
@@ -203,7 +203,7 @@ impl Drop for Reading {
     }
 }
 
-/// A handle of a chunk on a disk.
+/// A handle to a chunk of a local store.
 pub struct LocalChunk<E, D> {
     store: Rc<Inner<E, D>>,
     held: Rc<Held>,
@@ -222,13 +222,13 @@ impl<E, D> LocalChunk<E, D> {
 }
 
 impl<E: Env, D: Disk> LocalChunk<E, D> {
-    /// What is known of the chunk.
+    /// Returns the chunk's ID, epoch and seal.
     #[must_use]
     pub fn stat(&self) -> ChunkStat {
         self.held.stat()
     }
 
-    /// The store that has it.
+    /// Returns the store that holds the chunk.
     #[must_use]
     pub fn store(&self) -> ChunkStore<E, D>
     where
@@ -237,7 +237,8 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         ChunkStore::of(Rc::clone(&self.store))
     }
 
-    /// Its length in bytes if it was made since the store was opened: what was appended, those in flight included.
+    /// Returns the chunk's length in bytes, including appends in flight. Returns `None` for an unsealed chunk
+    /// that was created before the store was opened.
     #[must_use]
     pub fn end(&self) -> Option<u32> {
         match self.held.state.get() {
@@ -250,7 +251,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         self.held.is_there()
     }
 
-    /// The device that has it, and where its data begin there, in bytes.
+    /// Returns the device UUID and the device offset of the chunk's data, in bytes.
     pub(crate) fn at(&self) -> (uuid::Uuid, u64) {
         (self.store.superblock.get().device, self.held.data_start)
     }
@@ -270,7 +271,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         self.held.claim(epoch, offset, len, self.store.superblock.get().geometry.chunk_bytes())
     }
 
-    /// [`Chunk::append`]
+    /// Implements [`Chunk::append`].
     pub(crate) fn append_now(
         &self,
         epoch: Epoch,
@@ -304,12 +305,12 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         })
     }
 
-    /// [`Chunk::seal`]
+    /// Implements [`Chunk::seal`].
     pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> Carried<Result<(), StoreError>> {
         self.seal_as(self.held.admit(epoch), seal, epoch == self.held.label.epoch)
     }
 
-    /// [`Chunk::seal`], if the writer was `admitted`.
+    /// Implements [`Chunk::seal`] with `admitted` as the result of the epoch check.
     pub(crate) fn seal_now(
         &self,
         admitted: Result<(), StoreError>,
@@ -336,7 +337,8 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         })
     }
 
-    /// Closes the chunk. Its state before; `None` where it is being sealed so, or is already.
+    /// Closes the chunk to appends and returns its previous state. Returns `None` if it is already sealed, or
+    /// being sealed, with the same seal.
     fn claim_seal(&self, seal: Seal) -> Result<Option<State>, StoreError> {
         let before = self.held.state.get();
         if !self.held.may_seal(seal, self.store.superblock.get().geometry.chunk_bytes())? {
@@ -348,7 +350,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         Ok(Some(before))
     }
 
-    /// The range as the device has it, if the chunk has it.
+    /// Validates a read of `len` bytes at `offset` and returns its device offset.
     fn locate(&self, offset: u32, len: usize) -> Result<u64, StoreError> {
         let geometry = &self.store.superblock.get().geometry;
         let align = geometry.align_bytes;
@@ -415,7 +417,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 }
 
-/// Writes the pieces of an append side by side, straight from where they are.
+/// Writes the buffers of an append concurrently, without copying them.
 async fn write_pieces<E, D: Disk>(
     store: &Inner<E, D>,
     mut at: u64,
@@ -434,7 +436,7 @@ async fn write_pieces<E, D: Disk>(
     all(writes).await
 }
 
-/// Ends when all have ended, with the first error seen.
+/// Waits for all `writes` and returns the first error observed.
 async fn all<F: Future<Output = Result<(), StoreError>>>(
     mut writes: Vec<Pin<Box<F>>>,
 ) -> Result<(), StoreError> {
@@ -469,11 +471,11 @@ async fn write_seal<E: Env, D: Disk>(
     match written {
         Ok(()) => {
             held.state.set(State::Sealed(seal));
-            // A copy was not subject to it so far.
+            // The fence did not apply while the chunk was being copied.
             held.fence.set(store.fences.get(held.label.id.lane.group));
         }
         Err(_) => {
-            // The store has failed, or the chunk has a gap: it is read on, and not appended to.
+            // The store has failed, or the chunk has a gap. The chunk stays readable but accepts no appends.
             held.end.set(None);
             held.state.set(before);
         }
@@ -483,7 +485,7 @@ async fn write_seal<E: Env, D: Disk>(
     written
 }
 
-/// Waits for an equal seal that is under way.
+/// Waits for an identical seal that is in flight.
 async fn await_seal<E, D: Disk>(store: &Inner<E, D>, held: &Held, seal: Seal) -> Result<(), StoreError> {
     held.changed
         .until(&store.carrier, || !held.writing_header.get() || held.state.get() == State::Sealed(seal))

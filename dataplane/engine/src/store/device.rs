@@ -1,4 +1,4 @@
-//! The disk below a store: its latch, and what exists twice.
+//! The disk below a store: failure latching, and addressing of duplicated metadata.
 
 use std::cell::{Cell, RefCell};
 
@@ -9,11 +9,12 @@ use ashlar_env::{Disk, Env};
 use super::format::PAGE_BYTES;
 use crate::chunks::StoreError;
 
-/// Pages of memory for headers and fences of one store, at most, made when needed: one for each operation in flight
-/// that writes one. Not of the reactor's pool, which may be in the hands of those who wait for us.
+/// Maximum number of buffers for headers and fence pages per store. They are allocated on demand, one per
+/// metadata write in flight. The reactor's pool is not used because callers waiting for the store may hold
+/// all its buffers.
 const PAGES: usize = 1024;
 
-/// One of two copies.
+/// One of the two copies of a header or fence page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     A,
@@ -28,7 +29,7 @@ impl Side {
         }
     }
 
-    /// Where this copy is, if the first one is at `start`.
+    /// Returns the device offset of this copy, given the offset `start` of the first.
     pub const fn at(self, start: u64) -> u64 {
         match self {
             Self::A => start,
@@ -37,7 +38,7 @@ impl Side {
     }
 }
 
-/// A disk that takes no more writes after one has failed.
+/// A disk that rejects all writes after one has failed.
 pub(crate) struct Device<D> {
     pub disk: D,
     durability: Durability,
@@ -59,23 +60,23 @@ impl<D: Disk> Device<D> {
         self.failed.borrow().is_some()
     }
 
-    /// Why it takes no more writes.
+    /// Returns the reason for which the device is latched, if it is.
     pub fn failure(&self) -> Option<String> {
         self.failed.borrow().clone()
     }
 
-    /// Nothing more is written, for this reason.
+    /// Latches the device so that it rejects all further writes. The first reason is retained.
     pub fn latch(&self, why: impl ToString) {
         self.failed.borrow_mut().get_or_insert_with(|| why.to_string());
     }
 
-    /// Whether it was taken away, which says nothing against it: what it holds is as it was.
+    /// Returns true if the device was hot-removed. Its contents are then still valid.
     pub fn is_gone(&self) -> bool {
         self.gone.get()
     }
 
-    /// Takes note of an error after which nothing more is written. Running out of space is not one: every
-    /// write of a store is durable on its own, so the error concerns only the write that got it.
+    /// Latches the device after `error`, unless it merely ran out of space: every write of a store is durable
+    /// on its own, so that error affects only the write that received it.
     pub fn fail(&self, error: &DiskError) {
         if *error == DiskError::NoSpace {
             return;
@@ -94,7 +95,7 @@ impl<D: Disk> Device<D> {
         }
     }
 
-    /// Makes durable whatever can be read, as far as the device can.
+    /// Flushes the device's volatile cache, if any, so that all readable data is durable.
     pub async fn settle(&self) {
         if self.durability == Durability::Fua
             && !self.is_failed()
@@ -106,7 +107,7 @@ impl<D: Disk> Device<D> {
         }
     }
 
-    /// Writes durably.
+    /// Writes `data` durably at device offset `at`. Passes any error to `Self::fail`.
     pub async fn write(&self, at: u64, data: Buf) -> Result<(), StoreError> {
         self.check()?;
         let written = self.disk.write(at, data, self.durability).await;
@@ -116,7 +117,7 @@ impl<D: Disk> Device<D> {
         })
     }
 
-    /// A page of zeros to be filled.
+    /// Allocates a zeroed page.
     pub async fn page(&self) -> BufMut {
         let mut page = self.pages.alloc(PAGE_BYTES as usize).await;
         page.fill(0);

@@ -1,146 +1,146 @@
-//! Why a device could not be formatted or opened, for people.
+//! User-facing errors from formatting or opening a device.
 
 use ashlar_env::DiskError;
 use uuid::Uuid;
 
 use super::format::VERSION;
 
-/// Why a device was not formatted. Unless it says otherwise, the device is as it was.
+/// An error from formatting a device. Unless stated otherwise, the device is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
-    /// it is a store already
+    /// The device already holds a store.
     #[error("the device is formatted already, as {device} of cluster {cluster}; nothing was changed")]
     AlreadyFormatted {
-        /// its identity
+        /// The device's UUID.
         device: Uuid,
-        /// its cluster
+        /// The device's cluster.
         cluster: Uuid,
     },
-    /// it is not blank
+    /// The device is not blank.
     #[error("the device was not formatted, because it is not blank; nothing was changed. {0}")]
     Occupied(OpenError),
-    /// not even one chunk fits
+    /// The device is too small for a single slot.
     #[error(
         "the device has {size_bytes} bytes, too few for one slot of {slot_bytes} bytes and what comes before it; \
          nothing was changed"
     )]
     TooSmall {
-        /// its size
+        /// The device size.
         size_bytes: u64,
-        /// a slot
+        /// The slot size.
         slot_bytes: u32,
     },
-    /// the sizes asked for cannot be
+    /// The requested slot size or alignment is invalid.
     #[error(
         "a slot of {slot_bytes} bytes with pieces of {align_bytes} cannot be: slots are a power of two from 16 KiB to \
          16 MiB, pieces a power of two from 512 to 4096 and no smaller than the device's block; nothing was changed"
     )]
     Sizes {
-        /// a slot
+        /// The slot size.
         slot_bytes: u32,
-        /// the granule
+        /// The alignment.
         align_bytes: u32,
     },
-    /// the device failed
+    /// The device returned an I/O error.
     #[error("{0}. The device is not formatted, and what it held may be gone; format it again, or replace it")]
     Disk(#[from] DiskError),
-    /// it hangs
+    /// The device is unresponsive.
     #[error(
         "the device does not answer: it has taken a command and neither done nor refused it. It is not in use; the kernel's log may say what \
          is wrong with it"
     )]
     Silent,
-    /// what was written could not be read
+    /// The store could not be opened after formatting.
     #[error("the device was formatted and does not give back what was written: {0}. Replace it")]
     Reopen(OpenError),
 }
 
-/// Why a device was not opened. Nothing was written to it.
+/// An error from opening a device. Nothing was written to it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// blank
+    /// The device is blank.
     #[error("the device is not formatted: it is blank where a store begins. Check that it is the right disk")]
     NotFormatted,
-    /// holds something that is not ours
+    /// The device holds data that Ashlar did not write.
     #[error(
         "the device is not formatted and not blank: it holds something that Ashlar did not write. Check that it is the right disk"
     )]
     Foreign,
-    /// of another cluster
+    /// The device belongs to another cluster.
     #[error("the device {device} belongs to cluster {found}, not to {wanted}. It was left as it is")]
     OtherCluster {
-        /// its identity
+        /// The device's UUID.
         device: Uuid,
-        /// its cluster
+        /// The device's cluster.
         found: Uuid,
-        /// the cluster that was expected
+        /// The expected cluster.
         wanted: Uuid,
     },
-    /// not the device that was expected
+    /// The device's UUID is not the expected one.
     #[error(
         "the device is {found}, and {wanted} was expected here. Check which path belongs to which device"
     )]
     OtherDevice {
-        /// its identity
+        /// The device's UUID.
         found: Uuid,
-        /// the one expected
+        /// The expected UUID.
         wanted: Uuid,
     },
-    /// written by a newer version
+    /// The device has a newer format version.
     #[error(
         "the device has format version {found}, and this program knows versions up to {known}. Its data are as they \
          were; open it with the version of Ashlar that wrote it, or a newer one", known = VERSION as u16
     )]
     Newer {
-        /// its version
+        /// The device's format version.
         found: u16,
     },
-    /// features that this version does not know
+    /// The device uses unknown incompatible features.
     #[error(
         "the device uses features {bits:#x} that this program does not know. Its data are as they were; open it with \
          the version of Ashlar that wrote it, or a newer one"
     )]
     UnknownFeatures {
-        /// those, as bits
+        /// The unknown feature flags.
         bits: u64,
     },
-    /// smaller than when it was formatted or last grown
+    /// The device is smaller than when it was formatted or last grown.
     #[error(
         "the device has {size_bytes} bytes and had {formatted_bytes} when it was last used: it has shrunk, and its end is missing. \
          Nothing was changed; give it its size back"
     )]
     Truncated {
-        /// its size now
+        /// The current size.
         size_bytes: u64,
-        /// its size then
+        /// The size recorded in the superblock.
         formatted_bytes: u64,
     },
-    /// its blocks have become larger
+    /// The device's block size exceeds the alignment it was formatted with.
     #[error(
         "the device transfers blocks of {block_bytes} bytes and was formatted for pieces of {align_bytes}. Nothing \
          was changed; attach it as it was attached when it was formatted"
     )]
     Block {
-        /// its block now
+        /// The current block size.
         block_bytes: u32,
-        /// what it was formatted for
+        /// The alignment recorded in the superblock.
         align_bytes: u32,
     },
-    /// it hangs
+    /// The device is unresponsive.
     #[error(
         "the device does not answer: it has taken a command and neither done nor refused it. Nothing was changed; the kernel's log may say \
          what is wrong with it"
     )]
     Silent,
-    /// both superblocks are damaged
+    /// Both superblocks are corrupt.
     #[error(
         "both superblocks of the device are damaged ({first}; {second}). It was left as it is. Check its \
          connection and the kernel's log, and copy the disk before anything else: the data on it may be intact"
     )]
     Damaged {
-        /// what is wrong with the first
+        /// The defect of the first superblock.
         first: String,
-        /// what is wrong with the second
+        /// The defect of the second superblock.
         second: String,
     },
 }

@@ -1,7 +1,7 @@
-//! The fences of a store: per group the epoch below which writers are refused.
+//! The fences of a store: for each group, the epoch below which writers are rejected.
 //!
-//! A fence holds from the moment it is asked for, since to refuse too early does no harm; it is promised when its page
-//! is durable. Pages are written one after the other.
+//! A fence takes effect as soon as it is requested, because rejecting a writer early is harmless. It is
+//! acknowledged once its page is durable. Pages are written one at a time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -13,15 +13,15 @@ use super::format::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 use super::wait::Waiters;
 use crate::ids::{Epoch, GroupId};
 
-/// An entry of a page.
+/// An entry of a fence page.
 #[derive(Clone, Copy, Default)]
 struct Entry {
     now: Option<FenceEntry>,
-    /// What is on the device.
+    /// The value on the device.
     durable: Option<FenceEntry>,
 }
 
-/// A page, but for its entries.
+/// The state of a fence page, excluding its entries.
 #[derive(Clone, Copy)]
 struct Page {
     sequence: u64,
@@ -35,10 +35,10 @@ struct Table {
     pages: Vec<Page>,
 }
 
-/// All fences.
+/// The fence table of a store.
 pub(crate) struct Fences {
     table: RefCell<Table>,
-    /// A page is being written.
+    /// True while a fence page is being written.
     pub writing: Cell<bool>,
     pub written: Waiters,
 }
@@ -59,8 +59,8 @@ impl Fences {
         Self { table: RefCell::new(table), writing: Cell::new(false), written: Waiters::default() }
     }
 
-    /// Takes a page over as it was read. A group that was forgotten and fenced again may have two entries, if a crash
-    /// came in between: the higher one holds.
+    /// Loads a page read from the device. After a crash, a group whose fence was removed and set again may
+    /// have two entries; the higher epoch wins.
     pub fn load(&self, read: FencePage, first: Side) {
         let mut table = self.table.borrow_mut();
         let begin = read.page as usize * FENCE_PAGE_ENTRIES;
@@ -78,26 +78,27 @@ impl Fences {
         }
     }
 
-    /// The group's fence; epoch 0 where it has none.
+    /// Returns the fence of `group`, or epoch 0 if it has none.
     pub fn get(&self, group: GroupId) -> Epoch {
         let table = self.table.borrow();
         table.index.get(&group).and_then(|&at| table.entries[at as usize].now).map_or(Epoch(0), |e| e.epoch)
     }
 
-    /// All fences, in the order of groups.
+    /// Returns all fences, ordered by group.
     pub fn all(&self) -> Vec<FenceEntry> {
         let table = self.table.borrow();
         table.index.values().filter_map(|&at| table.entries[at as usize].now).collect()
     }
 
-    /// Sets or takes away the fence of `group` in memory. The entry, or `None` where all are taken.
+    /// Sets or removes the fence of `group` in memory. Returns the entry's index, or `None` if the table is
+    /// full.
     pub fn set(&self, group: GroupId, epoch: Option<Epoch>) -> Option<u32> {
         let mut table = self.table.borrow_mut();
         let known = table.index.get(&group).copied();
         let at = match known {
             Some(at) => at,
-            // An entry is free again when it is so on the device, too: another group's failure to be written must not
-            // take this one's along.
+            // Reuse an entry only once it is free on the device as well, so that a failed write for another
+            // group cannot lose this group's fence.
             None => table.entries.iter().position(|e| e.now.is_none() && e.durable.is_none())? as u32,
         };
         table.entries[at as usize].now = epoch.map(|epoch| FenceEntry { group, epoch });
@@ -108,7 +109,7 @@ impl Fences {
         Some(at)
     }
 
-    /// The page of entry `at`, if what is on the device differs from what holds.
+    /// Returns the page to write for entry `at`, or `None` if the entry is already durable.
     pub fn draft(&self, at: u32, device: Uuid) -> Option<Draft> {
         let table = self.table.borrow();
         let number = at as usize / FENCE_PAGE_ENTRIES;
@@ -124,7 +125,7 @@ impl Fences {
         Some(Draft { page, first })
     }
 
-    /// `page` is durable.
+    /// Records that `page` is durable.
     pub fn settle(&self, page: FencePage) {
         let mut table = self.table.borrow_mut();
         table.pages[page.page as usize] = Page { sequence: page.sequence, first: Side::A };

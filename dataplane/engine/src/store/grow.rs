@@ -1,4 +1,4 @@
-//! Following a device whose size changes.
+//! Handling of device size changes.
 //!
 //! A store grows in the order in which it is formatted: free headers for the new slots, a flush, the second
 //! superblock at the new end, then the first superblock. The first superblock is the commit point. A crash

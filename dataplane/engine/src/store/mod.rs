@@ -1,46 +1,47 @@
-//! The chunk store of one device, and several as one ([`pool`]).
+//! The chunk store of one device. A [`pool`] combines several stores.
 //!
-//! All that a storage node keeps. It knows chunks, not volumes. The layout of the device is in [`format`](mod@format);
-//! besides fences and slot headers there is no metadata and no journal: the table of slots is rebuilt from the headers
-//! when the store is opened.
+//! The store holds all data of a storage node. It deals in chunks, not volumes. [`format`](mod@format)
+//! defines the device layout. Fences and slot headers are the only metadata, and there is no journal: the
+//! slot table is rebuilt from the headers when the store is opened.
 //!
-//! **What holds at any time**
+//! **Invariants**
 //!
-//! * A slot is free, or one chunk's. What the newest valid header copy says is so.
-//! * What [`Chunks::create`], [`append`](crate::chunks::Chunk::append), [`seal`](crate::chunks::Chunk::seal),
-//!   [`Chunks::delete`] and [`Chunks::fence`] have acknowledged is durable: written with forced unit access where the
-//!   device has a volatile cache.
-//! * A granule that holds data is not written again while the chunk lives: appends begin at the end, in whole granules.
-//! * Nobody writes to a slot or reads from it under the name of a chunk that has been deleted: to delete waits for
-//!   appends and reads that are in flight, and ends the handles. So a task that awaits a deletion must not keep a read
-//!   of the same chunk that it does not poll; it may drop it.
-//! * What was begun ends, also when its future is dropped, or kept and not polled while somebody else depends on it
-//!   (reads excepted).
-//! * When [`Chunks::fence`] has ended, no append of an older writer is in flight, and none is accepted.
-//! * The first failed write or flush latches the store: whatever changes it is refused from then on, reads go on.
-//!   Running out of space below the device is not such a failure; see `backing`.
+//! * A slot is free or belongs to one chunk. Its newest valid header copy is authoritative.
+//! * An acknowledged [`Chunks::create`], [`append`](crate::chunks::Chunk::append),
+//!   [`seal`](crate::chunks::Chunk::seal), [`Chunks::delete`] or [`Chunks::fence`] is durable. Writes use FUA
+//!   if the device has a volatile cache.
+//! * Data is never overwritten while its chunk exists: appends start at the end and cover whole alignment
+//!   units.
+//! * No I/O reaches a slot under the ID of a deleted chunk: a delete waits for appends and reads in flight
+//!   and invalidates the handles. A task that awaits a delete must therefore poll or drop its own reads of
+//!   that chunk.
+//! * Every operation except a read runs to completion, even if its future is dropped, or is not polled while
+//!   another operation depends on it.
+//! * Once [`Chunks::fence`] has completed, no append of an older writer is in flight or will be accepted.
+//! * The first failed write or flush latches the store: all further changes are rejected, while reads
+//!   continue. Running out of space below the device is not such a failure; see `backing`.
 //!
-//! **Crashes**, at any point of
+//! **State after a crash** during
 //!
-//! * *create*: the slot is still free, or the chunk is there, open and empty. Whoever recovers deletes it or seals it.
-//! * *append*: any sectors of the piece may be there. An acknowledged append is there.
+//! * *create*: the slot is still free, or the chunk exists, open and empty. Recovery deletes or seals it.
+//! * *append*: any subset of the sectors may have been written. An acknowledged append is complete.
 //! * *seal*: the chunk is open or sealed.
-//! * *delete*: the chunk is there as it was, or the slot is free.
-//! * *fence*: the old fence holds, or the new one.
-//! * *a copy* (when another device is drained): the slot is free. Copies that were not completed are not chunks.
+//! * *delete*: the chunk is unchanged, or the slot is free.
+//! * *fence*: either the old or the new fence is in effect.
+//! * *copy* (while another device is drained): the slot is free. An incomplete copy is not a chunk.
 //!
-//! A chunk found open when the store is opened is not appended to any more: nobody knows where it ends before it is
-//! read. Recovery reads it and seals it.
+//! A chunk that is found open when the store is opened accepts no appends, because its end is unknown until
+//! it has been read. Recovery reads and seals it.
 //!
-//! **Lost slots.** If both header copies of a slot are unreadable, what the slot holds is unknown. It is not a chunk of
-//! the store any more, is reported by [`ChunkStore::lost`], and is not handed out again until somebody who knows that
-//! its data are elsewhere or gone calls [`ChunkStore::reclaim`]. The same is so for the second of two slots that claim
-//! one name. Both copies of a fence page being unreadable is worse, since an old writer might be let in: the store is
-//! then opened as failed, for reading.
+//! **Lost slots.** If both header copies of a slot are unreadable, its contents are unknown. The slot no
+//! longer counts as a chunk and is reported by [`ChunkStore::lost`]. It is not reused until a caller that
+//! knows the data is stored elsewhere, or is lost, calls [`ChunkStore::reclaim`]. The same applies to the
+//! second of two slots that claim one chunk ID. Losing both copies of a fence page is worse, because a stale
+//! writer might be admitted: the store then opens as failed and read-only.
 //!
-//! **Free slots**: a few are kept as they are, and handed out first. The others are handed out lowest first, after their
-//! data were discarded, where the device can do that: one discard at a time, in the background. [`StoreInfo::free`] counts
-//! all of them from the moment the deletion is durable.
+//! **Free slots.** A few free slots are left undiscarded and are allocated first. The others are allocated
+//! lowest first, after their data has been discarded if the device supports that. Discards run one at a time
+//! in the background. [`StoreInfo::free`] counts a slot as soon as its deletion is durable.
 
 mod backing;
 mod carry;
@@ -86,10 +87,10 @@ pub use prepare::FormatOptions;
 use table::{Table, Taken};
 use wait::Waiters;
 
-/// How long it may take to make a chunk before others are made elsewhere.
+/// Timeout for creating a chunk, after which new chunks are placed on other devices.
 const CREATION_MAX: Duration = Duration::from_secs(5);
 
-/// A chunk store on a disk. Cloning gives the same store.
+/// A chunk store on a disk. Clones refer to the same store.
 pub struct ChunkStore<E, D> {
     inner: Rc<Inner<E, D>>,
 }
@@ -109,21 +110,21 @@ pub(crate) struct Inner<E, D> {
     /// True while [`ChunkStore::refresh`] runs.
     refreshing: Cell<bool>,
     report: OpenReport,
-    /// Slots that only [`Chunks::create_reserved`] may take, and how many there are to be: where fewer were free, or checkpoints have
-    /// taken some, those freed next are kept as well.
+    /// The current and the target number of slots that only [`Chunks::create_reserved`] may take. If too few
+    /// slots were free, or checkpoints have used some, the next freed slots refill the reserve.
     reserve_slots: Cell<u32>,
     reserve_slots_wanted: Cell<u32>,
-    /// Slots that compaction has taken and not given back yet: they count as the reserve's, so that others go on meanwhile
-    /// with what was free for them.
+    /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
+    /// writers keep the free space they had.
     lent_slots: Cell<u32>,
-    /// Chunks that it has been making for too long.
+    /// Number of chunk creations in flight that have exceeded `CREATION_MAX`.
     late_creations: Cell<u32>,
-    /// The sequence of the header written last.
+    /// Sequence number of the last header written.
     sequence: Cell<u64>,
     table: RefCell<Table>,
     fences: Fences,
     carrier: Rc<Carrier>,
-    /// A slot became free, or a creation ended.
+    /// Notified when a slot becomes free or a chunk creation completes.
     released: Waiters,
 }
 
@@ -173,43 +174,43 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         Self { inner }
     }
 
-    /// The device's identity.
+    /// Returns the device's UUID.
     #[must_use]
     pub fn device(&self) -> Uuid {
         self.inner.superblock.get().device
     }
 
-    /// The cluster it belongs to.
+    /// Returns the UUID of the cluster that the device belongs to.
     #[must_use]
     pub fn cluster(&self) -> Uuid {
         self.inner.superblock.get().cluster
     }
 
-    /// What was found when the store was opened.
+    /// Returns the defects found when the store was opened.
     #[must_use]
     pub fn report(&self) -> &OpenReport {
         &self.inner.report
     }
 
-    /// Why nothing more is written, if so.
+    /// Returns the reason for which the store rejects writes, if it has failed.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.inner.device.failure()
     }
 
-    /// Whether the device was taken away.
+    /// Returns true if the device was hot-removed.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.inner.device.is_gone()
     }
 
-    /// The lost slots; see the head of this module.
+    /// Returns the lost slots; see the module documentation.
     #[must_use]
     pub fn lost(&self) -> Vec<u32> {
         self.inner.table.borrow().lost.iter().copied().collect()
     }
 
-    /// All fences, in the order of groups.
+    /// Returns all fences, ordered by group.
     #[must_use]
     pub fn fences(&self) -> Vec<FenceEntry> {
         self.inner.fences.all()
@@ -221,30 +222,30 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.superblock.get().geometry.fence_pages as usize * format::FENCE_PAGE_ENTRIES
     }
 
-    /// The group's fence; epoch 0 where it has none.
+    /// Returns the fence of `group`, or epoch 0 if it has none.
     #[must_use]
     pub fn fence_of(&self, group: GroupId) -> Epoch {
         self.inner.fences.get(group)
     }
 
-    /// Whether it is making a chunk. One that does not answer does so for long.
+    /// Returns true while a chunk is being created. On an unresponsive device this stays true.
     pub(crate) fn is_creating(&self) -> bool {
         !self.inner.table.borrow().creating.is_empty()
     }
 
-    /// Whether it has been making a chunk for so long that it seems to hang.
+    /// Returns true if a chunk creation in flight has timed out, which suggests that the device hangs.
     pub(crate) fn is_late(&self) -> bool {
         self.inner.late_creations.get() > 0
     }
 
-    /// Changes how many slots are kept for [`Chunks::create_reserved`].
+    /// Sets the number of slots reserved for [`Chunks::create_reserved`].
     pub fn set_reserve(&self, slots: u32) {
         self.inner.reserve_slots_wanted.set(slots);
         self.inner.reserve_slots.set(slots.min(self.inner.table.borrow().available() as u32));
     }
 
-    /// Free slots, the reserve included. At most 1 while the storage below the device is full, so that
-    /// placement prefers other devices.
+    /// Returns the number of free slots, including the reserve. Returns at most 1 while the storage below the
+    /// device is full, so that placement prefers other devices.
     #[must_use]
     pub fn free_with_reserve(&self) -> u32 {
         let free = self.inner.table.borrow().available() as u32;
@@ -257,7 +258,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.used_slots()
     }
 
-    /// Makes a lost slot free, durably: what it held is elsewhere, or is given up.
+    /// Frees a lost slot durably. The caller must know that its data is stored elsewhere, or accept the loss.
     pub fn reclaim(&self, slot: u32) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let known = self.inner.device.check().and_then(|()| {
             let removed = self.inner.table.borrow_mut().lost.remove(&slot);
@@ -275,8 +276,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Forgets the fence of a group that is gone for good, durably. Whether it could: not while chunks of the group
-    /// are here.
+    /// Durably removes the fence of a permanently deleted group. Returns false, and keeps the fence, while
+    /// the store has chunks of the group.
     pub fn forget_fence(&self, group: GroupId) -> impl Future<Output = Result<bool, StoreError>> + 'static {
         let table = self.inner.table.borrow();
         let used = table.of(Some(group)).next().is_some() || table.is_creating(group, Epoch(u64::MAX));
@@ -291,20 +292,21 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Begins the copy of a sealed chunk of another store, which no fence is in the way of: nothing new is written.
+    /// Creates the target for copying a sealed chunk from another store. Fences do not apply, because no new
+    /// data is written.
     pub(crate) fn begin_copy(&self, stat: ChunkStat) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
         let label = Label { id: stat.id, epoch: stat.epoch };
         self.begin(label, State::Copying, self.inner.kept_slots(), Priority::Data)
     }
 
-    /// Deletes a chunk whatever its epoch: it is elsewhere.
+    /// Deletes a chunk regardless of its epoch, because it is stored elsewhere.
     pub(crate) fn give_up(&self, id: ChunkId) -> Carried<Result<(), StoreError>> {
         let held = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
         let inner = Rc::clone(&self.inner);
         self.inner.carrier.run(async move { delete(&inner, &held.ok_or(StoreError::NotFound)?).await })
     }
 
-    /// [`Chunks::create`] and [`Chunks::create_reserved`]
+    /// Implements [`Chunks::create`] and [`Chunks::create_reserved`].
     pub(crate) fn begin_create(
         &self,
         id: ChunkId,
@@ -313,7 +315,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     ) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
         let reserve = match (from_reserve, id.kind) {
             (false, _) => self.inner.kept_slots(),
-            // Without it nothing of the lane could be used, nor given up.
+            // Without its first log segment the lane could neither be used nor free any space.
             (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => 0,
             (true, kind) => self.inner.kept_from(kind),
         };
@@ -321,7 +323,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.begin(Label { id, epoch }, State::Open, reserve, priority)
     }
 
-    /// Whether the lane's writer of `epoch` has made any.
+    /// Returns true if the writer of `lane` with `epoch` has a chunk in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
         table.of(Some(lane.group)).any(|held| held.label.id.lane == lane && held.label.epoch == epoch)
@@ -349,7 +351,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Takes the name.
+    /// Checks the fence and claims the chunk ID for a creation.
     fn claim(&self, label: Label, state: State) -> Result<(), StoreError> {
         self.inner.device.check()?;
         let fence = self.inner.fences.get(label.id.lane.group);
@@ -365,7 +367,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 }
 
-/// What `creation` of a chunk comes to; the store is late from when it takes too long until its end.
+/// Awaits `creation`. If it exceeds `CREATION_MAX`, marks the store unresponsive until it completes.
 async fn watched<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output = T>) -> T {
     let mut creation = pin!(creation);
     if let Some(created) = before(awake(inner.env.clone(), CREATION_MAX), creation.as_mut()).await {
@@ -377,7 +379,7 @@ async fn watched<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output
     created
 }
 
-/// Takes a slot and writes its header.
+/// Allocates a slot and writes its header.
 async fn create<E: Env, D: Disk>(
     inner: &Inner<E, D>,
     label: Label,
@@ -403,7 +405,7 @@ async fn create<E: Env, D: Disk>(
     Ok(held)
 }
 
-/// Ends a chunk's handles, waits for what is in flight, and frees the slot.
+/// Invalidates a chunk's handles, waits for its I/O in flight, and frees the slot.
 async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Result<(), StoreError> {
     let claim = || {
         let idle = !held.writing_header.get();
@@ -415,7 +417,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
     held.changed.until(&inner.carrier, claim).await;
     let before = held.state.get();
     if before == State::Deleted {
-        // Somebody else has deleted it meanwhile: to delete again is done already.
+        // A concurrent call has already deleted the chunk.
         return Ok(());
     }
     held.state.set(State::Deleting);
@@ -428,7 +430,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
             trim::release(inner, held.slot);
             inner.count_freed();
         }
-        // The store has failed. The chunk is read on.
+        // The store has failed. The chunk stays readable.
         Err(_) => held.state.set(before),
     }
     held.writing_header.set(false);
@@ -436,7 +438,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
     written
 }
 
-/// Makes a fence durable, and sees the older writers off.
+/// Makes a fence durable and waits for the creations and appends of older writers that are in flight.
 async fn fence<E: Env, D: Disk>(
     inner: &Inner<E, D>,
     group: GroupId,
@@ -515,7 +517,7 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
 }
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
-    /// [`Chunks::delete`]
+    /// Implements [`Chunks::delete`].
     pub(crate) fn begin_delete(&self, id: ChunkId, epoch: Epoch) -> Carried<Result<(), StoreError>> {
         let found = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
         let claimed = found.filter(|held| held.state.get() != State::Copying).ok_or(StoreError::NotFound);
@@ -527,7 +529,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// [`Chunks::fence`]
+    /// Implements [`Chunks::fence`].
     pub(crate) fn begin_fence(&self, group: GroupId, epoch: Epoch) -> Carried<Result<(), StoreError>> {
         let claimed = self.raise(group, epoch);
         let inner = Rc::clone(&self.inner);
@@ -539,7 +541,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Lets a fence hold in memory. Its entry; `None` for epoch 0, which fences nobody off.
+    /// Applies a fence in memory. Returns its entry index, or `None` for epoch 0, which rejects no writer.
     fn raise(&self, group: GroupId, epoch: Epoch) -> Result<Option<u32>, StoreError> {
         let present = self.inner.fences.get(group);
         if epoch < present {

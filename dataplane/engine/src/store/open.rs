@@ -1,8 +1,7 @@
-//! Opening a store: the superblock, the fences, and a header of every slot.
+//! Opening a store: reads the superblock, the fences and the header of every slot.
 //!
-//! Nothing is written, but everything that can be read is made durable first (a flush): what a process that died had
-//! written may still be in the device's cache, and what this store takes for true must not go away with the next power
-//! failure.
+//! Opening writes nothing, but it flushes the device first. Writes of a crashed process may still be in the
+//! device's cache, and state that the store relies on must survive the next power failure.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -30,68 +29,69 @@ use super::{ChunkStore, Inner};
 use crate::awake::while_answered;
 use crate::chunks::Seal;
 
-/// How long a device may take for an answer. One that is left out stays so until the next start, if groups are used without it.
+/// Response timeout while opening a device. A device that times out stays excluded until the next startup if
+/// groups are used without it.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(30);
 
-/// Headers read at a time.
+/// Maximum number of header reads in flight.
 const READS_MAX: usize = 32;
 
 const PAGE: usize = PAGE_BYTES as usize;
 
-/// The room of both copies, in bytes.
+/// Size of both copies of a structure, in bytes.
 const PAIR: usize = 2 * PAGE;
 
-/// Sequence numbers left out at every opening: those that copies have which cannot be read now.
+/// Sequence numbers skipped at each open, to stay above those of header copies that are currently unreadable.
 const SEQUENCE_GAP: u64 = 1 << 32;
 
-/// What is expected of a device, and how it is used.
+/// The expected identity of a device, and options for its use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// The cluster it must belong to.
+    /// The expected cluster UUID.
     pub cluster: Option<Uuid>,
-    /// The device it must be.
+    /// The expected device UUID.
     pub device: Option<Uuid>,
     /// Slots that only [`Chunks::create_reserved`](crate::chunks::Chunks::create_reserved) may take.
     pub reserve_slots: u32,
-    /// How long it may take for an answer, if it is to be another time than 30 s.
+    /// Overrides the default response timeout of 30 s.
     pub answer_max: Option<Duration>,
 }
 
-/// What was found when a store was opened. Everything named here is either made good by the next change of the same
-/// structure, or is in [`ChunkStore::lost`].
+/// The defects found when a store was opened. Each is either repaired by the next update of the affected
+/// structure, or listed by [`ChunkStore::lost`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenReport {
-    /// One of the superblocks is unreadable, for this reason.
+    /// The reason, if one of the superblocks is unreadable.
     pub superblock: Option<String>,
-    /// Slots of which one header copy is unreadable: rot, or a crash while it was written.
+    /// Slots with one unreadable header copy, due to corruption or a torn write.
     pub slots_impaired: Vec<u32>,
-    /// Slots that are lost, and why.
+    /// Lost slots, each with the reason.
     pub slots_lost: Vec<(u32, String)>,
-    /// Fence pages of which one copy is unreadable.
+    /// Fence pages with one unreadable copy.
     pub fences_impaired: Vec<u32>,
-    /// Fence pages of which both are.
+    /// Fence pages with both copies unreadable.
     pub fences_lost: Vec<u32>,
-    /// Copies that were under way when the store stopped: their slots are free.
+    /// Number of chunk copies that were in flight when the store stopped. Their slots are free.
     pub copies_dropped: u32,
 }
 
 impl OpenReport {
-    /// Whether all was as it should be. Copies under way are.
+    /// Returns true if no defect was found. An interrupted chunk copy is not a defect.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         *self == Self { copies_dropped: self.copies_dropped, ..Self::default() }
     }
 }
 
-/// A structure as read, or why not.
+/// A decoded structure, or the reason it is unreadable.
 type Read<T> = Result<T, String>;
 
-/// Both copies, and what follows from them.
+/// The result of reading both copies of a structure.
 struct Pair<T> {
     newest: Option<T>,
     /// The copy that is to be written first.
     first: Side,
-    /// What is wrong, if anything is.
+    /// The defect, if either copy is unreadable.
     wrong: Option<String>,
 }
 
@@ -119,7 +119,7 @@ impl<T> Pair<T> {
 struct Reader<'a, D> {
     disk: &'a D,
     pool: BufPool,
-    /// How often the device has answered.
+    /// Number of completed reads, used to detect an unresponsive device.
     answers: &'a Cell<u64>,
 }
 
@@ -130,13 +130,13 @@ impl<D: Disk> Reader<'_, D> {
         read
     }
 
-    /// Both copies, in one read where that succeeds.
+    /// Reads both copies of a structure with one I/O, falling back to one I/O per copy.
     async fn pair<T>(&self, start: u64, decode: impl Fn(&[u8]) -> Result<T, Damage>) -> [Read<T>; 2] {
         let buf = self.pool.alloc(PAIR).await;
         if let Ok(pages) = self.read(start, buf).await {
             let (a, b) = pages.split_at(PAGE);
             let both = [a, b].map(|page| decode(page).map_err(|damage| damage.to_string()));
-            // Where there is neither the device may have given something else, this once.
+            // If neither copy is valid, the device may have returned wrong data transiently. Read them again.
             if both.iter().any(Result::is_ok) {
                 return both;
             }
@@ -166,7 +166,7 @@ impl<D: Disk> Reader<'_, D> {
     }
 }
 
-/// What is where a superblock ought to be.
+/// The result of reading a superblock location.
 #[derive(PartialEq, Eq)]
 enum Found {
     Superblock(Superblock),
@@ -184,7 +184,7 @@ impl Found {
     }
 }
 
-/// The superblock of a device, and what is wrong with the copy that was not used.
+/// Returns the superblock of a device and the defect of the unused copy, if any.
 pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<String>), OpenError> {
     let (pool, answers) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
     let reader = Reader { disk, pool, answers };
@@ -233,7 +233,7 @@ fn check(it: &Superblock, info: &DiskInfo, options: &OpenOptions) -> Result<(), 
 }
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
-    /// Opens the store on `disk`, whichever it is, without a reserve.
+    /// Opens the store on `disk` without checking its identity and without a reserve.
     ///
     /// # Errors
     /// [`OpenError`]; nothing was written.
@@ -241,7 +241,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         Self::open_with(env, disk, OpenOptions::default()).await
     }
 
-    /// Opens the store on `disk`. What is damaged but does not keep it from being used is in [`Self::report`].
+    /// Opens the store on `disk`. [`Self::report`] lists any corruption that does not prevent its use.
     ///
     /// # Errors
     /// [`OpenError`]; nothing was written.
@@ -265,7 +265,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let fences = read_fences(&reader, &superblock, &mut report).await;
         let headers = read_headers(&reader, &superblock).await;
         if headers.iter().any(|pair| pair.newest.is_none()) {
-            // Slots are not lost because the whole device has stopped answering.
+            // Do not declare slots lost if the whole device has become unreadable.
             self::superblock(&device.disk).await?;
         }
         if let Some(page) = report.fences_lost.first() {
@@ -319,7 +319,7 @@ async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &
     fences
 }
 
-/// The headers of all slots, in order.
+/// Reads the headers of all slots, in slot order.
 async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<Pair<SlotHeader>> {
     let read = |slot: u32| async move {
         let decode = |bytes: &[u8]| {
@@ -350,12 +350,12 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
     pairs.into_iter().map(|pair| pair.expect("each slot was read")).collect()
 }
 
-/// A structure of an earlier formatting, or in the wrong place, counts as damaged.
+/// Rejects a structure that is misplaced or left over from an earlier format.
 fn ours(holds: bool) -> Result<(), Damage> {
     if holds { Ok(()) } else { Err(Damage::Field("place or device")) }
 }
 
-/// The table of slots, and the greatest sequence number seen.
+/// Builds the slot table. Also returns the highest sequence number seen.
 fn build(
     headers: Vec<Pair<SlotHeader>>,
     it: &Superblock,
@@ -395,7 +395,8 @@ fn build(
     (table, sequence)
 }
 
-/// Enters a chunk. Of two with one name the sealed one stays, or else the one whose header is newer.
+/// Registers a chunk. Of two chunks with the same ID, the sealed one wins, or else the one with the newer
+/// header.
 fn take_in(table: &mut Table, report: &mut OpenReport, sequences: &[u64], held: Rc<Held>) {
     let rank = |held: &Held| {
         let sealed: Option<Seal> = held.stat().sealed;
@@ -420,7 +421,7 @@ fn lose(table: &mut Table, report: &mut OpenReport, slot: u32, why: String) {
 mod tests {
     use super::*;
 
-    /// Which copy holds, and which is written first, for every pair of copies.
+    /// Checks, for each combination of copies, which one is authoritative and which is written first.
     #[test]
     fn the_newest_copy_holds_and_never_is_written_first() {
         let bad = || Err(String::from("rot"));

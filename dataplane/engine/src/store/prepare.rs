@@ -1,7 +1,8 @@
 //! Formatting a device.
 //!
-//! First both superblocks are made blank, durably; then come the fence pages and a free header for each slot, side by
-//! side, and a flush; the superblocks last. A crash leaves the device either not formatted or completely so.
+//! Formatting first zeroes both superblocks durably. It then writes the fence pages and a free header for
+//! each slot concurrently, flushes, and writes the superblocks last. A crash leaves the device either
+//! unformatted or fully formatted.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -22,35 +23,36 @@ use super::format::{
 use super::open::{ANSWER_MAX, superblock};
 use crate::awake::while_answered;
 
-/// Structures written at a time.
+/// Maximum number of structure writes in flight.
 const WRITES_MAX: usize = 32;
 
-/// How long a device that answers may then be silent: a disk that has to seek has much to make durable at once.
+/// Timeout for a device that has already responded. A rotating disk may need this long to flush the scattered
+/// headers.
 pub(super) const FLUSH_MAX: Duration = Duration::from_secs(600);
 
 const PAGE: usize = PAGE_BYTES as usize;
 const PAIR: usize = SLOT_HEADERS_BYTES as usize;
 
-/// What a device is to become.
+/// The parameters for formatting a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FormatOptions {
-    /// Its identity: drawn anew for each formatting.
+    /// The device's UUID. Generate a new one for each format.
     pub device: Uuid,
     /// The cluster it will belong to.
     pub cluster: Uuid,
-    /// A slot with its headers, in bytes: a power of two, 16 KiB to 16 MiB.
+    /// Slot size including headers, in bytes: a power of two, 16 KiB to 16 MiB.
     pub slot_bytes: u32,
-    /// The least granule of appends and reads, in bytes: devices of one pool have the same. The device's physical block
-    /// is taken where that is larger, up to 4096.
+    /// Minimum alignment of appends and reads, in bytes; the same for all devices of a pool. A larger
+    /// physical block size takes precedence, up to 4096.
     pub align_bytes_min: u32,
-    /// How many groups can have a fence at least.
+    /// Minimum capacity of the fence table, in groups.
     pub fence_entries: u32,
-    /// Whether to go on where the device is not blank.
+    /// True to format the device even if it is not blank.
     pub overwrite: bool,
 }
 
 impl FormatOptions {
-    /// Slots of 16 MiB, fences for 4032 groups (128 KiB), and nothing overwritten.
+    /// Returns the defaults: 16 MiB slots, fences for 4032 groups (128 KiB), and no overwriting.
     #[must_use]
     pub const fn new(device: Uuid, cluster: Uuid) -> Self {
         Self {
@@ -82,7 +84,7 @@ fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, Format
     Ok(Superblock { device, cluster, compatible: 0, geometry })
 }
 
-/// Whether something is there that one might miss.
+/// Fails if the disk holds data that formatting would destroy.
 async fn look<D: Disk>(disk: &D) -> Result<(), FormatError> {
     match superblock(disk).await {
         Err(OpenError::NotFormatted) if is_blank(disk).await? => Ok(()),
@@ -92,8 +94,8 @@ async fn look<D: Disk>(disk: &D) -> Result<(), FormatError> {
     }
 }
 
-/// Whether both ends of the disk are blank. Not everybody begins with the first page: Linux' RAID and bcache leave 4 KiB, btrfs 64, and
-/// ZFS has its labels in the last 512 KiB as well.
+/// Returns true if both ends of the disk are blank. Not every format starts in the first page: Linux RAID and
+/// bcache skip 4 KiB, btrfs skips 64 KiB, and ZFS also has labels in the last 512 KiB.
 async fn is_blank<D: Disk>(disk: &D) -> Result<bool, FormatError> {
     let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
     let size_bytes = disk.info().size_bytes;
@@ -107,7 +109,7 @@ async fn is_blank<D: Disk>(disk: &D) -> Result<bool, FormatError> {
     Ok(true)
 }
 
-/// Whether the page is of a formatting that was cut short.
+/// Returns true if `page` is left over from an interrupted format.
 fn is_begun(page: &[u8]) -> bool {
     let Ok(page) = <&[u8; PAGE]>::try_from(page) else { return false };
     let header = page.first_chunk().expect("a page is larger than a header");
@@ -116,11 +118,11 @@ fn is_begun(page: &[u8]) -> bool {
     SlotHeader::decode(header).is_ok_and(is_free) || FencePage::decode(page).is_ok_and(is_empty)
 }
 
-/// A device while it is formatted or grown.
+/// Writes the metadata of a device that is being formatted or grown.
 pub(super) struct Writer<'a, D> {
     disk: &'a D,
     pool: BufPool,
-    /// How often the device has answered.
+    /// Number of completed writes, used to detect an unresponsive device.
     answers: &'a Cell<u64>,
 }
 
@@ -156,7 +158,7 @@ impl<'a, D: Disk> Writer<'a, D> {
         written
     }
 
-    /// Fence page or slot number `index`: the pages come first.
+    /// Writes the initial contents of structure `index`. Fence pages are numbered first, then slot headers.
     async fn structure(&self, it: &Superblock, index: u64) -> Result<(), DiskError> {
         let device = it.device;
         let pages = u64::from(it.geometry.fence_pages);
@@ -187,7 +189,7 @@ impl<'a, D: Disk> Writer<'a, D> {
         }
     }
 
-    /// Makes both superblocks blank.
+    /// Zeroes both superblocks.
     async fn blank(&self, it: &Superblock) -> Result<(), DiskError> {
         self.durably(0, &[]).await?;
         self.durably(it.geometry.size_bytes - PAGE as u64, &[]).await
@@ -217,7 +219,7 @@ impl<'a, D: Disk> Writer<'a, D> {
 }
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
-    /// Makes `disk` an empty store, and opens it.
+    /// Formats `disk` as an empty store and opens it.
     ///
     /// # Errors
     /// [`FormatError`]

@@ -1,31 +1,32 @@
-//! Slots that are kept for those who give some back: checkpoints and compaction, and changes that free space.
+//! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Checkpoints may take all of them, the others a part. What compaction has taken is *lent*: it counts as kept until as many slots were
-//! freed, so that hosts go on with what was free for them. What checkpoints have taken is not kept any more, until other slots are freed:
-//! so compaction gets its part of what is there, also when a checkpoint has taken most.
+//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are *lent*:
+//! they count towards the reserve until as many slots have been freed, so that host writes keep the free
+//! space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so that
+//! compaction gets its share of the remainder even after a checkpoint has used most of it.
 
 use super::Inner;
 use crate::ids::SegmentKind;
 
-/// Slots of the reserve that compaction may take in any case: what one round needs.
+/// Minimum number of reserve slots available to compaction: enough for one round.
 const COMPACTED_SLOTS_MIN: u32 = 9;
 
-/// Slots of the reserve that it never takes, as far as a third of it are so many: the checkpoint that gives back what it has compacted
-/// needs some.
+/// Reserve slots that compaction never takes, capped at 1/3 of the reserve. The checkpoint that frees the
+/// compacted segments needs them.
 const CHECKPOINT_SLOTS_MIN: u32 = 3;
 
 impl<E, D> Inner<E, D> {
-    /// Slots that hosts do not get now.
+    /// Returns the number of free slots currently withheld from host writes.
     pub fn kept_slots(&self) -> u32 {
         self.reserve_slots.get().saturating_sub(self.lent_slots.get())
     }
 
-    /// Slots that a chunk of `kind` from the reserve does not get.
+    /// Returns the number of reserve slots that a chunk of `kind` may not use.
     pub fn kept_from(&self, kind: SegmentKind) -> u32 {
         let all = self.reserve_slots.get();
         match kind {
-            // Neither compaction nor changes that free space give anything back before there is a checkpoint, which must
-            // always have room.
+            // Compaction and changes that free space release no slots until the next checkpoint, so there
+            // must always be space for one.
             SegmentKind::Moved | SegmentKind::Log => {
                 let left = CHECKPOINT_SLOTS_MIN.min(all / 3);
                 all.saturating_sub(COMPACTED_SLOTS_MIN.max(all / 3)).max(left)
@@ -34,12 +35,12 @@ impl<E, D> Inner<E, D> {
         }
     }
 
-    /// Free slots, and those that compaction has to give back.
+    /// Returns the number of free slots plus those lent to compaction.
     fn free_with_lent(&self) -> u32 {
         self.table.borrow().available() as u32 + self.lent_slots.get()
     }
 
-    /// Takes note of a chunk that was made by whoever may use the reserve.
+    /// Accounts for a chunk of `kind` created with access to the reserve.
     pub fn count_taken(&self, kind: SegmentKind) {
         let kept = self.reserve_slots.get();
         match kind {
@@ -53,7 +54,7 @@ impl<E, D> Inner<E, D> {
         }
     }
 
-    /// Takes note of a slot that was freed: what was lent comes first, then what is to be kept.
+    /// Accounts for a freed slot. It first repays a slot lent to compaction, then refills the reserve.
     pub fn count_freed(&self) {
         self.lent_slots.set(self.lent_slots.get().saturating_sub(1));
         let kept = self.reserve_slots.get();

@@ -1,4 +1,4 @@
-//! The slots of a store: which chunk is where, and which slot comes next.
+//! The slot table of a store: chunk locations and free slot allocation.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -7,10 +7,10 @@ use std::rc::Rc;
 use super::chunk::Held;
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 
-/// What became of the wish for a slot.
+/// The result of a slot allocation.
 pub(crate) enum Taken {
     Slot(u32),
-    /// there will be one, once its discard has ended
+    /// A slot will be available when its discard completes.
     Soon,
     None,
 }
@@ -22,25 +22,26 @@ pub(crate) struct Table {
     /// Chunks whose first header is being written, or that wait for a slot.
     pub creating: BTreeMap<ChunkId, Epoch>,
     pub free: BinaryHeap<Reverse<u32>>,
-    /// Free slots whose data were not discarded: they go first, the newest of them before others.
+    /// Free slots that were not discarded. They are allocated first, most recently freed first.
     pub kept: Vec<u32>,
-    /// Free slots whose data are to be discarded, one after the other: those of the first are being.
+    /// Free slots queued for discard. The discard of the first one is in flight.
     pub discarding: VecDeque<u32>,
-    /// Slots that hold nobody knows what.
+    /// Slots whose contents are unknown.
     pub lost: BTreeSet<u32>,
-    /// Slots whose second header copy is to be written first, because the first one is the only valid one, or the
-    /// newer one.
+    /// Slots whose second header copy must be written first, because the first copy is the newer or the only
+    /// valid one.
     pub second_first: BTreeSet<u32>,
 }
 
 impl Table {
-    /// Free slots, including those that are being discarded.
+    /// Returns the number of free slots, including those being discarded.
     pub fn available(&self) -> usize {
         self.free.len() + self.kept.len() + self.discarding.len()
     }
 
-    /// Takes a slot that was kept as it is, or the lowest free one, if more than `reserve` are left. Where there is neither, one whose
-    /// discard has not begun does without it: the disk may take minutes for the one before.
+    /// Allocates a slot if more than `reserve` are free. Prefers an undiscarded slot, then the lowest free
+    /// one. Otherwise takes a slot whose discard has not started and skips that discard, because the one in
+    /// flight may take minutes.
     pub fn take(&mut self, reserve: u32) -> Taken {
         if self.available() <= reserve as usize {
             return Taken::None;
@@ -50,14 +51,14 @@ impl Table {
         slot.map_or(Taken::Soon, Taken::Slot)
     }
 
-    /// The chunks of a group, or all, in order.
+    /// Returns the chunks of `group`, or of all groups, ordered by ID.
     pub fn of(&self, group: Option<GroupId>) -> impl Iterator<Item = &Rc<Held>> {
         let from = first_of(group.unwrap_or(GroupId(0)));
         let all = self.chunks.range(from..).map(|(_, held)| held);
         all.take_while(move |held| group.is_none_or(|group| held.label.id.lane.group == group))
     }
 
-    /// Whether a chunk of the group is being created by a writer below `epoch`.
+    /// Returns true if a writer with an epoch below `epoch` is creating a chunk of `group`.
     pub fn is_creating(&self, group: GroupId, epoch: Epoch) -> bool {
         let mut creating =
             self.creating.range(first_of(group)..).take_while(|(id, _)| id.lane.group == group);
@@ -65,7 +66,7 @@ impl Table {
     }
 }
 
-/// The lowest name that a chunk of the group can have.
+/// Returns the lowest possible chunk ID of `group`.
 pub(crate) fn first_of(group: GroupId) -> ChunkId {
     let lane = LaneId { group, lane: 0 };
     ChunkId { lane, segment: SegmentId(0), kind: SegmentKind::Log, shard: 0 }

@@ -1,9 +1,9 @@
-//! Slots that have become free: their data are discarded in the background, one at a time, and then they are handed
-//! out. Only a slot's data are discarded; its headers stay. A discard that fails changes nothing: nobody relies on
-//! what a discarded range reads as.
+//! Background discard of freed slots, one at a time, before they are reused. Only a slot's data area is
+//! discarded, not its headers. A failed discard is harmless, because nothing relies on the contents of a
+//! discarded range.
 //!
-//! Some are kept as they are, and handed out first: what is about to be written again need not be discarded, and a file
-//! has its space there, which the first write to a hole would have to look for.
+//! A few slots are left undiscarded and are reused first. Space that is about to be rewritten needs no
+//! discard, and in a file it stays allocated, which avoids the block allocation of a write to a hole.
 
 use std::cmp::Reverse;
 use std::rc::Rc;
@@ -13,10 +13,10 @@ use ashlar_env::{Disk, Env};
 
 use super::Inner;
 
-/// Free slots that are not discarded, at most; of a small device, a sixteenth of its slots.
+/// Maximum number of free slots left undiscarded, capped at 1/16 of the device's slots.
 const KEPT_MAX: u32 = 8;
 
-/// Takes back a slot whose free header is durable.
+/// Returns `slot` to the free lists. Its free header must be durable.
 pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
     let mut table = inner.table.borrow_mut();
     if table.kept.len() < (inner.superblock.get().geometry.slots / 16).min(KEPT_MAX) as usize {
@@ -34,7 +34,7 @@ pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
     inner.released.wake();
 }
 
-/// The whole granules among the slot's data, in bytes; `None` where there are none.
+/// Returns the data area of `slot`, shrunk to the discard granularity, or `None` if nothing can be discarded.
 pub(super) fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRange> {
     let geometry = &inner.superblock.get().geometry;
     let info = inner.device.disk.info();
@@ -48,7 +48,7 @@ pub(super) fn range<E, D: Disk>(inner: &Inner<E, D>, slot: u32) -> Option<ByteRa
     (start < end).then_some(ByteRange { start, len: end - start })
 }
 
-/// Discards until nothing is left to be. The slot at hand stays in the queue meanwhile.
+/// Discards slots until the queue is empty. A slot stays in the queue while its discard is in flight.
 async fn discard_all<E, D: Disk>(inner: Rc<Inner<E, D>>) {
     loop {
         let Some(&slot) = inner.table.borrow().discarding.front() else { return };

@@ -1,4 +1,4 @@
-//! Waiting for something to change.
+//! A condition variable for store operations.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -6,13 +6,14 @@ use std::task::{Poll, Waker};
 
 use super::carry::Carrier;
 
-/// Who waits. Every change wakes all of them, and each looks for itself: changes they wait for are rare.
+/// A list of waiting tasks. Each change wakes all of them to recheck their conditions; such changes are rare.
 #[derive(Default)]
 pub(crate) struct Waiters(RefCell<Vec<Waker>>);
 
 impl Waiters {
-    /// Ends when `holds` is true; it is asked at once and after every [`Self::wake`]. What it claims by saying yes is
-    /// claimed without another task between. `carrier` sees to it that what is waited for goes on.
+    /// Waits until `holds` returns true. It is evaluated immediately and after every [`Self::wake`]. No other
+    /// task runs between a true result and the return, so `holds` may claim a resource. While waiting,
+    /// `carrier` polls the operations in flight.
     pub fn until(&self, carrier: &Carrier, mut holds: impl FnMut() -> bool) -> impl Future<Output = ()> {
         poll_fn(move |cx| {
             if holds() {
@@ -27,7 +28,7 @@ impl Waiters {
         })
     }
 
-    /// Something changed.
+    /// Wakes all waiting tasks.
     pub fn wake(&self) {
         let waiting = std::mem::take(&mut *self.0.borrow_mut());
         for waker in waiting {

@@ -1,11 +1,11 @@
-//! Fields at offsets.
+//! Field accessors and checksum helpers for on-disk structures.
 
 use ashlar_codec::{crc32c, crc32c_append};
 use uuid::Uuid;
 
 use super::Damage;
 
-/// Where every structure has its checksum.
+/// Offset of the checksum in every structure.
 const CRC_AT: usize = 8;
 const CRC_END: usize = CRC_AT + 4;
 
@@ -37,12 +37,12 @@ pub fn put<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
     bytes[at..at + N].copy_from_slice(&value);
 }
 
-/// The checksum of a structure: of all its bytes but the checksum's own.
+/// Returns the CRC32C of a structure, excluding its checksum field.
 fn checksum(bytes: &[u8]) -> u32 {
     crc32c_append(crc32c(&bytes[..CRC_AT]), &bytes[CRC_END..])
 }
 
-/// Writes the checksum, once all else is there.
+/// Writes the checksum. All other fields must be final.
 pub fn seal(bytes: &mut [u8]) {
     let crc = checksum(bytes);
     put(bytes, CRC_AT, crc.to_le_bytes());

@@ -1,6 +1,6 @@
-//! A page of fences: the epoch below which writers of a group are refused.
+//! A fence page: for each group, the epoch below which writers are rejected.
 //!
-//! A group keeps its entry for as long as it has one; so pages change one at a time.
+//! A group's entry never moves while it has a fence, so an update changes only one page.
 
 use uuid::Uuid;
 
@@ -13,17 +13,17 @@ const PAGE: usize = PAGE_BYTES as usize;
 const ENTRIES_AT: usize = 64;
 const ENTRY_BYTES: usize = 16;
 
-/// The entries of a page.
+/// Number of entries per page.
 pub const FENCE_PAGE_ENTRIES: usize = (PAGE - ENTRIES_AT) / ENTRY_BYTES;
 
 const _: () = assert!(ENTRIES_AT + FENCE_PAGE_ENTRIES * ENTRY_BYTES == PAGE);
 
-/// A group and its fence, which is above 0.
+/// A group and its fence epoch, which is greater than 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceEntry {
     /// The group.
     pub group: GroupId,
-    /// Writers below are refused.
+    /// Writers with a lower epoch are rejected.
     pub epoch: Epoch,
 }
 
@@ -34,17 +34,17 @@ pub struct FencePage {
     pub device: Uuid,
     /// The page's number.
     pub page: u32,
-    /// The order of the page's states.
+    /// Incremented with each update of the page.
     pub sequence: u64,
     /// [`FENCE_PAGE_ENTRIES`] entries.
     pub entries: Vec<Option<FenceEntry>>,
 }
 
 impl FencePage {
-    /// Writes the page as it lies on the device.
+    /// Encodes the page in its on-disk format.
     ///
     /// # Panics
-    /// If it has another number of entries than [`FENCE_PAGE_ENTRIES`], or one with epoch 0.
+    /// If the page does not have exactly [`FENCE_PAGE_ENTRIES`] entries, or if an entry has epoch 0.
     pub fn encode(&self, bytes: &mut [u8; PAGE]) {
         assert_eq!(self.entries.len(), FENCE_PAGE_ENTRIES, "a page is complete");
         bytes.fill(0);
@@ -61,10 +61,10 @@ impl FencePage {
         seal(bytes);
     }
 
-    /// Reads it back.
+    /// Decodes a page from its on-disk format.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The first defect found in `bytes`.
     pub fn decode(bytes: &[u8; PAGE]) -> Result<Self, Damage> {
         check(bytes, MAGIC)?;
         reserved(&bytes[40..ENTRIES_AT])?;

@@ -1,8 +1,8 @@
-//! The header of a slot: what the slot holds.
+//! The slot header, which identifies the contents of a slot.
 //!
-//! What a state does not use is zero: everything of a chunk in a free slot; length, next segment and flags in a slot that is not
-//! sealed. The *sequence* grows with every header that the store writes, whichever slot it is for; 64 bits never run out. The slot
-//! number shows headers that were written or read in the wrong place.
+//! Fields that a state does not use are zero: all chunk fields in a free slot, and the length, next segment
+//! and flags in an unsealed slot. The *sequence* number increases with every header that the store writes,
+//! across all slots; 64 bits do not overflow. The slot number detects misdirected reads and writes.
 
 use uuid::Uuid;
 
@@ -24,25 +24,25 @@ const OPEN: u8 = 2;
 const SEALED: u8 = 3;
 const COPYING: u8 = 4;
 
-/// Whose a slot is.
+/// The owner of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Label {
     /// The chunk.
     pub id: ChunkId,
-    /// Its writer.
+    /// The epoch of the chunk's writer.
     pub epoch: Epoch,
 }
 
-/// What a slot holds.
+/// The contents of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// nothing
+    /// The slot is free.
     Free,
-    /// a chunk that is written, or was when the store stopped
+    /// A chunk that is being written, or was when the store stopped.
     Open(Label),
-    /// a chunk that has ended
+    /// A sealed chunk.
     Sealed(Label, Seal),
-    /// the beginning of a copy of a sealed chunk of another store: worth nothing until it is sealed
+    /// A partial copy of a sealed chunk from another store. It is invalid until sealed.
     Copying(Label),
 }
 
@@ -53,14 +53,14 @@ pub struct SlotHeader {
     pub device: Uuid,
     /// The slot's number.
     pub slot: u32,
-    /// The order of headers.
+    /// Orders the header writes of the store.
     pub sequence: u64,
-    /// What the slot holds.
+    /// The contents of the slot.
     pub content: Content,
 }
 
 impl SlotHeader {
-    /// As it lies on the device.
+    /// Encodes the header in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
@@ -83,10 +83,10 @@ impl SlotHeader {
         bytes
     }
 
-    /// Reads it back.
+    /// Decodes a header from its on-disk format.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// The first defect found in `bytes`.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, Damage> {
         check(bytes, MAGIC)?;
         reserved(&bytes[46..48])?;

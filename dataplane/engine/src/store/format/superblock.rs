@@ -1,8 +1,8 @@
-//! The superblock: what the device is.
+//! The superblock: the identity and layout of a device.
 //!
-//! The magic's first byte and its end show what a transfer as text did to an image. The device UUID is drawn anew each
-//! time a device is formatted, and every slot header and fence page repeats it: what an earlier format left behind is
-//! never taken for ours.
+//! The first and last bytes of the magic number detect an image that was mangled by a text-mode transfer.
+//! Each format operation generates a new device UUID, which every slot header and fence page repeats, so
+//! leftovers of an earlier format are never accepted.
 
 use uuid::Uuid;
 
@@ -23,34 +23,34 @@ const SLOT_BYTES_MAX: u32 = CHUNK_GRANULES_MAX * GRANULE_BYTES as u32;
 const _: () = assert!(SLOT_BYTES_MIN > SLOT_HEADERS_BYTES);
 const _: () = assert!(SLOT_BYTES_MAX - SLOT_HEADERS_BYTES <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32);
 
-/// Where things are on the device.
+/// The layout of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Geometry {
     /// The device's size when it was formatted or last grown, in bytes, rounded down to pages.
     pub size_bytes: u64,
-    /// A slot with its headers, in bytes: a power of two, 16 KiB to 16 MiB.
+    /// Slot size including headers, in bytes: a power of two, 16 KiB to 16 MiB.
     pub slot_bytes: u32,
-    /// How many slots there are.
+    /// Number of slots.
     pub slots: u32,
-    /// The granule of appends and reads, in bytes: a power of two, 512 to 4096.
+    /// Alignment of appends and reads, in bytes: a power of two, 512 to 4096.
     pub align_bytes: u32,
-    /// Where the fence pages begin, in bytes.
+    /// Device offset of the first fence page, in bytes.
     pub fence_start: u64,
-    /// How many fence pages there are, each of which exists twice.
+    /// Number of fence pages. Each is stored twice.
     pub fence_pages: u32,
-    /// Where the slots begin, in bytes.
+    /// Device offset of the first slot, in bytes.
     pub slots_start: u64,
 }
 
 impl Geometry {
-    /// Lays out a device of `size_bytes`; `None` where not even one slot fits, or a size is out of its range.
+    /// Lays out a device of `size_bytes`. Returns `None` if no slot fits or a size is out of range.
     #[must_use]
     pub fn plan(size_bytes: u64, slot_bytes: u32, align_bytes: u32, fence_pages: u32) -> Option<Self> {
         let page = u64::from(PAGE_BYTES);
         let size_bytes = size_bytes / page * page;
         let fence_start = page;
         let fence_end = fence_start + u64::from(fence_pages) * 2 * page;
-        // Slots begin where flash is likely to erase in whole units, if that is no larger than they are.
+        // Align the slots to a likely flash erase block size, but to no more than the slot size.
         let slots_start =
             fence_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
         let room = size_bytes.checked_sub(slots_start + page)?;
@@ -70,38 +70,38 @@ impl Geometry {
         Some(Self { size_bytes, slots, ..*self })
     }
 
-    /// What a slot holds, in bytes.
+    /// Returns the data capacity of a slot, in bytes.
     #[must_use]
     pub const fn chunk_bytes(&self) -> u32 {
         self.slot_bytes - SLOT_HEADERS_BYTES
     }
 
-    /// Where the headers of slot `slot` begin; the second copy is a page after the first.
+    /// Returns the device offset of the first header copy of `slot`. The second copy is in the next page.
     #[must_use]
     pub fn slot_start(&self, slot: u32) -> u64 {
         self.slots_start + u64::from(slot) * u64::from(self.slot_bytes)
     }
 
-    /// Where the data of slot `slot` begin.
+    /// Returns the device offset of the data of `slot`.
     #[must_use]
     pub fn data_start(&self, slot: u32) -> u64 {
         self.slot_start(slot) + u64::from(SLOT_HEADERS_BYTES)
     }
 
-    /// Where fence page `page` begins; the second copy is a page after the first.
+    /// Returns the device offset of the first copy of fence page `page`. The second copy is in the next page.
     #[must_use]
     pub fn fence_page_start(&self, page: u32) -> u64 {
         self.fence_start + u64::from(page) * 2 * u64::from(PAGE_BYTES)
     }
 
-    /// Where the second superblock is.
+    /// Returns the offset of the second superblock on a device of `size_bytes`, or `None` if it is too small.
     #[must_use]
     pub fn second_superblock(size_bytes: u64) -> Option<u64> {
         let page = u64::from(PAGE_BYTES);
         (size_bytes / page).checked_sub(1).filter(|&at| at > 0).map(|at| at * page)
     }
 
-    /// Nothing read from a device enters arithmetic before this.
+    /// Validates the geometry. Values read from a device must not be used in arithmetic before this check.
     fn check(&self) -> Result<(), Damage> {
         let page = u64::from(PAGE_BYTES);
         let slot = self.slot_bytes;
@@ -120,21 +120,21 @@ impl Geometry {
     }
 }
 
-/// What the device is.
+/// The identity and layout of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Superblock {
-    /// The device's identity since it was formatted.
+    /// The device's UUID, generated when it was formatted.
     pub device: Uuid,
     /// The cluster it belongs to.
     pub cluster: Uuid,
     /// Compatible features in use.
     pub compatible: u64,
-    /// Where things are.
+    /// The layout of the device.
     pub geometry: Geometry,
 }
 
 impl Superblock {
-    /// As it lies on the device.
+    /// Encodes the superblock in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> [u8; SUPERBLOCK_BYTES] {
         let it = &self.geometry;
@@ -156,10 +156,11 @@ impl Superblock {
         bytes
     }
 
-    /// Reads it back.
+    /// Decodes a superblock from its on-disk format.
     ///
     /// # Errors
-    /// What is wrong with it. The version is looked at before the features, and these before all other fields.
+    /// The first defect found in `bytes`. The version is checked before the features, and the features before
+    /// the remaining fields.
     pub fn decode(bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<Self, Damage> {
         check(bytes, MAGIC)?;
         let version = u16_at(bytes, 12);
@@ -205,7 +206,7 @@ mod tests {
         }
     }
 
-    /// The example with `change` made and a checksum that fits.
+    /// Decodes the example after applying `change` and recomputing the checksum.
     fn with(change: impl FnOnce(&mut [u8; SUPERBLOCK_BYTES])) -> Result<Superblock, Damage> {
         let mut bytes = example().encode();
         change(&mut bytes);

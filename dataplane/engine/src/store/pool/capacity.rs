@@ -10,8 +10,8 @@ use super::promise::{most_segments, most_segments_beside};
 use crate::chunks::Chunks;
 use crate::ids::GroupId;
 
-/// The capacity of a pool for one replica count, in bytes on the devices (all replicas counted). It leaves out
-/// the part of a large device for which the other devices cannot hold the remaining replicas.
+/// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
+/// part of a large device for which the other devices cannot hold the remaining replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capacity {
     /// The capacity of the empty pool, including the compaction reserve.
@@ -45,8 +45,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
     }
 
-    /// Apportions each group's bytes to the devices, by the number of the group's chunks on each. Visits every
-    /// chunk of the pool.
+    /// Apportions each group's bytes to the devices, by the number of the group's chunks on each. Visits
+    /// every chunk of the pool.
     #[must_use]
     pub fn apportion(&self, bytes_by_group: &BTreeMap<GroupId, u64>) -> BTreeMap<Uuid, u64> {
         let places = self.inner.places.borrow();

@@ -1,8 +1,8 @@
-//! One of several copies: a pool as the store of one shard, beside those of the others.
+//! A view of a pool as the store of one replica index.
 //!
-//! A lane with N copies has N of these over one pool. Which device a chunk goes to is the pool's choice, chunk by chunk;
-//! two shards of one segment are never on one device. So a copy is not tied to a device, and one that failed takes no
-//! copy out of the group for longer than it takes to begin new segments elsewhere.
+//! A lane with N replicas has N such views of one pool. The pool chooses the device for each chunk and never
+//! places two replicas of a segment on the same device. A replica index is therefore not tied to a device,
+//! and a device failure degrades the group only until new segments have been started elsewhere.
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
@@ -18,7 +18,7 @@ use crate::chunks::{ChunkStat, Chunks, Help, Promise, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use crate::segment::SHARDS_MAX;
 
-/// The store of one shard in a pool. Cloning gives the same.
+/// The store of one replica index in a pool. Clones refer to the same store.
 pub struct CopyStore<E, D> {
     pool: Pool<E, D>,
     shard: u8,
@@ -32,8 +32,8 @@ impl<E, D> Clone for CopyStore<E, D> {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// What the pool is for segments of so many replicas, each on another device: of the slots only those that these can have. Where
-    /// there are fewer devices for new chunks, segments have fewer replicas.
+    /// Returns the pool's info, counting only the slots that segments with `copies` replicas on distinct
+    /// devices can use. If fewer devices accept new chunks, segments have fewer replicas.
     pub(crate) fn info_for(&self, copies: usize) -> StoreInfo {
         let all = self.info();
         if copies <= 1 {
@@ -50,17 +50,18 @@ impl<E: Env, D: Disk> Pool<E, D> {
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    /// Whether this is a replica of a segment that its writer has left: one under its other name, which a start may give to all
-    /// replicas where each lacks something, or one of a segment that is complete elsewhere.
+    /// Returns true if `id` rebuilds a replica of a segment that is no longer written. That is the case if it
+    /// has the replica's alternate ID, which recovery may give to all replicas when each is incomplete, or if
+    /// the segment is sealed elsewhere.
     pub(super) fn is_made_again(&self, id: ChunkId) -> bool {
         let names = ChunkId { shard: 0, ..id }..=ChunkId { shard: u8::MAX, ..id };
         let places = self.places.borrow();
         usize::from(id.shard) >= SHARDS_MAX || places.range(names).any(|(_, place)| is_sealed(place))
     }
 
-    /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest first.
-    /// Includes chunks that are being created. The log seals a segment only after it has applied all records up
-    /// to that segment's end, so the search stops at the first sealed replica.
+    /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
+    /// first. Includes chunks that are being created. The log seals a segment only after it has applied all
+    /// records up to that segment's end, so the search stops at the first sealed replica.
     pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
         let bound = |segment| ChunkId { segment: SegmentId(segment), shard: 0, ..new };
         let places = self.places.borrow();
@@ -85,7 +86,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 }
 
 impl<E: Env, D: Disk> CopyStore<E, D> {
-    /// The stores of shards 0 to `copies` - 1 in `pool`.
+    /// Returns the stores for replica indexes `0..copies` in `pool`.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, copies: usize) -> Vec<Self> {
         let store = |shard| Self { pool: pool.clone(), shard, replicas: copies };
@@ -100,7 +101,7 @@ impl<E: Env, D: Disk> CopyStore<E, D> {
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
         let mut wish = Wish { is_urgent: from_reserve, ..Wish::default() };
         if self.replicas > 1 {
-            // Rather than there the segment has a replica less.
+            // Prefer one replica fewer to a replica on an unresponsive device.
             wish.off = self.pool.inner.hanging();
             let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_made_again(id);
             wish.log = is_new_log.then_some((epoch, self.replicas));
@@ -108,7 +109,8 @@ impl<E: Env, D: Disk> CopyStore<E, D> {
         self.pool.begin_create(id, epoch, from_reserve, wish)
     }
 
-    /// Whether a chunk of this name is of this shard, under either of the names that a replica may have.
+    /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
+    /// have.
     fn is_own(&self, id: ChunkId) -> bool {
         id.shard % SHARDS_MAX as u8 == self.shard
     }

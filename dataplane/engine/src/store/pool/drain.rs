@@ -1,9 +1,10 @@
-//! Moving the chunks of a store to the others.
+//! Draining a store: moves its chunks to the other stores.
 //!
-//! One chunk after the other: a *copying* chunk is created on another store, the data are copied, both are read once more
-//! and compared, the copy is sealed, handles go over to it, and the original is deleted once nobody reads it any more. A
-//! crash before the seal leaves a slot that is free at the next start; after it, two equal chunks, of which one is
-//! deleted when its store is added to the pool.
+//! Chunks move one at a time. A chunk in state *copying* is created on another store and the data is copied.
+//! Source and target are read back and compared, the target is sealed, and handles switch to it. The source
+//! is deleted once its last read has completed. After a crash before the seal, the target slot is free. A
+//! crash after the seal leaves two identical chunks, one of which is deleted when its store is added to the
+//! pool.
 
 use std::rc::Rc;
 
@@ -16,59 +17,61 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::ids::ChunkId;
 use crate::store::{ChunkStore, LocalChunk};
 
-/// Bytes copied at a time: a buffer of this size class is all that a pool copies with.
+/// Bytes copied per I/O. A pool uses a single buffer of this size class for copying.
 const PIECE_BYTES: u32 = 256 << 10;
 
-/// How often a chunk is copied that does not read twice as the same.
+/// Maximum number of attempts to copy a chunk whose read-back does not match.
 const TRIES: u32 = 3;
 
-/// How far a drain has come.
+/// The progress of a drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Chunks moved.
     pub chunks_moved: usize,
-    /// Sealed chunks that were there when it began.
+    /// Sealed chunks on the store when the drain started.
     pub chunks_total: usize,
     /// Bytes moved.
     pub bytes_moved: u64,
 }
 
-/// How a drain ended.
+/// The result of a drain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Drained {
-    /// What was moved.
+    /// The chunks and bytes moved.
     pub progress: Progress,
-    /// Chunks that are still open, or being made: once their writers have sealed them, drain again.
+    /// Chunks that are still open or being created. Drain again once their writers have sealed them.
     pub open: Vec<ChunkId>,
-    /// Chunks that could not be read or did not read back as written: they stay, and are to be repaired from elsewhere.
+    /// Chunks that could not be read or failed verification. They stay on the store and must be repaired from
+    /// another replica.
     pub unreadable: Vec<ChunkId>,
 }
 
-/// What became of one chunk.
+/// The result of moving one chunk.
 enum Moved {
-    /// it is elsewhere
+    /// The chunk was moved; holds its length in bytes.
     Bytes(u32),
-    /// it is not sealed, or not here any more
+    /// The chunk is not sealed, or is no longer on this store.
     Stays,
     Unreadable,
     NoPlace(StoreError),
 }
 
-/// Why a copy failed.
+/// The reason a chunk copy failed.
 enum Trouble {
     Source,
-    /// what was written is not what both devices give now
+    /// Reading back the source or the target returned data other than what was copied.
     Differs,
     Target(StoreError),
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Moves all sealed chunks from a store to the others; it gets no new ones from now on. When nothing is left on it,
-    /// the device can be removed. May be dropped and begun again at any time.
+    /// Closes a store to new chunks and moves all its sealed chunks to the other stores. Once it is empty,
+    /// the device can be removed. The future may be dropped, and the drain restarted, at any time.
     ///
     /// # Errors
-    /// [`PoolError::Unknown`], also where the store was taken out meanwhile: what it holds was not moved then, though the pool knows
-    /// nothing of it any more. [`PoolError::NoPlace`]
+    /// * [`PoolError::Unknown`] if the store is not in the pool or was removed during the drain. Its
+    ///   remaining chunks were then not moved, although the pool no longer lists them.
+    /// * [`PoolError::NoPlace`] if no other store accepts a chunk.
     pub async fn drain(
         &self,
         device: Uuid,
@@ -82,7 +85,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for (index, place) in sealed.iter().enumerate() {
             let inner = Rc::clone(&self.inner);
             let at = Rc::clone(place);
-            // Begun, it goes to its end, also when this future is dropped.
+            // A move runs to completion even if this future is dropped.
             let moved = self.inner.carrier.run(async move { inner.relocate(&at, device).await });
             match moved.await {
                 Moved::Bytes(bytes) => {
@@ -105,7 +108,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(drained)
     }
 
-    /// Lets a store get new chunks again, after a drain that was given up.
+    /// Lets a store accept new chunks again after an aborted drain.
     ///
     /// # Errors
     /// [`PoolError::Unknown`]
@@ -141,7 +144,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 Err(error) => return Moved::NoPlace(error),
             };
             match self.copy(&chunk, &copy, stat, seal).await {
-                // Its store was taken out meanwhile. When that comes back the chunk is there, and would be twice.
+                // The source store was removed during the copy. When it returns, the chunk would exist twice.
                 Ok(()) if place.chunk.borrow().is_none() => {
                     let _ = copy.store().give_up(stat.id).await;
                     return Moved::Stays;
@@ -149,7 +152,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 Ok(()) => {
                     place.device.set(copy.store().device());
                     *place.chunk.borrow_mut() = Some(copy);
-                    // If that fails the store has: what is left on it is found when it is added again.
+                    // An error means that the store has failed. The leftover is found when it is added again.
                     let _ = chunk.store().give_up(stat.id).await;
                     return Moved::Bytes(seal.length);
                 }
@@ -159,7 +162,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                         return Moved::Unreadable;
                     }
                 }
-                // The target has failed, and is not tried again.
+                // The target store has failed and will not be chosen again.
                 Err(Trouble::Target(_)) if copy.store().info().failed => {}
                 Err(Trouble::Target(error)) => {
                     let _ = copy.store().give_up(stat.id).await;
@@ -169,7 +172,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
     }
 
-    /// Copies, compares, seals.
+    /// Copies `chunk` to `copy`, verifies the data, and seals `copy`.
     async fn copy(
         &self,
         chunk: &LocalChunk<E, D>,
@@ -179,8 +182,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
     ) -> Result<(), Trouble> {
         let written = self.transfer(chunk, copy, stat, seal).await?;
         let copied = self.checksum(copy, seal).await.map_err(Trouble::Target)?;
-        // A device may give something else than it has, once, and what it has is deleted after this. One that gives nothing any more says
-        // nothing against what it gave.
+        // Read the source again: a device may return wrong data transiently, and the source is deleted next.
+        // A read error now does not invalidate the data read before.
         let read = self.checksum(chunk, seal).await;
         if copied != written || read.is_ok_and(|read| read != written) {
             return Err(Trouble::Differs);
@@ -188,7 +191,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         copy.seal_now(Ok(()), seal).await.map_err(Trouble::Target)
     }
 
-    /// Copies the data. Their checksum.
+    /// Copies the data and returns its CRC32C.
     async fn transfer(
         &self,
         chunk: &LocalChunk<E, D>,
@@ -205,8 +208,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
             let data = chunk.read(at, buf).await.map_err(|_| Trouble::Source)?;
             crc = crc32c_append(crc, &data[..len as usize]);
             let data = data.freeze();
-            // The tail's memory is of another size, and whoever has the piece is alone: it never waits for it. Devices
-            // with larger granules get zeros after the end.
+            // Pad with zeros if the target has a larger alignment. The tail buffer is of another size class
+            // and only the holder of the main buffer allocates it, so that allocation never waits.
             let pieces = if here <= there {
                 vec![data.slice(0, here as usize)]
             } else {

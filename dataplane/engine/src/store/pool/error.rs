@@ -1,80 +1,80 @@
-//! Why a pool did not do what it was asked, for people.
+//! User-facing errors from pool operations.
 
 use uuid::Uuid;
 
 use crate::chunks::StoreError;
 
-/// Why a pool did not do what it was asked. Unless it says otherwise, nothing was changed.
+/// An error from a pool operation. Unless stated otherwise, nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// it is in the pool
+    /// The device is already in the pool.
     #[error("the device {device} is in the pool already")]
     Present {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
     },
-    /// it is not in the pool
+    /// The device is not in the pool.
     #[error("the pool has no device {device}")]
     Unknown {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
     },
-    /// its chunks have another size
+    /// The device's chunk size differs from the pool's.
     #[error(
         "the device {device} was formatted for chunks of {chunk_bytes} bytes, those of the pool have {pool}; format it \
          for the same, if what it holds may be lost"
     )]
     ChunkSize {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
-        /// what a chunk on it holds
+        /// The device's chunk size.
         chunk_bytes: u32,
-        /// what a chunk of the pool holds
+        /// The pool's chunk size, in bytes.
         pool: u32,
     },
-    /// it writes in larger pieces than the pool
+    /// The device's alignment is larger than the pool's.
     #[error(
         "the device {device} writes pieces of {align_bytes} bytes, the pool pieces of {pool}. Begin the pool with \
          the device of the largest, or format the others for pieces of {align_bytes}, too"
     )]
     Alignment {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
-        /// its granule
+        /// The device's alignment.
         align_bytes: u32,
-        /// the pool's granule
+        /// The pool's alignment, in bytes.
         pool: u32,
     },
-    /// old writers could not be kept out everywhere
+    /// The fences could not be raised on every store.
     #[error("the device {device} was not added, because not all fences could be raised everywhere: {error}")]
     Fences {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
-        /// why
+        /// The store's error.
         error: StoreError,
     },
-    /// chunks are on it
+    /// The device still holds chunks.
     #[error(
         "{chunks} chunks are on the device {device}; it stays in the pool. Drain it first, or say explicitly that \
          they are given up"
     )]
     NotEmpty {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
-        /// how many
+        /// The number of chunks.
         chunks: usize,
     },
-    /// the other stores do not take the chunks
+    /// No other store accepts the device's chunks.
     #[error(
         "{left} chunks of the device {device} have no place on the other devices ({error}). Those that were moved \
          before stay there, nothing is lost; add a device or free some space, and drain again"
     )]
     NoPlace {
-        /// the device
+        /// The device's UUID.
         device: Uuid,
-        /// sealed chunks that are on it still
+        /// The number of sealed chunks still on the device.
         left: usize,
-        /// what the last store said
+        /// The error from the last store tried.
         error: StoreError,
     },
 }

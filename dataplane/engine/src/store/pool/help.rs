@@ -1,7 +1,7 @@
-//! Lanes of a pool ask each other for space.
+//! Cross-lane GC requests: the lanes of a pool ask each other to reclaim space.
 //!
-//! Garbage is a lane's own: it alone knows what is live. So one that finds no slot and cannot make any asks the others, and a write
-//! is refused only when none of them can gain anything either.
+//! Only a lane itself knows which of its data is live. A lane that finds no free slot and cannot reclaim one
+//! therefore asks the other lanes. A write is rejected only if none of them can reclaim space either.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,23 +12,23 @@ use crate::chunks::Help;
 use crate::ids::LaneId;
 use crate::signal::Signal;
 
-/// The lanes that can be asked, and what they are asked.
+/// The lanes that accept GC requests, and their pending requests.
 #[derive(Default)]
 pub(super) struct Helpers {
     lanes: RefCell<BTreeMap<LaneId, Helper>>,
-    /// Numbers of questions, and of those who wait for one.
+    /// The last ID issued to a request or a listener.
     last: Cell<u64>,
-    /// How often a lane has gained space for others.
+    /// Number of times a lane has reclaimed space on request.
     gains: Cell<u64>,
     changed: Signal,
 }
 
-/// A lane that gives space back when it is asked.
+/// A lane that reclaims space on request.
 #[derive(Default)]
 struct Helper {
-    /// Who waits for a question now: one of a lane's former life learns nothing.
+    /// ID of the current listener. A listener from before the lane was reopened receives no requests.
     listener: u64,
-    /// The last question, the last one that it was told of, and the last one answered.
+    /// IDs of the last request made, the last one delivered, and the last one answered.
     asked: u64,
     told: u64,
     answered: u64,
@@ -50,7 +50,7 @@ impl Helpers {
         }
     }
 
-    /// Whether all who were asked have answered; `lane` asks.
+    /// Returns true if every lane that received request `question` from `lane` has answered it.
     fn is_answered(&self, question: u64, lane: LaneId) -> bool {
         let lanes = self.lanes.borrow();
         let mut others = lanes.iter().filter(|(other, _)| **other != lane).map(|(_, helper)| helper);
@@ -76,7 +76,8 @@ impl Helpers {
         async move { helpers.changed.wait_until(|| helpers.tell(lane, listener)).await }
     }
 
-    /// Whether `listener` has nothing more to wait for: its lane is asked something, or is listened for by another.
+    /// Delivers a pending request to `listener`. Returns true if there was one or the listener has been
+    /// superseded.
     fn tell(&self, lane: LaneId, listener: u64) -> bool {
         match self.lanes.borrow_mut().get_mut(&lane) {
             Some(helper) if helper.listener == listener => {

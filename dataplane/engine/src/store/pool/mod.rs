@@ -1,14 +1,16 @@
-//! Several chunk stores of one node as one.
+//! A pool: the chunk stores of one node, presented as a single store.
 //!
-//! A new chunk goes to a store that has no other replica of the same segment (`placement.rs`); if there
-//! is none, it is refused. Reads and appends go straight to the store that has the chunk: a handle knows it. Fences are raised
-//! on every store, so it does not matter which one a writer's chunks are on; a store that comes to the pool takes over
-//! the pool's fences, and the pool its, before it gets a chunk.
+//! A new chunk goes to a store that has no other replica of the same segment (`placement.rs`); without such a
+//! store, creation fails. A chunk handle references its store, so reads and appends go there directly. Fences
+//! are raised on every store, wherever a writer's chunks are. A store that joins the pool merges its fences
+//! with the pool's before it receives a chunk.
 //!
-//! A store is *drained* before its device is removed ([`Pool::drain`]): it gets no new chunks, and sealed chunks move to
-//! other stores, while they are read. Open chunks stay: their writer sees to it that they are sealed or deleted.
+//! A store is *drained* before its device is removed ([`Pool::drain`]): it accepts no new chunks, and its
+//! sealed chunks move to other stores while remaining readable. Open chunks stay until their writer seals or
+//! deletes them.
 //!
-//! Slots may be *promised* to lanes: see [`Chunks::promise`]. Where none is free, lanes ask each other: [`Chunks::ask_others`].
+//! Lanes can reserve slots with [`Chunks::promise`]. When no slot is free, a lane sends a GC request to the
+//! other lanes with [`Chunks::ask_others`].
 
 mod capacity;
 mod copies;
@@ -53,10 +55,11 @@ use patience::Patience;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
 use promise::{Places, Promises};
 
-/// How long other devices are waited for once one has a fence durably: much less than a recovery waits for all of it.
+/// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
+/// timeout for the whole fence.
 const FENCE_MORE: Duration = Duration::from_millis(500);
 
-/// A pool of chunk stores. Cloning gives the same pool.
+/// A pool of chunk stores. Clones refer to the same pool.
 pub struct Pool<E, D> {
     inner: Rc<Inner<E, D>>,
 }
@@ -74,24 +77,24 @@ struct Inner<E, D> {
     places: RefCell<Places<E, D>>,
     promises: RefCell<Promises>,
     helpers: Rc<Helpers>,
-    /// Chunks whose names others on other stores have, which are used.
+    /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
     carrier: Rc<Carrier>,
-    /// A chunk has come to rest.
+    /// Notified when a move or delete of a chunk completes.
     rested: Waiters,
-    /// Memory for copies: one piece at a time.
+    /// Buffers for copying chunks, one I/O at a time.
     scratch: BufPool,
 }
 
 /// A store of the pool.
 struct Member<E, D> {
     store: ChunkStore<E, D>,
-    /// It gets no new chunks.
+    /// True if the store is closed to new chunks.
     closed: Cell<bool>,
 }
 
 impl<E: Env, D: Disk> Member<E, D> {
-    /// Whether it gets new chunks, unless it hangs.
+    /// Returns true if the store is neither closed nor failed. It may still be unresponsive.
     fn is_open(&self) -> bool {
         !self.closed.get() && !self.store.info().failed
     }
@@ -108,18 +111,18 @@ struct Wish {
     off: SmallVec<[Uuid; 4]>,
 }
 
-/// Where a chunk is.
+/// The location of a chunk.
 struct Place<E, D> {
     id: ChunkId,
-    /// `None` until the chunk is there.
+    /// `None` until the chunk has been created.
     chunk: RefCell<Option<LocalChunk<E, D>>>,
-    /// The device that it is on; nil until it is there.
+    /// The device that holds the chunk; nil until the chunk has been created.
     device: Cell<Uuid>,
-    /// The device that it is being created on.
+    /// The device that the chunk is being created on.
     coming: Cell<Option<Uuid>>,
-    /// It is being moved or deleted.
+    /// True while the chunk is being moved or deleted.
     busy: Cell<bool>,
-    /// It was to be deleted, and its device takes no writes any more: another may have the name.
+    /// True if deletion failed because the device rejects writes. The chunk ID may then be reused.
     is_given_up: Cell<bool>,
 }
 
@@ -134,17 +137,18 @@ impl<E, D> Place<E, D> {
     }
 }
 
-/// What became of a store that was added.
+/// The result of adding a store to a pool.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Added {
-    /// Chunks that the pool has on another store as well, and on which device they were deleted: a drain had been interrupted, or its
-    /// device had failed.
+    /// Identical duplicates of chunks on other stores, each with the device it was deleted from. They result
+    /// from an interrupted drain or a device failure.
     pub deleted: Vec<(Uuid, ChunkId)>,
-    /// Chunks that the pool has on another store, and that differ. They were left alone; the pool uses the better ones.
+    /// Chunks that differ from a chunk with the same ID on another store. Both are retained, and the pool
+    /// uses the preferred one.
     pub differing: Vec<ChunkId>,
 }
 
-/// A handle of a chunk of a pool. It stays good when the chunk moves to another store.
+/// A handle to a chunk of a pool. It remains valid when the chunk moves to another store.
 pub struct PoolChunk<E, D> {
     place: Rc<Place<E, D>>,
 }
@@ -156,18 +160,18 @@ impl<E, D> Clone for PoolChunk<E, D> {
 }
 
 impl<E: Env, D: Disk> PoolChunk<E, D> {
-    /// The device that has the chunk now.
+    /// Returns the device that currently holds the chunk.
     #[must_use]
     pub fn device(&self) -> Uuid {
         self.place.device.get()
     }
 
-    /// The device that has it now, and where its data begin there, in bytes.
+    /// Returns the chunk's current device and the device offset of its data, in bytes.
     pub(crate) fn at(&self) -> Option<(Uuid, u64)> {
         self.place.chunk.borrow().as_ref().map(LocalChunk::at)
     }
 
-    /// The chunk where it is now. One that moves waits for the readers that have begun.
+    /// Returns the chunk on its current store. A move waits for reads in flight before it deletes the source.
     pub(crate) fn local(&self) -> Result<LocalChunk<E, D>, StoreError> {
         self.place.chunk().ok_or(StoreError::NotFound)
     }
@@ -213,7 +217,7 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// A pool without stores.
+    /// Creates an empty pool.
     #[must_use]
     pub fn new(env: &E, id: Uuid) -> Self {
         let inner = Inner {
@@ -231,13 +235,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Self { inner: Rc::new(inner) }
     }
 
-    /// The stores, in the order in which they were added.
+    /// Returns the stores, in the order in which they were added.
     #[must_use]
     pub fn stores(&self) -> Vec<ChunkStore<E, D>> {
         self.inner.members.borrow().iter().map(|member| member.store.clone()).collect()
     }
 
-    /// How many devices get new chunks, whether or not they have space.
+    /// Returns the number of devices that accept new chunks, whether or not they have free space.
     #[must_use]
     pub fn devices_that_take(&self) -> usize {
         let members = self.inner.members.borrow();
@@ -245,20 +249,21 @@ impl<E: Env, D: Disk> Pool<E, D> {
         members.iter().filter(|member| member.is_open() && !hanging.contains(&member.store.device())).count()
     }
 
-    /// Whether a device gets new chunks.
+    /// Returns true if `device` accepts new chunks.
     #[must_use]
     pub fn takes(&self, device: Uuid) -> bool {
         self.inner.member(device).is_ok_and(|member| member.is_open())
             && !self.inner.hanging().contains(&device)
     }
 
-    /// Chunks that lanes were promised and have not taken: of the free ones these are not for others.
+    /// Returns the number of chunks that lanes have reserved but not yet created. Other lanes cannot use
+    /// these free slots.
     #[must_use]
     pub fn promised(&self) -> u64 {
         self.inner.outstanding()
     }
 
-    /// Lets a store get no new chunks from now on; what is on it stays.
+    /// Closes a store to new chunks. Its existing chunks stay.
     ///
     /// # Errors
     /// [`PoolError::Unknown`]
@@ -267,15 +272,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Takes a store into the pool, with its chunks.
+    /// Adds a store and its chunks to the pool.
     ///
     /// # Errors
-    /// [`PoolError`]; the pool is then as it was.
+    /// [`PoolError`]; the pool is then unchanged.
     pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
         let info = store.info();
         self.inner.fits(&info)?;
         let member = Rc::new(Member { store, closed: Cell::new(true) });
-        // From now on it gets every fence that is raised; no chunk yet.
+        // From here on the store receives every new fence, but no chunks yet.
         self.inner.members.borrow_mut().push(Rc::clone(&member));
         if let Err(error) = self.share_fences().await {
             self.inner.members.borrow_mut().retain(|other| !Rc::ptr_eq(other, &member));
@@ -288,7 +293,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let mut patience = Patience::new(&self.inner.env);
         for &(unused, id) in &added.deleted {
             if let Ok(unused) = self.inner.member(unused) {
-                // If that fails the store has, and it is found again when it is added the next time.
+                // An error means that the store has failed. The duplicate is found when it is added again.
                 let _ = patience.wait(unused.store.device(), unused.store.give_up(id)).await;
             }
         }
@@ -296,8 +301,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(added)
     }
 
-    /// Makes all stores that can be written refuse what any of them refuses. One that hangs does so at once, and has it durably when it
-    /// answers.
+    /// Raises each group's fence on all writable stores to the highest one on any store. An unresponsive
+    /// store enforces the fence immediately and persists it when it responds.
     async fn share_fences(&self) -> Result<(), StoreError> {
         let stores = self.stores();
         let mut highest: BTreeMap<GroupId, Epoch> = BTreeMap::new();
@@ -309,7 +314,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for (group, epoch) in highest {
             for store in stores.iter().filter(|store| store.fence_of(group) < epoch) {
                 match patience.wait(store.device(), store.begin_fence(group, epoch)).await {
-                    // Somebody has raised it further meanwhile.
+                    // A concurrent call may have raised the fence further.
                     None | Some(Ok(()) | Err(StoreError::Fenced { .. })) => {}
                     Some(Err(StoreError::Disk(_))) if store.info().failed => {}
                     Some(Err(error)) => return Err(error),
@@ -319,8 +324,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Deletes what is left of `group` under names that chunks on other stores had, if those are complete or gone: for a group that
-    /// was opened with them.
+    /// Deletes the shadowed chunks of `group` whose counterparts on other stores are sealed or deleted. The
+    /// group must have been opened with those counterparts.
     pub async fn delete_shadowed(&self, group: GroupId) {
         let all = std::mem::take(&mut *self.inner.shadowed.borrow_mut());
         for (device, id) in all {
@@ -328,29 +333,29 @@ impl<E: Env, D: Disk> Pool<E, D> {
             if id.lane.group != group || is_written {
                 self.inner.shadowed.borrow_mut().push((device, id));
             } else if let Ok(member) = self.inner.member(device) {
-                // If that fails the store has: it is found again when it is added the next time.
+                // An error means that the store has failed. The chunk is found when it is added again.
                 let _ = member.store.give_up(id).await;
             }
         }
     }
 
-    /// The groups that have chunks on any device, or on their way to one: known without a look at each chunk.
+    /// Returns the groups that have chunks, including chunks being created. Does not iterate over the chunks.
     #[must_use]
     pub fn groups(&self) -> BTreeSet<GroupId> {
         self.inner.places.borrow().lanes().map(|lane| lane.group).collect()
     }
 
-    /// The groups that have chunks on a device, or on their way to it.
+    /// Returns the groups that have chunks on `device`, including chunks being created there.
     #[must_use]
     pub fn groups_on(&self, device: Uuid) -> BTreeSet<GroupId> {
         self.inner.on(device).iter().map(|place| place.id.lane.group).collect()
     }
 
-    /// Takes a store out of the pool. Without `force` it must be empty; with it, the pool forgets the chunks on it:
-    /// those are the result.
+    /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
+    /// its chunks and returns their IDs.
     ///
     /// # Errors
-    /// [`PoolError`]; the pool is then as it was.
+    /// [`PoolError`]; the pool is then unchanged.
     pub fn remove(&self, device: Uuid, force: bool) -> Result<Vec<ChunkId>, PoolError> {
         let inner = &self.inner;
         inner.member(device)?;
@@ -358,7 +363,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         if !force && !left.is_empty() {
             return Err(PoolError::NotEmpty { device, chunks: left.len() });
         }
-        // What is only on its way there stays known: whoever brings it goes to another store, or leaves it where it is.
+        // Keep chunks that are only being created or copied there: that operation picks another store, or
+        // leaves the chunk at its source.
         left.retain(|place| place.device.get() == device);
         inner.members.borrow_mut().retain(|member| member.store.device() != device);
         let mut places = inner.places.borrow_mut();
@@ -398,7 +404,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    /// Whether a store can be one of the pool's.
+    /// Checks that a store is not yet in the pool and has a compatible geometry.
     fn fits(&self, new: &StoreInfo) -> Result<(), PoolError> {
         let members = self.members.borrow();
         for member in members.iter() {
@@ -426,7 +432,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         found.map(Rc::clone).ok_or(PoolError::Unknown { device })
     }
 
-    /// Devices that have not made a chunk for long while others answer. They are left alone until they have.
+    /// Returns the devices whose chunk creation has timed out, provided that another device is responsive.
+    /// They are avoided until the creation completes.
     fn hanging(&self) -> SmallVec<[Uuid; 4]> {
         let members = self.members.borrow();
         let late = members.iter().filter(|member| member.store.is_late() && member.is_open());
@@ -435,7 +442,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         if late.is_empty() || members.iter().any(answers) { late } else { SmallVec::new() }
     }
 
-    /// The chunks on a device, or on their way to it.
+    /// Returns the chunks on `device`, including those being created there.
     fn on(&self, device: Uuid) -> Vec<Rc<Place<E, D>>> {
         let places = self.places.borrow();
         let is_on =
@@ -443,7 +450,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         places.values().filter(is_on).map(Rc::clone).collect()
     }
 
-    /// Registers a chunk of a store that is being added. Of two chunks with one name the pool prefers, in
+    /// Registers a chunk of a store that is being added. Of two chunks with the same ID the pool prefers, in
     /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
     /// replaced the other while that device was missing); the one on a writable device (the other was moved
     /// off a failed device); the one that was registered first.
@@ -459,7 +466,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let is_equal = stat.sealed.is_some() && other == Some(stat);
         let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
         let does_other_take = self.member(place.device.get()).is_ok_and(|member| member.is_open());
-        // The new one is closed until all of it is taken in.
+        // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
         let does_take = !member.store.info().failed;
         let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
         let is_better =
@@ -476,7 +483,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
     }
 
-    /// Takes the name of a new chunk.
+    /// Claims the ID of a new chunk.
     fn claim(&self, id: ChunkId) -> Result<Rc<Place<E, D>>, StoreError> {
         let mut places = self.places.borrow_mut();
         if places.get(&id).is_some_and(|place| !place.is_given_up.get()) {
@@ -487,7 +494,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Ok(place)
     }
 
-    /// Creates the chunk on the best store that takes it.
+    /// Creates the chunk on the best store that accepts it.
     async fn create(
         &self,
         place: &Place<E, D>,
@@ -500,10 +507,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
         self.try_stores(place, None, from_reserve, wish, begin).await
     }
 
-    /// Tries stores, the best first, until one takes the chunk, or refuses it for a reason that is the same everywhere.
+    /// Tries the stores, best first, until one accepts the chunk or returns an error that every store would
+    /// return.
     ///
-    /// A device that fails at it may have the chunk all the same, open and empty, and a start could not tell it from the real one. So
-    /// the name of a new chunk is not used again: it counts as taken. One that is made again counts only when it is sealed.
+    /// A device that fails during creation may still hold the chunk, open and empty, and recovery could not
+    /// distinguish it from the real one. The ID of a new chunk is therefore not retried but reported as
+    /// existing. A rebuilt replica is retried, because it is valid only once sealed.
     async fn try_stores<F>(
         &self,
         place: &Place<E, D>,
@@ -524,7 +533,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
-            // Siblings made at the same time see where this one goes.
+            // Publish the device, so that concurrently created replicas of the segment avoid it.
             place.coming.set(Some(store.device()));
             match retry(begin(store).await) {
                 ControlFlow::Break(Ok(chunk)) => return Ok(chunk),
@@ -538,7 +547,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Err(last)
     }
 
-    /// Whether every store that takes chunks has another shard of the segment.
+    /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
+    /// `wish` or `except`.
     fn is_alone(&self, id: ChunkId, except: &[Uuid], wish: &Wish) -> bool {
         let (mut siblings, pins) = (self.siblings(id), self.pins(id, wish));
         siblings.extend(&wish.off);
@@ -582,7 +592,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         wish.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
-    /// The devices that have other shards of the segment. The two names that one replica may have are of one shard.
+    /// Returns the devices that hold other replicas of the segment. A replica's two possible IDs count as one
+    /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
         let places = self.places.borrow();
         let shards = ChunkId { shard: 0, ..id }..=ChunkId { shard: u8::MAX, ..id };
@@ -612,11 +623,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
         outcome
     }
 
-    /// Raises a fence on every store that takes writes. All refuse older writers from the call on, so it is enough that one has it
-    /// durably: then the others are not waited for long, and have it when they answer.
+    /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
+    /// that one persists the fence. The others then get `FENCE_MORE`; a slower store persists it when it
+    /// responds.
     async fn fence(&self, group: GroupId, epoch: Epoch) -> Result<(), StoreError> {
         let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
-        // Begun everywhere before the first is waited for.
+        // Start the fence on every store before waiting for any.
         let begun: Vec<_> = stores.iter().map(|store| store.begin_fence(group, epoch)).collect();
         let (is_raised, raised) = (&Cell::new(false), &Signal::default());
         let fences = begun.into_iter().map(|fence| async move {
@@ -635,7 +647,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         for (fence, store) in join_until(over, fences).await.into_iter().zip(&stores) {
             match fence {
                 None | Some(Ok(())) => {}
-                // It takes no appends either; when it comes back it takes over the pool's fences.
+                // A failed store rejects appends anyway, and adopts the pool's fences when it returns.
                 Some(Err(error @ StoreError::Disk(_))) if store.info().failed => {
                     refused = refused.and(Err(error));
                 }
@@ -650,7 +662,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 }
 
-/// Whether another store may take what this one has not.
+/// Returns `Continue` if `outcome` is an error after which another store should be tried.
 fn retry<T>(outcome: Result<T, StoreError>) -> ControlFlow<Result<T, StoreError>, StoreError> {
     match outcome {
         Err(error @ (StoreError::Full | StoreError::Disk(_))) => ControlFlow::Continue(error),
@@ -661,7 +673,8 @@ fn retry<T>(outcome: Result<T, StoreError>) -> ControlFlow<Result<T, StoreError>
 impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     type Chunk = PoolChunk<E, D>;
 
-    /// The sum of the stores. `failed` where all are, `free` of those that get new chunks, `device` the pool's id.
+    /// Returns the totals of the stores. `failed` is true if all have failed, `free` counts only stores that
+    /// accept new chunks, and `device` is the pool's ID.
     fn info(&self) -> StoreInfo {
         let members = self.inner.members.borrow();
         let infos = || members.iter().map(|member| (member.store.info(), member.closed.get()));

@@ -1,4 +1,4 @@
-//! Waiting for devices one after the other, some of which may hang.
+//! Timeouts for a sequence of operations on devices, some of which may be unresponsive.
 
 use std::future::Future;
 use std::time::Duration;
@@ -8,10 +8,10 @@ use uuid::Uuid;
 
 use crate::awake::{awake, before};
 
-/// How long a device may take to answer.
+/// Response timeout of a device.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
-/// Waits for each device that does not answer only once.
+/// Tracks timed-out devices, so that a sequence of operations waits out each device's timeout only once.
 pub(super) struct Patience<'a, E> {
     env: &'a E,
     late: Vec<Uuid>,
@@ -22,7 +22,8 @@ impl<'a, E: Env> Patience<'a, E> {
         Self { env, late: Vec::new() }
     }
 
-    /// What `change` of a device comes to; `None` where that does not answer: the change goes on by itself.
+    /// Awaits `change` on `device`. Returns `None` on timeout; the operation then continues in the
+    /// background.
     pub async fn wait<F: Future>(&mut self, device: Uuid, change: F) -> Option<F::Output> {
         let time = if self.late.contains(&device) { Duration::ZERO } else { ANSWER_MAX };
         let ended = before(awake(self.env.clone(), time), change).await;

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::ids::SegmentId;
 
-/// Free slots of a device, in the order in which they count.
+/// Free slot counts of a device, compared in field order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FreeSlots {
     /// Slots available to host writes.
@@ -64,9 +64,9 @@ impl Request<'_> {
         !self.excluded.contains(&device) && !self.pins.iter().any(is_pinned_by_other)
     }
 
-    /// Returns true if the log has all its replicas on usable devices. Only then may a replica move by choice.
-    /// In a degraded log, the last replica could move to the very device that was dropped for being slow, and a
-    /// move would pin a device that the missing replica needs.
+    /// Returns true if the log has all its replicas on usable devices. Only then may a replica move
+    /// voluntarily. In a degraded log, the last replica could move to the very device that was dropped for
+    /// being slow, and a move would pin a device that the missing replica needs.
     fn is_healthy(&self, candidates: &[Candidate]) -> bool {
         let is_complete =
             |segment| self.pins.iter().filter(|pin| pin.segment == segment).count() == self.replicas;
@@ -117,7 +117,8 @@ mod tests {
         free.iter().enumerate().filter(|(_, slots)| **slots > 0).map(candidate).collect()
     }
 
-    /// Places one segment replica by replica, as the pool does. `open`: the log's open segments, newest first.
+    /// Places one segment replica by replica, as the pool does. `open`: the log's open segments, newest
+    /// first.
     fn place(free: &mut [u32], replicas: usize, open: &VecDeque<Vec<Pin>>) -> Option<Vec<Pin>> {
         let number = SegmentId(open.front().map_or(1, |newest| newest[0].segment.0 + 1));
         let (mut left, mut segment) = (free.to_vec(), Vec::<Pin>::new());

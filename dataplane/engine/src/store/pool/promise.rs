@@ -1,14 +1,15 @@
-//! Chunks promised to lanes: what a thick volume will take is kept from all others.
+//! Space reservations: slots set aside for the thick volumes of a lane.
 //!
-//! A promise is a number of segments that a lane can have in all, those that it has included. While it has fewer, the
-//! difference is *outstanding*: others get a chunk only if the outstanding segments of all lanes still find devices, each
-//! replica another one. The lane itself takes what it was promised whatever else is wanted, the slots kept for compaction included, since
-//! others may have borrowed some of its own for a while.
+//! A reservation (`Promise`) is the total number of segments that a lane may have, including its existing
+//! ones. While it has fewer, the difference is *outstanding*. Another lane gets a chunk only if the
+//! outstanding segments of all lanes can still be placed, each replica on a distinct device. A lane within
+//! its reservation takes precedence and may use the compaction reserve, because other lanes may have
+//! temporarily borrowed its slots.
 //!
-//! Whether segments of `N_1 >= N_2 >= ...` replicas find distinct devices with `f_i` free slots each is the theorem of Gale
-//! and Ryser: they do if and only if the first `k` of them need no more than `sum(min(f_i, k))`, for every `k`. Between
-//! two `k` at which the number of replicas changes the left side is linear and the right side concave, so it is enough to
-//! look at these.
+//! The Gale-Ryser theorem decides whether segments with `N_1 >= N_2 >= ...` replicas fit on distinct devices
+//! with `f_i` free slots each: they do if and only if, for every `k`, the first `k` segments need at most
+//! `sum(min(f_i, k))` slots. Between two values of `k` at which the replica count changes, the left side is
+//! linear and the right side concave, so it suffices to check those values.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -21,7 +22,7 @@ use super::{Inner, Place};
 use crate::chunks::{Chunks, Promise};
 use crate::ids::{ChunkId, LaneId};
 
-/// Where chunks are, and how many each lane has.
+/// The locations of all chunks, and the number of chunks per lane.
 pub(super) struct Places<E, D> {
     all: BTreeMap<ChunkId, Rc<Place<E, D>>>,
     held: BTreeMap<LaneId, u32>,
@@ -59,28 +60,29 @@ impl<E, D> Places<E, D> {
         Some(place)
     }
 
-    /// The lanes that have chunks, or have asked for some.
+    /// Returns the lanes that have chunks, including chunks being created.
     pub fn lanes(&self) -> impl Iterator<Item = LaneId> {
         self.held.keys().copied()
     }
 
-    /// The chunks that a lane has, or has asked for.
+    /// Returns the number of chunks of `lane`, including those being created.
     pub fn held(&self, lane: LaneId) -> u32 {
         self.held.get(&lane).copied().unwrap_or(0)
     }
 }
 
-/// What was promised, by lane.
+/// The space reservation of each lane.
 pub(super) type Promises = BTreeMap<LaneId, Promise>;
 
-/// Segments of so many replicas each that are outstanding, by the number of replicas.
+/// The number of outstanding reserved segments, by replica count.
 pub(super) type Demands = BTreeMap<u8, u64>;
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    /// Promises a lane what is asked for, in place of what it was promised before; `force`: also where it cannot be had now.
+    /// Replaces the space reservation of `lane`. With `force`, succeeds even if the space is not available
+    /// now.
     ///
     /// # Errors
-    /// How many segments could have been promised, at most; the promise before stays.
+    /// The largest number of segments that could have been reserved. The previous reservation remains.
     pub fn promise(&self, lane: LaneId, promise: Promise, force: bool) -> Result<(), u32> {
         let before = self.promises.borrow().get(&lane).copied().unwrap_or_default();
         if promise.segments == 0 {
@@ -108,13 +110,13 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Err(least)
     }
 
-    /// Takes note of a promise. Whether it can be kept beside all others.
+    /// Records a reservation. Returns true if all reservations can still be satisfied.
     fn try_promise(&self, lane: LaneId, promise: Promise) -> bool {
         self.promises.borrow_mut().insert(lane, promise);
         find_devices(&self.demands(), &self.free(None))
     }
 
-    /// What each lane was promised and has not taken.
+    /// Returns the segments that lanes have reserved but not yet created.
     pub fn demands(&self) -> Demands {
         let places = self.places.borrow();
         let mut demands = Demands::new();
@@ -126,7 +128,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         demands
     }
 
-    /// Free slots of the devices that take chunks, one less of `taken`.
+    /// Returns the free slots of each device that accepts chunks, with one slot deducted for `taken`.
     pub fn free(&self, taken: Option<Uuid>) -> Vec<u64> {
         let members = self.members.borrow();
         let takes = members.iter().filter(|member| !member.closed.get());
@@ -134,12 +136,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
         infos.map(|info| u64::from(info.free.saturating_sub(u32::from(taken == Some(info.device))))).collect()
     }
 
-    /// Chunks that lanes were promised and have not taken.
+    /// Returns the number of chunks that lanes have reserved but not yet created.
     pub fn outstanding(&self) -> u64 {
         self.demands().into_iter().map(|(copies, segments)| u64::from(copies) * segments).sum()
     }
 
-    /// Whether the chunk `id`, which its lane has asked for already, is one that the lane was promised.
+    /// Returns true if chunk `id`, which must already be claimed, is within its lane's reservation.
     pub fn is_promised(&self, id: ChunkId) -> bool {
         let promise = self.promises.borrow().get(&id.lane).copied();
         promise.is_some_and(|promise| {
@@ -147,21 +149,23 @@ impl<E: Env, D: Disk> Inner<E, D> {
         })
     }
 
-    /// Whether all promises can still be kept when one more slot of `device` is taken.
+    /// Returns true if all reservations can still be satisfied after one more slot of `device` is allocated.
     pub fn can_spare(&self, device: Uuid) -> bool {
         self.promises.borrow().is_empty() || find_devices(&self.demands(), &self.free(Some(device)))
     }
 }
 
-/// How many segments of `copies` replicas find places on devices with so many free slots, each replica on another one: by the theorem
-/// above `n` do if and only if the devices but any `k` have `n * (copies - k)`, for every `k` below `copies`.
+/// Returns how many segments with `copies` replicas fit on distinct devices with `free` slots each. By the
+/// Gale-Ryser theorem, `n` segments fit if and only if, for every `k` below `copies`, excluding any `k`
+/// devices leaves at least `n * (copies - k)` slots.
 pub(super) fn most_segments(copies: usize, mut free: Vec<u64>) -> u64 {
     free.sort_unstable_by_key(|slots| std::cmp::Reverse(*slots));
     let without = |most: usize| free.iter().skip(most).sum::<u64>() / (copies - most) as u64;
     (0..copies).map(without).min().unwrap_or(0)
 }
 
-/// Returns how many segments of `copies` replicas fit on devices with so many free slots, in addition to `demands`.
+/// Returns how many segments with `copies` replicas fit, in addition to `demands`, on devices with `free`
+/// slots each.
 pub(super) fn most_segments_beside(demands: &Demands, copies: u8, free: &[u64]) -> u64 {
     let fits = |segments: u64| {
         let mut all = demands.clone();
@@ -176,7 +180,7 @@ pub(super) fn most_segments_beside(demands: &Demands, copies: u8, free: &[u64]) 
     least
 }
 
-/// Whether segments find places on devices with so many free slots, each replica on another one.
+/// Returns true if `demands` fit on devices with `free` slots each, with replicas on distinct devices.
 fn find_devices(demands: &Demands, free: &[u64]) -> bool {
     let (mut segments, mut chunks) = (0, 0);
     demands.iter().rev().all(|(copies, more)| {

@@ -18,8 +18,8 @@ use crate::store::ChunkStore;
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Deletes the obsolete chunks of the `open` groups from `store`, which is about to rejoin the pool.
     ///
-    /// No group in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because the
-    /// pool's chunks are taken as the complete list of its segments.
+    /// No group in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because
+    /// the pool's chunks are taken as the complete list of its segments.
     ///
     /// # Errors
     /// The store's error. The call can be repeated.

@@ -1,4 +1,4 @@
-//! A lane's chunks taken together.
+//! Operations on all chunks of a lane.
 
 use ashlar_env::{Disk, Env};
 
@@ -10,20 +10,20 @@ use crate::lane::delete_chunk;
 use crate::segment::SHARDS_MAX;
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// How many copies the chunks of a lane tell of.
+    /// Returns the replica count of `lane`, as inferred from its chunks.
     #[must_use]
     pub fn copies_of(&self, lane: LaneId) -> usize {
         let chunks = self.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane);
         chunks.map(|stat| usize::from(stat.id.shard) % SHARDS_MAX).max().unwrap_or(0) + 1
     }
 
-    /// Deletes all that is left of a lane that is not open, the only one of its group, and that group's fences: its identity
-    /// is never used again, so nobody needs them.
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its group. Also removes
+    /// the group's fences, which are unnecessary because group IDs are never reused.
     ///
-    /// A device that hangs deletes what it has when it answers.
+    /// An unresponsive device completes its deletions when it responds.
     ///
     /// # Errors
-    /// What the stores say; what is left is found by the next call.
+    /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         let mut patience = Patience::new(&self.inner.env);
         for stat in self.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane) {
