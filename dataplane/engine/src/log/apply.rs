@@ -1,4 +1,4 @@
-//! What has become durable: applied in order, acknowledged, and sealed behind.
+//! Completion of durable records: applies and acknowledges them in order, and seals finished segments.
 
 use std::rc::Rc;
 use std::task::Waker;
@@ -17,7 +17,7 @@ use super::state::{InFlight, Item, State};
 use super::writer::{Done, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// An append to one replica has ended.
+    /// Handles the completion of an append to one replica.
     pub fn ended(&self, done: Done) {
         let mut state = self.state.borrow_mut();
         match done.result {
@@ -33,7 +33,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 drop(state);
                 self.fail(LogError::Fenced { fence });
             }
-            // A replica that was left behind may say so late, and its store have another replica by now.
+            // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
+            // may hold a new replica by now.
             Err(error) if state.in_flight.iter().any(|record| record.sequence == done.sequence) => {
                 state.break_shard(ShardError { shard: done.shard, error });
             }
@@ -41,7 +42,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Applies the records at the head of the line that are durable on all their replicas. Whether there were any.
+    /// Applies the leading records in flight that are durable on all their replicas. Returns true if there
+    /// were any.
     pub fn apply(self: &Rc<Self>) -> bool {
         let mut any = false;
         while let Some(mut record) = self.durable() {
@@ -67,7 +69,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         any
     }
 
-    /// Takes the next record that is to be applied out of the line.
+    /// Dequeues the next record that is ready to be applied.
     fn durable(&self) -> Option<InFlight> {
         let mut state = self.state.borrow_mut();
         let planted = self.config.planted;
@@ -82,7 +84,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.in_flight.remove(at)
     }
 
-    /// Tells the sink of each operation of `record`.
+    /// Reports each operation of `record` to the sink.
     fn tell(&self, record: &InFlight) {
         if record.ops.len() > 1 {
             let ops = record.ops.iter().filter_map(|queued| match &queued.item {
@@ -99,7 +101,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Seals a segment that is complete, in the background.
+    /// Seals a finished segment in the background.
     pub fn seal_behind(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
         let shared = Rc::clone(self);
         self.env.spawn(async move { shared.seal(segment, seal).await });
@@ -119,7 +121,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
         }
         if failures.len() == shards.len() {
-            // What is in it is only there: it can be read still, perhaps.
+            // No replica could be sealed. Keep them: they hold the only copies and may still be readable.
             return failures.pop().map_or((), |failed| self.fail(failed.into()));
         }
         let old = self.segments.replicas(segment);
@@ -154,8 +156,8 @@ fn take_settlers<K>(state: &mut State<K>) -> Vec<Waker> {
     if state.unsealed == 0 { std::mem::take(&mut state.settlers) } else { Vec::new() }
 }
 
-/// Tells what was applied of `op` when its payload begins at byte `at`: of data with holes each run of blocks. The payload's length
-/// there.
+/// Calls `tell` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call per
+/// run of blocks. Returns the stored payload length in bytes.
 fn each_applied(op: &Op, segment: SegmentId, at: u32, mut tell: impl FnMut(Applied<'_>)) -> usize {
     match op {
         Op::Data { volume, first, sums, .. } => {

@@ -1,8 +1,8 @@
-//! A record's bytes as the pieces that are handed to the stores.
+//! Assembles a record into the buffers that are passed to the stores.
 //!
-//! Small payloads are copied once, behind the header; large aligned ones are handed on as they are. Buffers come from a
-//! pool of the log's own: whoever waits for an operation holds a buffer of the reactor's pool, so to wait for another of
-//! those here could wait for ever.
+//! Small payloads are copied once, after the header. Large aligned payloads are passed through without a
+//! copy. The log has its own buffer pool: callers waiting for an operation hold buffers of the reactor's
+//! pool, so waiting for one of those here could deadlock.
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::copies::{self, CopyPath};
@@ -14,27 +14,27 @@ use crate::ids::GRANULE_BYTES;
 use super::op::Op;
 use super::state::{Item, Queued};
 
-/// The largest piece that is copied together, in bytes.
+/// Maximum size of a buffer that data is copied into, in bytes.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
-/// Enough for four windows of eight records; memory comes with its use.
+/// Enough buffers for 4 windows of 8 records. Memory is allocated on demand.
 const PLAN: PoolPlan = PoolPlan { limits: [512, 256, 128, 64, 0] };
 
 const EMPTY: &[u8] = &[];
 
-/// What is handed to a store: mostly one piece.
+/// The buffers of one record; usually just one.
 pub(super) type Pieces = SmallVec<[Buf; 2]>;
 
-/// Makes pieces. Its vectors are used again.
+/// Assembles records, reusing its vectors between them.
 pub(super) struct Assembler {
     pool: BufPool,
-    /// Makes another.
+    /// Creates a replacement pool.
     make_pool: Box<dyn Fn() -> BufPool>,
     align: usize,
     own_bytes_min: usize,
-    /// How much of each operation's payload is handed on as it is; from its beginning.
+    /// For each operation, the length of the payload prefix that is passed through without a copy.
     own: Vec<usize>,
-    /// The lengths of what is copied, before, between and after what is handed on; last first.
+    /// Lengths of the copied runs before, between and after the zero-copy buffers, in reverse order.
     runs: Vec<usize>,
     pieces: Pieces,
     buffer: Option<BufMut>,
@@ -60,8 +60,8 @@ impl Assembler {
         }
     }
 
-    /// The pieces of the record with `header` and the payloads of `ops`, each a multiple of the alignment. Payloads
-    /// are given up: the pieces hold what is needed of them.
+    /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
+    /// alignment. Moves the data payloads out of `ops`.
     pub fn assemble(&mut self, header: &[u8], ops: &mut [Queued]) -> Pieces {
         self.plan(header.len(), ops);
         self.run_left = self.runs.pop().expect("there is a run for the header");
@@ -138,7 +138,7 @@ impl Assembler {
             }
             let buffer = self.buffer.as_mut().expect("it was just made");
             let part = bytes.len().min(buffer.len() - self.filled);
-            // law: allows copy_from_slice, because headers go this way, too: `push` counts the payload
+            // law: allows copy_from_slice, because headers are copied here too; `push` counts payloads
             buffer[self.filled..self.filled + part].copy_from_slice(&bytes[..part]);
             self.filled += part;
             bytes = &bytes[part..];
@@ -148,7 +148,7 @@ impl Assembler {
         }
     }
 
-    /// Fills up with zeros to a multiple of `unit` bytes.
+    /// Pads with zeros to a multiple of `unit` bytes.
     fn pad(&mut self, unit: usize) {
         let to = self.filled.next_multiple_of(unit);
         let zeros = Buf::zeroes(to - self.filled);
@@ -164,7 +164,8 @@ impl Assembler {
         self.filled = 0;
     }
 
-    /// A buffer, if need be of a new pool: a store that hangs may hold all of the old one for ever.
+    /// Allocates a buffer. Replaces an exhausted pool, because an unresponsive store may hold its buffers
+    /// indefinitely.
     fn take(&mut self, bytes: usize) -> BufMut {
         if let Some(buffer) = self.pool.try_alloc(bytes) {
             return buffer;

@@ -1,26 +1,28 @@
-//! The log's sizes and bounds.
+//! Sizes, limits and timeouts of the log.
 
 use std::time::Duration;
 
-/// Sizes and bounds of a log. The defaults suit devices; tests make them tiny.
+/// The configuration of a log. The defaults suit real devices; tests use much smaller values.
 #[derive(Clone, Copy, Debug)]
 pub struct LogConfig {
-    /// How many records may be in flight, 1 to 1024. More hides the device's latency, fewer makes larger records.
+    /// Maximum number of records in flight, 1 to 1024. A larger window hides device latency; a smaller one
+    /// yields larger records.
     pub window: usize,
-    /// What a record of several operations takes at most, in bytes, header included. A single operation may take more
-    /// and then makes a record alone.
+    /// Maximum size of a record with several operations, in bytes, including the header. A larger operation
+    /// gets a record of its own.
     pub record_bytes_max: usize,
-    /// Payloads of at least so many bytes are handed to the stores without a copy, as far as they are aligned.
+    /// Minimum payload size, in bytes, at which the aligned part is passed to the stores without a copy.
     pub own_bytes_min: usize,
-    /// What a segment holds at most, in bytes; the stores' chunk size where that is less.
+    /// Maximum segment size in bytes, capped by the stores' chunk size.
     pub segment_bytes_max: u32,
-    /// A replica is slow when an append takes longer than so many times its recent 99.9th percentile...
+    /// A replica is slow if an append takes longer than both this multiple of its recent p99.9 latency and
+    /// `latency_floor`.
     pub latency_multiple: u32,
-    /// ... and longer than this.
+    /// The append latency up to which a replica is never considered slow.
     pub latency_floor: Duration,
-    /// How long a store may take to answer a fence, or to make or seal a chunk, when another has answered.
+    /// Timeout for a store to raise a fence, or to create or seal a chunk, once another store has responded.
     pub answer_max: Duration,
-    /// How long to wait before trying again to make a segment that the log cannot go on without.
+    /// Retry interval for creating a segment that the log needs in order to continue.
     pub create_again: Duration,
     /// Bugs for the tests to find.
     #[doc(hidden)]
@@ -51,12 +53,12 @@ pub struct Planted {
     pub acknowledge_first: bool,
     /// Records are acknowledged as they complete, not in order.
     pub acknowledge_unordered: bool,
-    /// A replica is left behind without the coordinator's word.
+    /// A replica is dropped without a commit by the coordinator.
     pub leave_uncommitted: bool,
-    /// Recovery takes any record for the next one, whatever the one before it was.
+    /// Recovery does not check that a record chains to its predecessor.
     pub skip_chain: bool,
-    /// Recovery does not look at payloads.
+    /// Recovery does not verify payloads.
     pub skip_payload: bool,
-    /// Recovery leaves out the fence, so that stores take what older writers go on appending.
+    /// Recovery skips the fence, so stores keep accepting appends from older writers.
     pub skip_fence: bool,
 }

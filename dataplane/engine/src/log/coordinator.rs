@@ -1,4 +1,4 @@
-//! Who decides that a replica no longer counts.
+//! The coordinator, which durably records the decisions that invalidate a replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::rc::Rc;
 use crate::ids::{Epoch, LaneId, SegmentId};
 use crate::segment::ShardSet;
 
-/// That a segment ends, on which replicas, and where the log continues.
+/// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Decision {
     /// The lane.
@@ -18,9 +18,9 @@ pub struct Decision {
     pub epoch: Epoch,
     /// The segment that ends.
     pub segment: SegmentId,
-    /// At which byte.
+    /// The segment's final length, in bytes.
     pub length: u32,
-    /// The replicas that do not count any more: they may lack acknowledged records.
+    /// The replicas that are no longer valid, because they may lack acknowledged records.
     pub without: ShardSet,
     /// The segment in which the log continues.
     pub next: SegmentId,
@@ -33,29 +33,29 @@ pub struct Decision {
 #[error("{0}")]
 pub struct Refused(pub String);
 
-/// A durable register of decisions, one for each segment that ended with a failure. Of one segment the last decision
-/// counts.
+/// A durable register of decisions, one for each segment that ended with a failure. The last decision for a
+/// segment is authoritative.
 ///
-/// Epochs are taken from it, too, in whatever way it has: once an epoch is taken, decisions of older ones are refused, and
-/// none that was not refused appears any more. Otherwise a writer that was overtaken in the middle of its recovery could
-/// name a segment that its successor has deleted.
+/// The coordinator also issues epochs, by an implementation-specific mechanism. Once an epoch is issued,
+/// decisions of older epochs are refused, and no earlier commit becomes visible later. Otherwise a writer
+/// that was superseded during its recovery could refer to a segment that its successor has deleted.
 pub trait Coordinator: 'static {
-    /// Commits `decision`. Ready when it survives any crash.
+    /// Commits `decision`. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]: it may have been committed all the same.
+    /// [`Refused`]; the decision may have been committed nevertheless.
     fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
 
-    /// What was committed for a segment. A recovery asks after it has got its epoch, so that no older writer commits
-    /// any more.
+    /// Returns the committed decision for `segment`. Recovery calls this after obtaining its epoch, when no
+    /// older writer can commit.
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision>;
 
-    /// Commits that checkpoints of a lane before number `sequence` do not count any more, whatever device one turns up on:
-    /// what they need may be gone from now on. Recovery never begins before `segment` again, so decisions of segments
-    /// before it may be forgotten. Ready when it survives any crash.
+    /// Commits that a lane's checkpoints numbered below `sequence` are invalid on every device, because the
+    /// data they refer to may now be deleted. Recovery never starts before `segment` again, so decisions for
+    /// earlier segments may be dropped. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]: it may have been committed all the same.
+    /// [`Refused`]; the checkpoint may have been committed nevertheless.
     fn commit_checkpoint(
         &self,
         checkpoint: CheckpointMin,
@@ -64,22 +64,22 @@ pub trait Coordinator: 'static {
         Box::pin(ready(Ok(())))
     }
 
-    /// Commits that a lane which was never written has data from now on, so that it is not taken for an empty
-    /// one while its devices are missing. Ready when the commit is durable.
+    /// Commits that a previously unwritten lane now has data, so that it is not mistaken for an empty one
+    /// while its devices are missing. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]: it may have been committed all the same.
+    /// [`Refused`]; the change may have been committed nevertheless.
     fn commit_written(&self, lane: LaneId) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
         let _ = lane;
         Box::pin(ready(Ok(())))
     }
 
-    /// The lane is gone for good: nothing of it is asked for again.
+    /// Drops all state of a permanently deleted lane.
     fn forget(&self, lane: LaneId) {
         let _ = lane;
     }
 
-    /// The last that was committed so, if any was.
+    /// Returns the last value committed by `commit_checkpoint` for `lane`, if any.
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         let _ = lane;
         None
@@ -104,20 +104,21 @@ pub enum Inventory {
     Partial,
 }
 
-/// The first checkpoint of a lane that counts.
+/// The oldest valid checkpoint of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CheckpointMin {
     /// The lane.
     pub lane: LaneId,
-    /// The writer's epoch: the next writer's is above it.
+    /// The writer's epoch. The next writer must use a higher one.
     pub epoch: Epoch,
     /// The checkpoint's number.
     pub sequence: u64,
-    /// The segment of the log at which recovery from it begins.
+    /// The log segment at which recovery from this checkpoint starts.
     pub segment: SegmentId,
 }
 
-/// A coordinator in memory, for one replica (which never needs a decision) and for tests. Cloning shares it.
+/// An in-memory coordinator for tests and for unreplicated lanes, which never need a decision. Clones share
+/// state.
 #[derive(Clone, Default)]
 pub struct LocalCoordinator {
     decisions: Rc<RefCell<Vec<Decision>>>,
@@ -127,7 +128,7 @@ pub struct LocalCoordinator {
 }
 
 impl LocalCoordinator {
-    /// One that knows what was committed to another.
+    /// Creates a coordinator preloaded with the commits of another one.
     #[must_use]
     pub fn knowing(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
         let known = Self::default();
@@ -136,14 +137,14 @@ impl LocalCoordinator {
         known
     }
 
-    /// From now on refuses what writers of `lane` with an epoch below `epoch` commit.
+    /// Refuses further commits from writers of `lane` with an epoch below `epoch`.
     pub fn take(&self, lane: LaneId, epoch: Epoch) {
         let mut epochs = self.epochs.borrow_mut();
         let taken = epochs.entry(lane).or_insert(epoch);
         *taken = epoch.max(*taken);
     }
 
-    /// Lets the writer of `lane` with `epoch` commit something, unless another has taken over.
+    /// Admits a commit by the writer of `lane` with `epoch`, unless a newer writer has taken over.
     fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), Refused> {
         self.take(lane, epoch);
         let taken = self.epochs.borrow()[&lane];
@@ -155,7 +156,7 @@ impl LocalCoordinator {
         self.inventory.set(inventory);
     }
 
-    /// All decisions, in the order of their commits.
+    /// Returns all decisions, in commit order.
     #[must_use]
     pub fn decisions(&self) -> Vec<Decision> {
         self.decisions.borrow().clone()

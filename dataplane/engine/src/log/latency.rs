@@ -1,17 +1,17 @@
-//! How long a replica's appends took of late.
+//! Tracks the recent append latency of a replica.
 
 use std::time::Duration;
 
-/// Four buckets for each power of two of microseconds, up to about an hour.
+/// 4 buckets per power of two of microseconds, up to about 1 hour.
 const BUCKETS: usize = 128;
 
-/// Samples after which all counts are halved, so that the past fades.
+/// Sample count at which all buckets are halved, so that old samples decay.
 const SAMPLES_MAX: u32 = 8192;
 
-/// With fewer samples the floor alone holds.
+/// With fewer samples than this, the timeout is the configured floor.
 const SAMPLES_MIN: u32 = 256;
 
-/// A fading histogram.
+/// A latency histogram with exponential decay.
 #[derive(Clone)]
 pub(super) struct Latency {
     counts: [u32; BUCKETS],
@@ -31,7 +31,7 @@ fn bucket(time: Duration) -> usize {
     (((power - 2) * 4) as usize + quarter as usize).min(BUCKETS - 1)
 }
 
-/// The least time above those of the bucket.
+/// Returns the exclusive upper bound of `bucket`.
 fn upper(bucket: usize) -> Duration {
     let (power, quarter) = (bucket / 4, bucket % 4);
     Duration::from_micros(((5 + quarter) as u64) << power)
@@ -47,12 +47,12 @@ impl Latency {
         }
     }
 
-    /// The time above which an append is too slow.
+    /// Returns the append timeout: `multiple` times the p99.9 latency, but at least `floor`.
     pub fn bound(&self, multiple: u32, floor: Duration) -> Duration {
         if self.total < SAMPLES_MIN {
             return floor;
         }
-        // The bucket of the 99.9th percentile, from above.
+        // Find the p99.9 bucket, scanning from the slowest.
         let mut above = self.total / 1000;
         for (bucket, &count) in self.counts.iter().enumerate().rev() {
             if count > above {

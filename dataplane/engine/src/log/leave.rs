@@ -1,16 +1,16 @@
-//! Going on without a replica that failed or is too slow; and with one that has come back.
+//! Changing the log's replica set: drops a failed or slow replica, or adds one that has returned.
 //!
-//! Phases, one after the other; nothing is sent meanwhile and nothing acknowledged:
+//! The phases run in sequence, and no records are sent or acknowledged meanwhile:
 //!
-//! 1. What is in flight on the other replicas ends.
-//! 2. The log gets a new segment on the replicas that are left: the one made ahead, or another; or the one that was made
-//!    on more stores.
-//! 3. The coordinator commits, oldest first, for each segment that the replica may lack records of: where it ends,
-//!    without whom, and where the log continues.
-//! 4. All records in flight are durable on every replica that counts: they are applied. The segment they ended in is
-//!    sealed in the background, and the log goes on in the new one.
+//! 1. Appends in flight on the other replicas complete.
+//! 2. The log obtains a new segment: the preallocated one or a fresh one on the remaining replicas, or the
+//!    one that was created on additional stores.
+//! 3. For each segment in which the replica may lack records, oldest first, the coordinator commits where it
+//!    ends, which replicas are excluded, and where the log continues.
+//! 4. All records in flight are now durable on every valid replica and are applied. Their last segment is
+//!    sealed in the background, and the log continues in the new one.
 //!
-//! A crash before the last commit leaves what a crash of the writer leaves: records that were never acknowledged.
+//! A crash before the last commit is equivalent to any writer crash: it leaves unacknowledged records.
 
 use std::future::{Future, poll_fn};
 use std::rc::Rc;
@@ -28,7 +28,7 @@ use super::state::{Open, Spare};
 use super::writer::{Done, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Goes on without the broken replicas, or fails where none is left.
+    /// Continues the log without the broken replicas. Fails the log if no replica is left.
     pub async fn leave_behind<F: Future<Output = Done>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
@@ -52,14 +52,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Whether every record in flight is durable on all replicas that are not broken.
+    /// Returns true if the log has failed, or every record in flight is durable on all healthy replicas.
     fn others_end(&self) -> bool {
         let state = self.state.borrow();
         let waits = |pending: ShardSet| !pending.without(state.broken).is_empty();
         state.failed.is_some() || !state.in_flight.iter().any(|record| waits(record.pending))
     }
 
-    /// A new segment on the replicas that are left, and which are not; `None` where the log has failed.
+    /// Returns a new segment on the remaining replicas, and the set of broken ones. Returns `None` if the log
+    /// has failed.
     async fn next_on_healthy(self: &Rc<Self>) -> Option<(Open<C::Chunk>, ShardSet)> {
         loop {
             let (present, healthy, broken, mut spare, wider) = {
@@ -67,11 +68,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 if state.failed.is_some() {
                     return None;
                 }
-                // A segment being made is not waited for: the broken replica may never answer.
+                // Do not wait for a segment that is being created: the broken replica may never respond.
                 let spare = std::mem::replace(&mut state.spare, Spare::Missing);
                 (state.current.segment, state.healthy(), state.broken, spare, state.wider.take())
             };
-            // Whatever else could be written to: what is in the present segment would be nowhere.
+            // Fail even if other stores are writable: the current segment would have no valid replica.
             if healthy.is_empty() {
                 let why = self.state.borrow_mut().breakage.clone().expect("a replica broke for a reason");
                 self.fail(why.into());
@@ -91,7 +92,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 self.segments.leave(next.segment, broken);
                 return Some((next, broken));
             }
-            // From the reserve where nothing else is left: what waits behind may be what gives space back.
+            // Use the reserve if necessary: the queued operations may be the ones that free space.
             match self.make_segment(healthy, true).await {
                 Ok((segment, replicas)) => return Some((Open { segment, replicas, end: 0 }, broken)),
                 Err(failed) => match failed.error {
@@ -106,7 +107,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// Commits where the segments with records in flight end, and the present one.
+    /// Commits the ends of the current segment and of all segments with records in flight.
     async fn commit(&self, next: &Open<C::Chunk>, broken: ShardSet) -> Result<(), LogError> {
         let decisions = {
             let state = self.state.borrow();
@@ -137,7 +138,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         Ok(())
     }
 
-    /// Goes on in `next` without those that the coordinator was told of; one that broke since has its turn after this.
+    /// Continues in `next` without the `broken` replicas, whose exclusion is committed. A replica that broke
+    /// since then is handled in the next round.
     fn go_on_in(self: &Rc<Self>, next: Open<C::Chunk>, broken: ShardSet) {
         let (ended, length) = {
             let mut state = self.state.borrow_mut();
@@ -153,7 +155,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         {
             let mut state = self.state.borrow_mut();
             state.current = next;
-            // Whoever was left behind has no part in what is written from now on.
+            // The dropped replicas are not part of the new segment.
             state.broken = state.broken.without(broken);
             state.applied = Position { segment, offset: 0, shards, ..state.applied };
             state.unsealed += 1;

@@ -1,38 +1,43 @@
-//! A lane's log: records appended to a chain of replicated segments, acknowledged in order, found again after a crash.
+//! A lane's log: records are appended to a chain of replicated segments, acknowledged in order, and recovered
+//! after a crash.
 //!
 //! # Writing
 //!
-//! [`Log::append`] queues an operation at once; the order of calls is the order of the log. A task of the log (the
-//! driver, `writer.rs`) packs what waits into a record ([`record`]) and sends it to every replica as soon as fewer than
-//! [`LogConfig::window`] records are in flight: at depth 1 nothing is waited for, at depth 128 one record carries dozens
-//! of operations. A record is *applied* when it and all before it are durable on every replica: the [`Sink`] is told of
-//! each operation and its place, then those who wait are woken, both in log order.
+//! [`Log::append`] queues an operation immediately, so call order is log order. The log's driver task
+//! (`writer.rs`) batches queued operations into a record ([`record`]) and sends it to every replica as soon
+//! as fewer than [`LogConfig::window`] records are in flight. At queue depth 1 there is no batching delay; at
+//! depth 128 one record carries dozens of operations. A record is *applied* once it and all earlier records
+//! are durable on every replica: the [`Sink`] is notified of each operation and its location, and then the
+//! waiting callers are woken, both in log order.
 //!
 //! # Rolling
 //!
-//! The next segment is always made ahead. When a record does not fit, the last one of the segment is a *next* record: it
-//! names the segment in which the log continues, and appends go on there at once. Nothing in the new segment is
-//! acknowledged before the next record is durable on every replica, since records are applied in order; so whatever was
-//! acknowledged is found by following the chain, whether or not the old segment was sealed. The seal is made in the
-//! background once the segment's last record is applied. [`Log::settled`] tells when all segments before the present one
-//! are sealed: from there a checkpoint may let recovery begin.
+//! The next segment is always preallocated. When a record does not fit, the log ends the segment with a
+//! *next* record, which names the following segment, and appends continue there immediately. Records are
+//! applied in order, so nothing in the new segment is acknowledged before the *next* record is durable on
+//! every replica. Following the chain therefore finds every acknowledged record, whether or not the old
+//! segment was sealed. A segment is sealed in the background once its last record is applied.
+//! [`Log::settled`] waits until all segments before the current one are sealed; a checkpoint may then use
+//! that position as the start of recovery.
 //!
 //! # When a replica fails
 //!
-//! An append that fails, or takes longer than its bound, leaves its replica behind: no more is sent; what is in flight
-//! on the others is waited for; then the [`Coordinator`] commits for each segment concerned where it ends, without which
-//! replicas, and where the log continues; only then are the records in flight acknowledged, and the log goes on in a new
-//! segment on the others. They need not be sent again: they are durable on all replicas that still count. With one
-//! replica, or when all fail, the log fails for good ([`LogError::Failed`]).
+//! If an append fails or times out, the log drops that replica. It stops sending and waits for the appends in
+//! flight on the other replicas. For each affected segment, the [`Coordinator`] then commits where it ends,
+//! which replicas are excluded, and where the log continues. Only then are the records in flight
+//! acknowledged, and the log continues in a new segment on the remaining replicas. The records need not be
+//! resent, because they are durable on all valid replicas. If the only replica fails, or all do, the log
+//! fails permanently ([`LogError::Failed`]).
 //!
-//! The same way it takes replicas in again ([`Log::widen`]): a new segment is made on more stores, the coordinator commits
-//! that the log continues there, and only then anything in it is acknowledged.
+//! Replicas are added back in the same way ([`Log::widen`]): a new segment is created on more stores, and
+//! nothing in it is acknowledged until the coordinator has committed that the log continues there.
 //!
 //! # When the pool is full
 //!
-//! The segment made ahead is the reserve. When the one after it cannot be made, operations with data fail with
-//! [`LogError::Full`] and the rest of the present segment is left to those that free space: unmap, zero and control.
-//! Each refused operation has the log try again to make a segment; once that works all goes on.
+//! The preallocated segment serves as a reserve. If its successor cannot be created, operations with data
+//! fail with [`LogError::Full`], and the rest of the current segment is left to operations that free space:
+//! unmap, zero and control. Each rejected operation makes the log retry creating a segment. Once that
+//! succeeds, writes resume.
 
 mod apply;
 mod assemble;

@@ -1,4 +1,4 @@
-//! What the log is given, and what it says of it.
+//! The operations that the log accepts, and the notifications and errors that it returns.
 
 use ashlar_env::Buf;
 use smallvec::SmallVec;
@@ -18,9 +18,9 @@ pub enum Op {
         volume: u32,
         /// the first block
         first: u64,
-        /// the blocks as stored, one right after the other at granules
+        /// the stored blocks, concatenated at granule boundaries
         payload: Buf,
-        /// one for each block; of a hole ([`BlockSum::HOLE`]) the payload has nothing
+        /// one checksum per block; a hole ([`BlockSum::HOLE`]) has no bytes in the payload
         sums: SmallVec<[BlockSum; 4]>,
     },
     /// Blocks of zeros.
@@ -29,24 +29,24 @@ pub enum Op {
         volume: u32,
         /// the first block
         first: u64,
-        /// how many
+        /// the number of blocks
         count: u32,
     },
-    /// Blocks without data.
+    /// Unmapped blocks.
     Unmap {
         /// the volume's number in the lane
         volume: u32,
         /// the first block
         first: u64,
-        /// how many
+        /// the number of blocks
         count: u32,
     },
-    /// Bytes for the layer above, at most [`PAYLOAD_BYTES_MAX`].
+    /// Opaque bytes for the layer above, at most [`PAYLOAD_BYTES_MAX`].
     Control(Buf),
 }
 
 impl Op {
-    /// Whether its lengths agree and are within bounds.
+    /// Returns true if the operation's lengths are consistent and within limits.
     pub(super) fn is_valid(&self) -> bool {
         match self {
             Self::Data { first, payload, sums, .. } => {
@@ -63,13 +63,14 @@ impl Op {
         }
     }
 
-    /// Whether it takes space: refused when the pool is full.
+    /// Returns true if the operation consumes space and must be rejected when the pool is full.
     pub(super) fn takes_space(&self) -> bool {
         matches!(self, Self::Data { .. })
     }
 }
 
-/// The runs of blocks with data, and of holes, that `sums` are of: the first block of each, and its sums. `first`: that of all.
+/// Splits `sums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the first
+/// block and the checksums of each run.
 pub(super) fn runs(first: u64, sums: &[BlockSum]) -> impl Iterator<Item = (u64, &[BlockSum])> {
     let mut next = first;
     sums.chunk_by(|one, other| one.is_hole() == other.is_hole()).map(move |run| {
@@ -79,16 +80,16 @@ pub(super) fn runs(first: u64, sums: &[BlockSum]) -> impl Iterator<Item = (u64, 
     })
 }
 
-/// Where a block is stored.
+/// The location of a stored block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
     /// The segment.
     pub segment: SegmentId,
-    /// The granule of 64 bytes in the segment at which it begins.
+    /// The offset in the segment, in granules of 64 bytes.
     pub granule: u32,
 }
 
-/// What was applied.
+/// The contents of an applied operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied<'a> {
     /// Blocks with data.
@@ -97,9 +98,9 @@ pub enum Applied<'a> {
         volume: u32,
         /// the first block
         first: u64,
-        /// one for each block
+        /// one checksum per block
         sums: &'a [BlockSum],
-        /// where the first block is; each further one begins where the one before it ends
+        /// the location of the first block; the others follow contiguously
         place: Place,
     },
     /// Blocks of zeros.
@@ -108,93 +109,96 @@ pub enum Applied<'a> {
         volume: u32,
         /// the first block
         first: u64,
-        /// how many
+        /// the number of blocks
         count: u32,
     },
-    /// Blocks without data.
+    /// Unmapped blocks.
     Unmap {
         /// the volume's number in the lane
         volume: u32,
         /// the first block
         first: u64,
-        /// how many
+        /// the number of blocks
         count: u32,
     },
-    /// Bytes for the layer above.
+    /// Opaque bytes for the layer above.
     Control(&'a [u8]),
 }
 
-/// An operation that is durable, with its place in the log.
+/// A durable operation and its position in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppliedOp<'a> {
-    /// The record's sequence number. Operations of one record are atomic: all of them are found after a crash, or none.
+    /// The record's sequence number. The operations of one record are atomic: a crash preserves all or none
+    /// of them.
     pub sequence: u64,
-    /// What it is.
+    /// The operation.
     pub op: Applied<'a>,
 }
 
-/// Who is told what the log has done: by the writer as it happens, by the recovery as it finds it.
+/// Receives the log's events, from the writer as they happen and from recovery during replay.
 ///
-/// Called in log order. Must not wait, and may call [`super::Log::append`].
+/// Methods are called in log order. They must not block, and may call [`super::Log::append`].
 pub trait Sink: 'static {
-    /// `op` is among those of which [`Self::applied`] is told next: its part of memory may be fetched meanwhile. Nothing else
-    /// may come of it.
+    /// Hints that `op` will soon be passed to [`Self::applied`], so that the sink can prefetch memory. Must
+    /// have no other effect.
     fn is_next(&self, op: &Op) {
         let _ = op;
     }
 
-    /// `op` is durable on every replica, as is all before it. Who waits for it is woken afterwards.
+    /// Reports that `op` and all earlier operations are durable on every replica. Its caller is woken
+    /// afterwards.
     fn applied(&self, op: &AppliedOp<'_>);
 
-    /// What follows is in `segment`.
+    /// Reports that subsequent operations are in `segment`.
     fn segment_opened(&self, segment: SegmentId);
 
-    /// `segment` is sealed at `length` bytes on the stores that count. Comes some time after its last operation.
+    /// Reports that `segment` is sealed at `length` bytes on all valid replicas. Called some time after its
+    /// last operation was applied.
     fn segment_sealed(&self, segment: SegmentId, length: u32);
 }
 
-/// A place in the log: between two records.
+/// A position in the log, between two records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
     /// The segment.
     pub segment: SegmentId,
-    /// The byte in it at which the next record begins.
+    /// The byte offset of the next record in the segment.
     pub offset: u32,
     /// The next record's sequence number.
     pub sequence: u64,
-    /// The header CRC of the last record before.
+    /// The header CRC of the preceding record.
     pub previous: u32,
     /// The stores with replicas of the segment.
     pub shards: ShardSet,
 }
 
 impl Position {
-    /// Where the log of a lane begins that has its first segment on `shards`.
+    /// Returns the start of a log whose first segment is on `shards`.
     #[must_use]
     pub const fn origin(shards: ShardSet) -> Self {
         Self { segment: SegmentId(1), offset: 0, sequence: 1, previous: 0, shards }
     }
 }
 
-/// Why an operation was not logged.
+/// The reason an operation was not logged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// no space; the operation can be asked for again when there is
+    /// The pool is full. The operation can be retried when there is free space.
     #[error("no space is left for new data; nothing stored was lost. Delete or unmap data, or add a device")]
     Full,
-    /// its lengths do not agree, or it does not fit into a record or a segment
+    /// The operation's lengths are inconsistent, or it does not fit into a record or a segment.
     #[error("the operation cannot be logged: its lengths do not agree or are too large")]
     Invalid,
-    /// another writer has taken over
+    /// A newer writer has taken over the lane.
     #[error("another writer has taken over the lane at epoch {fence}; nothing acknowledged was lost")]
     Fenced {
-        /// its epoch
+        /// The newer writer's epoch.
         fence: u64,
     },
-    /// no replica is left to write to
+    /// No writable replica is left.
     #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
     Failed(ShardError),
-    /// the coordinator did not commit that a replica is left behind
+    /// The coordinator did not commit the exclusion of a replica.
     #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
     Refused(String),
 }

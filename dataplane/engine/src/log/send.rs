@@ -1,4 +1,4 @@
-//! Packing what waits into records, and sending them.
+//! Batches queued operations into records and sends them to the replicas.
 
 use std::future::Future;
 use std::rc::Rc;
@@ -21,18 +21,18 @@ use super::record::{
 use super::state::{InFlight, Item, Queued, Spare, State};
 use super::writer::{Attempt, Done, Shared};
 
-/// Volume, first block and sums of what has none.
+/// Placeholder volume, first block and checksums for an operation without data.
 const NO_DATA: (u32, u64, &[BlockSum]) = (0, 0, &[]);
 
-/// What comes next.
+/// The next action of the send loop.
 enum Step {
-    /// These operations make a record.
+    /// Send these operations as one record.
     Record(Vec<Queued>),
-    /// The log goes on in the segment made ahead. Who asked for that, if somebody did.
+    /// Roll to the preallocated segment. Holds the explicit roll request, if there was one.
     Next(Option<Queued>),
-    /// These cannot be taken: there is no space.
+    /// Reject these operations for lack of space.
     Refuse(Vec<Queued>),
-    /// What is next takes no space, and needs a segment from the reserve.
+    /// Create a segment from the reserve, for a queued operation that consumes no space.
     Reserved,
     /// The preallocated segment is on a failed device that the current segment does not use.
     ReplaceSpare,
@@ -40,7 +40,7 @@ enum Step {
     Wait,
 }
 
-/// What a record takes, in bytes, before padding.
+/// The size of a record in bytes, excluding padding.
 #[derive(Clone, Copy)]
 struct Size {
     header: usize,
@@ -77,12 +77,12 @@ impl Size {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Whether `op` is sound and fits into an empty segment.
+    /// Returns true if `op` is valid and fits into an empty segment.
     pub fn fits(&self, op: &Op) -> bool {
         op.is_valid() && Size::EMPTY.plus(op).total(self.align) <= self.limit as usize
     }
 
-    /// Sends what may be sent. Whether anything moved.
+    /// Sends as many records as possible. Returns true if it made progress.
     pub fn send<F: Future<Output = Done>>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
@@ -116,7 +116,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                     ids
                 }
             };
-            // Polled in the order of the calls: a store may begin an append with its first poll.
+            // Poll in call order, because a store may start an append only when it is first polled.
             for id in ids {
                 if let Poll::Ready(done) = slots.poll_one(id, cx) {
                     self.ended(done);
@@ -135,7 +135,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let rolls = match &front.item {
             Item::Roll => true,
             Item::Op(op) if op.takes_space() && state.full => {
-                // Not before it is known whether there is space now: whoever makes some would ask in vain again and again.
+                // Wait for the allocation in flight, or a caller that has just freed space would keep
+                // failing.
                 let asks = matches!(state.spare, Spare::Making(_));
                 return if asks { Step::Wait } else { refuse(&mut state) };
             }
@@ -157,11 +158,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if matches!(state.spare, Spare::Making(_)) || !state.full {
             return Step::Wait;
         }
-        // What takes no space goes on in a segment from the reserve, as long as there is any.
+        // Operations that consume no space continue in a segment from the reserve, until that is exhausted.
         if std::mem::take(&mut state.exhausted) { refuse(&mut state) } else { Step::Reserved }
     }
 
-    /// Takes operations from the queue that make one record in the present segment: at least the first.
+    /// Dequeues the operations for one record in the current segment; always at least one.
     fn collect(&self, state: &mut State<C::Chunk>) -> Vec<Queued> {
         let mut batch = state.batch();
         let room = (self.limit - state.current.end) as usize;
@@ -224,7 +225,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         ids
     }
 
-    /// Ends the present segment with a record that names the one made ahead, which then is the present one.
+    /// Ends the current segment with a *next* record and switches to the preallocated segment.
     fn send_next<F: Future<Output = Done>>(
         &self,
         asked: Option<Queued>,
@@ -295,7 +296,8 @@ fn start<K: Clone, F: Future<Output = Done>>(
         .collect()
 }
 
-/// Refuses the first operation for want of space, and those right behind it that take some as well.
+/// Rejects the first queued operation for lack of space, together with the space-consuming ones directly
+/// after it.
 fn refuse<K>(state: &mut State<K>) -> Step {
     let mut refused = state.batch();
     refused.extend(state.queue.pop_front());
@@ -306,7 +308,7 @@ fn refuse<K>(state: &mut State<K>) -> Step {
     Step::Refuse(refused)
 }
 
-/// What a record says of `op`: of data with holes each run of blocks.
+/// Returns the extents of `op`. Data with holes yields one extent per run of blocks.
 fn extents(op: &Op) -> impl Iterator<Item = Extent<'_>> {
     let ((volume, first, sums), other) = match op {
         Op::Data { volume, first, sums, .. } => ((*volume, *first, &sums[..]), None),

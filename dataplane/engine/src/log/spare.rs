@@ -1,4 +1,4 @@
-//! The segment made ahead.
+//! Preallocation of the next log segment.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -16,7 +16,8 @@ use super::state::{Open, Spare};
 use super::writer::{Log, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Goes on with more replicas, where the present segment has fewer than there are devices for. Whether it will.
+    /// Adds replicas to the log if devices are available for more than the current segment has. Returns true
+    /// if the log will switch to the wider segment.
     pub async fn widen(&self) -> bool {
         let shared = self.shared();
         let current = {
@@ -34,14 +35,14 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let made = Open { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
         let is_wider = state.current.shards().len() < shards.len() && state.wider.is_none();
-        // While it was made the log may have gone on in others. What comes later has a higher number, always.
+        // The log may have rolled during the creation, and segment numbers must increase along the log.
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
             drop(state);
             shared.give_back(Spare::Ready(made));
             return false;
         }
-        // Those that come back have just answered.
+        // The returning replicas have just responded, so they are no longer broken.
         state.broken = state.broken.without(shards.without(state.current.shards()));
         state.wider = Some(made);
         drop(state);
@@ -49,13 +50,13 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         true
     }
 
-    /// The segment that is being written.
+    /// Returns the segment that is being written.
     #[must_use]
     pub fn segment(&self) -> SegmentId {
         self.shared().state.borrow().current.segment
     }
 
-    /// The stores that the present segment is on.
+    /// Returns the stores that hold the current segment.
     #[must_use]
     pub fn shards(&self) -> ShardSet {
         self.shared().state.borrow().current.shards()
@@ -63,12 +64,13 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Begins to make the segment after the present one, unless it is there or being made.
+    /// Starts preallocating the next segment, unless it exists or is being created.
     pub fn make_spare(self: &Rc<Self>) {
         self.begin_spare(false);
     }
 
-    /// The same from the stores' reserve: for what takes no space, and may give some back.
+    /// Starts preallocating the next segment from the stores' reserve, for operations that consume no space
+    /// and may free some.
     pub fn make_reserved_spare(self: &Rc<Self>) {
         self.begin_spare(true);
     }
@@ -95,7 +97,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
             if let Some(segment) = shared.spare_made(number, reserved, made) {
-                // What cannot be deleted now is found by the next recovery.
+                // If the delete fails, the next recovery finds the segment.
                 let _ = shared.segments.delete(segment, shared.epoch).await;
             }
         });
@@ -109,7 +111,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let is_awaited = matches!(state.spare, Spare::Making(wanted) if wanted == number);
             let is_wanted = is_awaited && state.failed.is_none() && !state.closed;
             if is_wanted && state.is_rolling() {
-                // Data waits: the rest of the current segment may be all that is left for freeing space.
+                // Hold back data: the rest of the current segment may be needed for operations that free
+                // space.
                 state.full = true;
                 state.settlers.push(cx.waker().clone());
                 return Poll::Pending;
@@ -126,8 +129,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.make_spare();
     }
 
-    /// Makes a segment on `shards`, perhaps from the stores' reserve; a store that does not answer in time has failed if another
-    /// has answered.
+    /// Creates a segment on `shards`, using the stores' reserve if `reserved`. A store that times out counts
+    /// as failed if another one has responded.
     pub async fn make_segment(
         &self,
         shards: ShardSet,
@@ -137,18 +140,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.segments.create_until(over, reserved, SegmentKind::Log, self.epoch, shards).await
     }
 
-    /// Deletes a segment made ahead that is not used.
+    /// Deletes an unused preallocated segment in the background.
     pub fn give_back(self: &Rc<Self>, spare: Spare<C::Chunk>) {
         if let Spare::Ready(unused) = spare {
             let shared = Rc::clone(self);
             self.env.spawn(async move {
-                // What cannot be deleted now is found by the next recovery.
+                // If the delete fails, the next recovery finds the segment.
                 let _ = shared.segments.delete(unused.segment, shared.epoch).await;
             });
         }
     }
 
-    /// Takes note of how a try to make a segment ended. The segment, where the log went on without it.
+    /// Records the result of preallocation attempt `number`. Returns the new segment if the log no longer
+    /// needs it.
     fn spare_made(
         self: &Rc<Self>,
         number: u64,

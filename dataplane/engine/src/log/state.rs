@@ -1,4 +1,4 @@
-//! What the log knows at a moment.
+//! The in-memory state of the log.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -14,10 +14,10 @@ use super::latency::Latency;
 use super::op::{LogError, Op, Position};
 use super::waiters::WaiterId;
 
-/// What waits in line.
+/// An entry of the log's queue.
 pub(super) enum Item {
     Op(Op),
-    /// A new segment begins here.
+    /// A request to start a new segment.
     Roll,
 }
 
@@ -30,22 +30,22 @@ pub(super) struct Queued {
 pub(super) struct InFlight {
     pub sequence: u64,
     pub segment: SegmentId,
-    /// Where its payload begins and where it ends, in bytes of the segment.
+    /// Segment offsets of the start of the payload and of the end of the record, in bytes.
     pub payload_at: u32,
     pub end: u32,
     /// Its header's CRC.
     pub crc: u32,
     pub ops: Vec<Queued>,
-    /// Where the log continues, if it is the segment's last.
+    /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
-    /// The replicas it is sent to, and those of them that do not have it yet.
+    /// The replicas that the record was sent to (`shards`), and those that have not completed it (`pending`).
     pub shards: ShardSet,
     pub pending: ShardSet,
-    /// When it was sent.
+    /// The time at which the record was sent.
     pub begun: Instant,
 }
 
-/// A segment that records go to, or will.
+/// The current or a preallocated segment.
 pub(super) struct Open<K> {
     pub segment: SegmentId,
     pub replicas: Replicas<K>,
@@ -66,11 +66,11 @@ impl<K: Chunk> Open<K> {
     }
 }
 
-/// The segment made ahead.
+/// The state of the preallocated segment.
 pub(super) enum Spare<K> {
-    /// There is none, and none is being made: the last try failed.
+    /// No segment exists or is being created: the last attempt failed.
     Missing,
-    /// One is being made; the number tells the tries apart.
+    /// A segment is being created; holds the attempt number.
     Making(u64),
     Ready(Open<K>),
 }
@@ -80,38 +80,38 @@ pub(super) struct State<K> {
     pub in_flight: VecDeque<InFlight>,
     pub current: Open<K>,
     pub spare: Spare<K>,
-    /// A segment on more stores than the present one, to go on in.
+    /// A segment on more stores than the current one, which the log is to switch to.
     pub wider: Option<Open<K>>,
     pub tries: u64,
-    /// The last try to make a segment found no space for data.
+    /// True if the last attempt to create a segment found no space for data.
     pub full: bool,
-    /// Nor did it in the stores' reserve.
+    /// True if the last attempt found no space in the stores' reserve either.
     pub exhausted: bool,
-    /// The next record's.
+    /// The sequence number of the next record.
     pub sequence: u64,
     /// The last record's header CRC.
     pub previous: u32,
-    /// Where the first record lies that is not applied.
+    /// The position of the first unapplied record.
     pub applied: Position,
-    /// Latched: every operation fails from now on.
+    /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,
-    /// Replicas that failed or are too slow, and why the last one is.
+    /// The failed or slow replicas (`broken`), and the error of the most recent one (`breakage`).
     pub broken: ShardSet,
     pub breakage: Option<ShardError>,
-    /// Segments before that of `applied` that are not sealed yet, and who waits for there to be none.
+    /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
     pub settlers: Vec<Waker>,
-    /// The driver is to end when all is done.
+    /// True if the driver should exit once it is idle.
     pub closed: bool,
     pub latency: [Latency; SHARDS_MAX],
     pub assembler: Assembler,
-    /// Room that is used again.
+    /// Reusable allocations.
     pub header: Vec<u8>,
     pub batches: Vec<Vec<Queued>>,
 }
 
 impl<K> State<K> {
-    /// The replicas written to that have not failed.
+    /// Returns the replicas of the current segment that have not failed.
     pub fn healthy(&self) -> ShardSet {
         self.current.shards().without(self.broken)
     }
@@ -121,19 +121,19 @@ impl<K> State<K> {
         self.unsealed > 0 || self.applied.segment != self.current.segment
     }
 
-    /// Whether the log has to go on in a segment on other stores: a replica that is written to is to be left behind, or
-    /// another is to come back.
+    /// Returns true if the log must switch to a segment on other stores, to drop a broken replica or to add a
+    /// returning one.
     pub fn must_leave(&self) -> bool {
         let leaves = !self.current.shards().and(self.broken).is_empty();
         self.failed.is_none() && (leaves || self.wider.is_some())
     }
 
-    /// Takes note that `failed.shard` does not count any more.
+    /// Marks replica `failed.shard` as broken.
     pub fn break_shard(&mut self, failed: ShardError) {
         let wider = self.wider.as_ref().map_or(ShardSet::EMPTY, Open::shards);
-        // One that was left behind already has no part in anything that is to come.
+        // Ignore errors from a replica that has already been dropped.
         let has_part = self.current.shards().with(wider).contains(failed.shard);
-        // And the last one is waited for, however long it takes.
+        // The last healthy replica never times out.
         let is_last = self.healthy().without(ShardSet::of(failed.shard)).is_empty();
         if has_part && !(is_last && failed.error == no_answer()) {
             self.broken = self.broken.with(ShardSet::of(failed.shard));

@@ -1,4 +1,4 @@
-//! Those who wait for their operations, in places that are used again.
+//! A slab of the callers that wait for log operations.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,21 +8,21 @@ use std::task::{Context, Poll, Waker};
 
 use super::op::LogError;
 
-/// A waiter's place.
+/// An index into the waiter slab.
 pub(super) type WaiterId = u32;
 
 enum Waiter {
-    /// Nobody's.
+    /// The entry is unused.
     Free,
-    /// The operation is under way.
+    /// The operation is in flight.
     Waiting(Option<Waker>),
-    /// The operation has ended; its future has not been told.
+    /// The operation has completed, and its future has not taken the result yet.
     Done(Result<(), LogError>),
-    /// The operation is under way, its future is gone.
+    /// The operation is in flight, and its future has been dropped.
     Gone,
 }
 
-/// The places.
+/// The waiter slab.
 #[derive(Default)]
 pub(super) struct Waiters {
     places: Vec<Waiter>,
@@ -39,7 +39,7 @@ impl Waiters {
         (self.places.len() - 1) as WaiterId
     }
 
-    /// The operation has ended: who is to be woken.
+    /// Stores the result of an operation. Returns the waker to wake, if any.
     pub fn end(&mut self, id: WaiterId, result: Result<(), LogError>) -> Option<Waker> {
         let place = &mut self.places[id as usize];
         match std::mem::replace(place, Waiter::Done(result)) {
@@ -75,7 +75,7 @@ impl Waiters {
         }
     }
 
-    /// The future is gone.
+    /// Records that the operation's future was dropped.
     fn leave(&mut self, id: WaiterId) {
         match &self.places[id as usize] {
             Waiter::Waiting(_) => self.places[id as usize] = Waiter::Gone,
@@ -85,11 +85,11 @@ impl Waiters {
     }
 }
 
-/// An operation's future: ready when it is durable on every replica and applied. The operation goes on when this is
-/// dropped.
+/// The future of a log operation. Completes when the operation is durable on every replica and applied.
+/// Dropping it does not cancel the operation.
 pub struct Append {
     waiters: Rc<RefCell<Waiters>>,
-    /// `None` once it has ended.
+    /// `None` after completion.
     id: Option<WaiterId>,
 }
 

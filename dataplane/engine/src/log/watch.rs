@@ -1,9 +1,9 @@
-//! Noticing replicas that are too slow.
+//! Detection of slow replicas.
 //!
-//! A replica is slow when its oldest append has taken longer than a multiple of its own recent 99.9th percentile, and
-//! longer than a floor. A slow one counts as failed, as long as another is not slow: time decides about speed, never about
-//! what is durable. One timer is armed at a time, for the earliest moment at which somebody could be late, so that nothing
-//! is done per record. Where that comes much later than it was meant to, the node itself stood still (see [`crate::awake`]).
+//! A replica is slow if its oldest append has taken longer than both a multiple of its own recent p99.9
+//! latency and a floor. A slow replica is treated as failed, provided that another one is not slow: timeouts
+//! affect performance, never durability. A single timer is armed for the earliest deadline, so there is no
+//! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::awake`]).
 
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use super::op::Sink;
 use super::writer::Shared;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Keeps `timer` armed while there is somebody to watch, and breaks who is late.
+    /// Keeps `timer` armed while a replica can time out, and marks timed-out replicas as broken.
     pub fn watch<T: Future<Output = ()> + Unpin>(
         &self,
         timer: &mut Option<T>,
@@ -44,8 +44,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// The node woke up so much later than it meant to. Where that is long it stood still, nobody knows from when on: of the time before,
-    /// too, nothing may have been left to answer in. So everybody's clock starts anew.
+    /// Restarts all append timeouts if the timer fired so late (`overslept`) that the node must have been
+    /// paused. The start of the pause is unknown, so the replicas may have had no time to respond before it
+    /// either.
     fn forgive(&self, overslept: Duration) {
         if overslept > self.config.latency_floor / STEPS {
             let now = self.env.now();
@@ -53,7 +54,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// When the next replica may be late; `None` where nobody can be left behind.
+    /// Returns the earliest append deadline, or `None` if no replica can be dropped.
     fn earliest_deadline(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let healthy = state.healthy();
@@ -67,7 +68,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         pending.min()
     }
 
-    /// Breaks the replicas that are late now, unless all of them are.
+    /// Marks the timed-out replicas as broken, unless all replicas have timed out.
     fn break_late(&self) {
         let now = self.env.now();
         let mut state = self.state.borrow_mut();
@@ -81,7 +82,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
         }
         if late == healthy {
-            // Everybody's clock starts anew: the one who then answers first stays.
+            // Restart all timeouts, so that the first replica to respond survives.
             state.in_flight.iter_mut().for_each(|record| record.begun = now);
             return;
         }

@@ -20,16 +20,16 @@ use super::recover::Recovered;
 use super::state::{Item, Open, Queued, Spare, State};
 use super::waiters::{Append, Waiters};
 
-/// A lane's log, open for appends. Cloning gives the same log; when the last handle is dropped, what was appended is
-/// finished and the log's tasks end.
+/// A lane's log, open for appends. Clones refer to the same log. When the last handle is dropped, the queued
+/// operations complete and the log's tasks exit.
 pub struct Log<E: Env, C: Chunks, S: Sink> {
     handle: Rc<Handle<E, C, S>>,
 }
 
-/// What the handles share: its drop closes the log.
+/// Shared by all handles. Dropping it closes the log.
 struct Handle<E: Env, C: Chunks, S: Sink>(Rc<Shared<E, C, S>>);
 
-/// What handles, driver and background tasks share.
+/// The state shared by the handles, the driver and the background tasks.
 pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub env: E,
     pub segments: Segments<C>,
@@ -37,13 +37,14 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub epoch: Epoch,
     pub config: LogConfig,
     pub align: u32,
-    /// Where the room for records ends; behind it is room for the next record.
+    /// End of the space for ordinary records in a segment, in bytes. The rest is reserved for the *next*
+    /// record.
     pub limit: u32,
     pub sink: S,
     pub state: RefCell<State<C::Chunk>>,
     pub waiters: Rc<RefCell<Waiters>>,
     driver: Cell<Option<Waker>>,
-    /// When the timer ends by which slow replicas are noticed.
+    /// The expiry time of the timer that detects slow replicas.
     pub alarm: Cell<Instant>,
 }
 
@@ -55,7 +56,7 @@ pub(super) struct Attempt<K> {
     pub pieces: Pieces,
 }
 
-/// An append to one replica that has ended.
+/// A completed append to one replica.
 pub(super) struct Done {
     pub sequence: u64,
     pub shard: u8,
@@ -63,11 +64,11 @@ pub(super) struct Done {
     pub result: Result<(), StoreError>,
 }
 
-/// Why the driver stops turning.
+/// The reason the driver leaves its main loop.
 enum Stop {
-    /// A replica has to be left behind.
+    /// The replica set must change.
     Leave,
-    /// All is done and no handle is left.
+    /// The log is idle and its last handle has been dropped.
     Closed,
 }
 
@@ -85,8 +86,8 @@ impl<E: Env, C: Chunks, S: Sink> Drop for Handle<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
-    /// Begins the log of a new lane: makes its first segment, on all stores that have a device. [`Self::position`] is then
-    /// where a recovery has to start until there is a checkpoint.
+    /// Creates the log of a new lane, with its first segment on all stores that have a device. Until the
+    /// first checkpoint, recovery must start at the initial [`Self::position`].
     ///
     /// # Errors
     /// [`LogError::Full`], [`LogError::Fenced`] and [`LogError::Failed`].
@@ -108,7 +109,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         Ok(Self::start(env, segments, coordinator, epoch, config, sink, open, position))
     }
 
-    /// Opens a log that was recovered, with the same segments, coordinator and epoch.
+    /// Resumes a recovered log. `segments`, `coordinator` and `epoch` must be those used for recovery.
     #[must_use]
     pub fn resume(
         env: E,
@@ -124,7 +125,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         Self::start(env, segments, coordinator, epoch, config, sink, open, position)
     }
 
-    /// Goes on at `position`, the beginning of the segment `open`.
+    /// Starts the log at `position`, which is the start of segment `open`.
     ///
     /// # Panics
     /// If the window is 0 or above 1024.
@@ -186,19 +187,20 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         Self { handle: Rc::new(Handle(shared)) }
     }
 
-    /// Queues `op` now; the order of calls is the order of the log. The future is ready when the operation's record and
-    /// all before it are durable on every replica and the sink has been told. It may be dropped: the operation goes on.
+    /// Queues `op` immediately, so call order is log order. The future completes when the operation's record
+    /// and all earlier ones are durable on every replica and the sink has been notified. Dropping it does not
+    /// cancel the operation.
     ///
-    /// [`LogError::Invalid`] and [`LogError::Full`] concern this operation alone; after any other error nothing can be
-    /// appended any more.
+    /// [`LogError::Invalid`] and [`LogError::Full`] affect only this operation. After any other error the log
+    /// rejects all appends.
     pub fn append(&self, op: Op) -> Append {
         let shared = &self.handle.0;
         let refused = (!shared.fits(&op)).then_some(LogError::Invalid);
         shared.queue(Item::Op(op), refused)
     }
 
-    /// Goes on in a new segment: nothing appended after this call lies in the present one. Ready when the present one is
-    /// sealed.
+    /// Starts a new segment: nothing appended after this call goes into the current one. Completes when the
+    /// current segment is sealed.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -211,17 +213,18 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         }
     }
 
-    /// The first record that is not applied yet: where a replay has to start to see all that the sink has not been told.
+    /// Returns the position of the first unapplied record. A replay from there yields every operation that
+    /// the sink has not seen.
     #[must_use]
     pub fn position(&self) -> Position {
         self.handle.0.state.borrow().applied
     }
 
-    /// Waits for a moment in which every segment before that of [`Self::position`] is sealed, and gives the position of
-    /// that moment. Recovery may start there: a checkpoint is cut before the next await.
+    /// Waits until every segment before that of [`Self::position`] is sealed, and returns the position at
+    /// that moment. Recovery can start there, so a checkpoint takes its barrier before the next await.
     ///
     /// # Errors
-    /// The log's failure.
+    /// The log's latched error.
     pub fn settled(&self) -> impl Future<Output = Result<Position, LogError>> + use<E, C, S> {
         let shared = Rc::clone(&self.handle.0);
         poll_fn(move |cx| {
@@ -237,13 +240,13 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         })
     }
 
-    /// Why nothing can be appended any more, if that is so.
+    /// Returns the latched error if the log has failed.
     #[must_use]
     pub fn failure(&self) -> Option<LogError> {
         self.handle.0.state.borrow().failed.clone()
     }
 
-    /// How many operations are queued or in flight.
+    /// Returns the number of operations that are queued or in flight.
     #[must_use]
     pub fn backlog(&self) -> usize {
         let state = self.handle.0.state.borrow();
@@ -254,7 +257,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         &self.handle.0
     }
 
-    /// The sink.
+    /// Returns the sink.
     #[must_use]
     pub fn sink(&self) -> &S {
         &self.handle.0.sink
@@ -287,7 +290,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.driver.set(Some(waker.unwrap_or_else(|| cx.waker().clone())));
     }
 
-    /// Ends waiters in order.
+    /// Completes the operations in `ended` with `result`, in order.
     pub fn end(&self, ended: &mut Vec<Queued>, result: &Result<(), LogError>) {
         for queued in ended.drain(..) {
             let waker = self.waiters.borrow_mut().end(queued.waiter, result.clone());
@@ -297,7 +300,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
     }
 
-    /// From now on every operation fails with `error`, as do those under way.
+    /// Latches `error`, failing all queued, in-flight and future operations.
     pub fn fail(&self, error: LogError) {
         let mut state = self.state.borrow_mut();
         let error = state.failed.get_or_insert(error).clone();
@@ -313,7 +316,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.wake();
     }
 
-    /// One turn of the driver: takes what has ended, applies what can be, sends what may be, until nothing moves.
+    /// Polls the driver: reaps completions, applies durable records and sends new ones until it makes no more
+    /// progress.
     fn turn<F: Future<Output = Done>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
@@ -340,7 +344,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         if state.closed && idle { Poll::Ready(Stop::Closed) } else { Poll::Pending }
     }
 
-    /// Takes note of appends that have ended. Whether there were any.
+    /// Reaps completed appends. Returns true if there were any.
     pub fn take_ended<F: Future<Output = Done>>(&self, slots: &mut Slots<F>, cx: &mut Context<'_>) -> bool {
         let mut any = false;
         while let Poll::Ready(Some((_, done))) = slots.poll_next(cx) {
@@ -351,7 +355,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 }
 
-/// How many appends may be in flight together: all replicas of two windows, and those of replicas left behind.
+/// Returns the maximum number of appends in flight: two windows on all replicas, plus those of dropped
+/// replicas.
 fn slots_max(window: usize) -> usize {
     window * 4 * SHARDS_MAX * SHARDS_MAX
 }

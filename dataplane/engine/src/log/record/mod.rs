@@ -1,11 +1,11 @@
-//! The format of a record of the log: pure functions from bytes to values and back. `FORMATS.md` has it field by field.
+//! Pure functions that encode and decode log records. `FORMATS.md` specifies the fields.
 //!
-//! A record is a header with extents, zeros up to the store's alignment, a payload, and zeros up to the alignment again. The
-//! alignment (512 to 4096 bytes) is in the header, so a record can be read without knowing the store. The payload is what the extents
-//! speak of, in their order.
+//! A record is a header with extents followed by a payload, each zero-padded to the store's alignment. The
+//! header contains the alignment (512 to 4096 bytes), so a record can be parsed without knowing the store.
+//! The payload holds the data of the extents, in extent order.
 //!
-//! Every byte of a record is covered: the header by its CRC, the payload by those in the header, and what lies between
-//! must be zero. The sequence lasts 580 000 years at a million records a second.
+//! Every byte of a record is verified: the header by its CRC, the payload by the CRCs in the header, and the
+//! padding by being zero. At 1M records/s, the sequence number overflows after 580,000 years.
 
 use ashlar_codec::{crc32c, crc32c_append};
 
@@ -20,25 +20,25 @@ pub const VERSION: u16 = 1;
 /// Bytes of a header without extents.
 pub const FIXED_BYTES: usize = 64;
 
-/// Bytes of an extent without sums.
+/// Size of an extent without its block checksums, in bytes.
 pub const EXTENT_BYTES: usize = 24;
 
-/// Bytes of a block's sum.
+/// Size of a block's checksum entry, in bytes.
 pub const SUM_BYTES: usize = 8;
 
-/// The most bytes a header has with its extents: about a thousand small writes.
+/// Maximum size of a header with its extents, in bytes: about 1000 small writes.
 pub const HEADER_BYTES_MAX: usize = 32 << 10;
 
-/// The most bytes a payload has: the largest transfer.
+/// Maximum payload size in bytes, equal to the largest transfer.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-/// The most blocks a data extent has.
+/// Maximum number of blocks in a data extent.
 pub const DATA_BLOCKS_MAX: usize = PAYLOAD_BYTES_MAX / crate::ids::BLOCK_BYTES;
 
-/// No volume has a block of this number or above: byte addresses fit 64 bits.
+/// Exclusive upper limit of block numbers, so that byte addresses fit in 64 bits.
 pub const BLOCK_END_MAX: u64 = 1 << 52;
 
-/// Whether a volume can have `count` blocks from `first` on.
+/// Returns true if `count` blocks starting at `first` form a valid, non-empty block range.
 #[must_use]
 pub fn is_range(first: u64, count: u64) -> bool {
     count > 0 && first.checked_add(count).is_some_and(|end| end <= BLOCK_END_MAX)
@@ -46,31 +46,32 @@ pub fn is_range(first: u64, count: u64) -> bool {
 
 const CRC_AT: usize = 60;
 
-// A record with the largest data extent is possible, and reads of a MiB hold every header.
+// The largest data extent fits in a header, and any header fits in a 1 MiB read.
 const _: () = assert!(FIXED_BYTES + EXTENT_BYTES + DATA_BLOCKS_MAX * SUM_BYTES <= HEADER_BYTES_MAX);
 const _: () = assert!(HEADER_BYTES_MAX < 1 << 20);
 
-/// How a block is stored.
+/// The checksum and stored size of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockSum {
     /// The CRC32C of its stored bytes.
     pub crc: u32,
-    /// The granules it takes, 1 to 64: 64 when it is stored as it is, fewer when it is compressed. 0 in [`Self::HOLE`].
+    /// Stored size in granules: 64 if uncompressed, 1 to 63 if compressed, and 0 in [`Self::HOLE`].
     pub granules: u8,
 }
 
 impl BlockSum {
-    /// Of a block of zeros among others with data, on its way to a record: there it is in an extent of zeros, without a sum.
+    /// Marks an all-zero block within a data operation. The record stores it in a zero extent, without a
+    /// checksum.
     pub const HOLE: Self = Self { crc: 0, granules: 0 };
 
-    /// Whether it is [`Self::HOLE`].
+    /// Returns true if this is [`Self::HOLE`].
     #[must_use]
     pub const fn is_hole(&self) -> bool {
         self.granules == 0
     }
 }
 
-/// The bytes that blocks with these sums take.
+/// Returns the total stored size of the blocks described by `sums`, in bytes.
 #[must_use]
 pub fn stored_bytes(sums: &[BlockSum]) -> usize {
     sums.iter().map(|sum| usize::from(sum.granules) * GRANULE_BYTES).sum()
@@ -79,17 +80,17 @@ pub fn stored_bytes(sums: &[BlockSum]) -> usize {
 /// A header without its extents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The lane whose log it is.
+    /// The lane that owns the log.
     pub lane: LaneId,
-    /// The segment it lies in.
+    /// The segment that contains the record.
     pub segment: SegmentId,
     /// The writer's epoch.
     pub epoch: Epoch,
-    /// Its number in the lane's log.
+    /// The record's sequence number in the lane's log.
     pub sequence: u64,
-    /// The header CRC of the record before; 0 for a lane's first.
+    /// The header CRC of the preceding record; 0 for a lane's first record.
     pub previous: u32,
-    /// How many records right before this one were in flight when it was sent.
+    /// The number of immediately preceding records that were in flight when this one was sent.
     pub in_flight: u16,
     /// The payload's length in bytes.
     pub payload_bytes: u32,
@@ -106,7 +107,7 @@ pub enum Extent<'a> {
         volume: u32,
         /// the first block
         first: u64,
-        /// one for each block
+        /// one checksum per block
         sums: &'a [BlockSum],
     },
     /// Blocks of zeros.
@@ -118,7 +119,7 @@ pub enum Extent<'a> {
         /// how many blocks
         count: u32,
     },
-    /// Blocks without data.
+    /// Unmapped blocks.
     Unmap {
         /// the volume's number in the lane
         volume: u32,
@@ -127,9 +128,9 @@ pub enum Extent<'a> {
         /// how many blocks
         count: u32,
     },
-    /// Bytes for the layer above.
+    /// Opaque bytes for the layer above.
     Control {
-        /// how many
+        /// the length in bytes
         bytes: u32,
         /// their CRC32C
         crc: u32,
@@ -139,7 +140,7 @@ pub enum Extent<'a> {
 }
 
 impl Extent<'_> {
-    /// What it takes in the header, in bytes.
+    /// Returns the encoded size of the extent in the header, in bytes.
     #[must_use]
     pub fn header_bytes(&self) -> usize {
         match self {
@@ -149,68 +150,69 @@ impl Extent<'_> {
     }
 }
 
-/// Why bytes are not a record. Where a log is read these mark its end or damage.
+/// The reason a byte sequence is not a valid record. In a log scan it indicates the end of the log, or
+/// corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// more bytes are needed to say
+    /// The input is too short to decide.
     #[error("{need} bytes are needed")]
     Short {
-        /// how many
+        /// The number of bytes required.
         need: usize,
     },
-    /// no record begins here
+    /// The magic number does not match.
     #[error("no record begins here")]
     Magic,
-    /// a later format
+    /// The format version is unknown.
     #[error("the record has version {0}, this program knows version 1")]
     Version(u16),
-    /// the header's length is impossible
+    /// The header length is out of range.
     #[error("the header cannot have {0} bytes")]
     HeaderBytes(u32),
-    /// the header is damaged
+    /// The header CRC does not match.
     #[error("the header does not have its checksum")]
     HeaderCrc,
-    /// a reserved field is not 0
+    /// A reserved field is not 0.
     #[error("a reserved field at byte {0} is not 0")]
     Reserved(usize),
-    /// the alignment is impossible
+    /// The alignment is out of range.
     #[error("an alignment of 2^{0} bytes is not possible")]
     Align(u8),
-    /// an extent reaches beyond the header, or the extents do not fill it
+    /// The extents overrun the header or do not fill it.
     #[error("the extents do not fill the header")]
     Extents,
-    /// an extent of unknown kind
+    /// An extent has an unknown kind.
     #[error("an extent has the unknown kind {0}")]
     Kind(u8),
-    /// an extent without blocks, with too many, or beyond any volume
+    /// An extent is empty, too long, or beyond the largest block number.
     #[error("an extent has the impossible range of {count} blocks from {first}")]
     Range {
-        /// the first block
+        /// The first block.
         first: u64,
-        /// how many
+        /// The number of blocks.
         count: u32,
     },
-    /// a block takes no granule or too many
+    /// A block's stored size is 0 or too large.
     #[error("a block cannot take {0} granules")]
     Granules(u8),
-    /// a next extent with others, or to no segment
+    /// A next extent is not the record's only extent, or names no segment.
     #[error("a next extent does not stand alone or names no segment")]
     Next,
-    /// the payload is not as long as its extents say
+    /// The payload length does not match the extents.
     #[error("the payload has {0} bytes, its extents have others")]
     PayloadBytes(u32),
-    /// stored bytes are damaged
+    /// A payload CRC does not match.
     #[error("the payload is damaged at byte {0}")]
     Payload(usize),
-    /// what must be zero is not
+    /// The padding is not zero.
     #[error("the padding before byte {0} is not zero")]
     Padding(usize),
 }
 
-/// Appends a header with `extents` to `out` and gives its CRC, the next record's `previous`.
+/// Appends a header with `extents` to `out`. Returns its CRC, which is the next record's `previous`.
 ///
 /// # Panics
-/// If the extents take more than [`HEADER_BYTES_MAX`].
+/// If the header with its extents exceeds [`HEADER_BYTES_MAX`].
 pub fn encode_header<'a>(
     header: &Header,
     extents: impl Iterator<Item = Extent<'a>>,
@@ -279,7 +281,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
 }
 
-/// A header whose CRC and lengths have been checked, over the bytes it was read from.
+/// A decoded header with verified CRC and lengths. Borrows the bytes it was decoded from.
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
     /// The fixed part.
@@ -289,10 +291,10 @@ pub struct Record<'a> {
     extents: &'a [u8],
 }
 
-/// Reads the header at the beginning of `bytes`.
+/// Decodes and validates the header at the start of `bytes`.
 ///
 /// # Errors
-/// [`RecordError::Short`] where `bytes` end within it; else whatever is wrong with it.
+/// [`RecordError::Short`] if `bytes` ends within the header; otherwise the first defect found.
 pub fn decode_header(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
     if bytes.len() < FIXED_BYTES {
         return Err(RecordError::Short { need: FIXED_BYTES });
@@ -342,7 +344,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
     Ok(Record { header, crc, extents })
 }
 
-/// Checks that `bytes` are exactly `count` extents, and gives the length of their payload.
+/// Checks that `bytes` holds exactly `count` valid extents. Returns their payload length in bytes.
 fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
     let (mut at, mut payload) = (0, 0);
     for _ in 0..count {
@@ -394,39 +396,39 @@ fn check_sum(sum: &[u8]) -> Result<u8, RecordError> {
 }
 
 impl<'a> Record<'a> {
-    /// The store's alignment, in bytes.
+    /// Returns the store's alignment, in bytes.
     #[must_use]
     pub fn align_bytes(&self) -> usize {
         1 << self.header.align_shift
     }
 
-    /// Where the payload begins in the record, in bytes.
+    /// Returns the offset of the payload in the record, in bytes.
     #[must_use]
     pub fn payload_at(&self) -> usize {
         (FIXED_BYTES + self.extents.len()).next_multiple_of(self.align_bytes())
     }
 
-    /// The length of the whole record with its padding, in bytes.
+    /// Returns the length of the whole record including padding, in bytes.
     #[must_use]
     pub fn total_bytes(&self) -> usize {
         self.payload_at() + (self.header.payload_bytes as usize).next_multiple_of(self.align_bytes())
     }
 
-    /// The sequence below which every record was acknowledged before this one was sent.
+    /// Returns the sequence number below which every record was acknowledged before this one was sent.
     #[must_use]
     pub fn acknowledged_below(&self) -> u64 {
         self.header.sequence.saturating_sub(self.header.in_flight.into())
     }
 
-    /// The segment in which the log continues, if this is the last record of its own.
+    /// Returns the segment in which the log continues, if this is a *next* record.
     #[must_use]
     pub fn next(&self) -> Option<SegmentId> {
         let is_next = self.extents.first() == Some(&5);
         is_next.then(|| SegmentId(u64_at(self.extents, 8) as u32))
     }
 
-    /// Calls `each` with every extent and where its part of the payload begins (bytes from the record's first).
-    /// `sums` is room that is used again.
+    /// Calls `each` with every extent and the byte offset of its payload in the record. `sums` is a reusable
+    /// scratch buffer.
     pub fn for_each(&self, sums: &mut Vec<BlockSum>, mut each: impl FnMut(Extent<'_>, usize)) {
         let (mut at, mut place) = (0, self.payload_at());
         while at < self.extents.len() {
@@ -459,10 +461,11 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Checks the stored bytes of `record` and all padding. `bytes` begin with the record's header.
+/// Verifies the payload and all padding of `record`. `bytes` must start at the record's header.
 ///
 /// # Errors
-/// [`RecordError::Short`] where `bytes` end within the record, [`RecordError::Payload`] and [`RecordError::Padding`].
+/// [`RecordError::Short`] if `bytes` ends within the record; [`RecordError::Payload`] or
+/// [`RecordError::Padding`] on corruption.
 pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordError> {
     let total = record.total_bytes();
     let bytes = bytes.get(..total).ok_or(RecordError::Short { need: total })?;

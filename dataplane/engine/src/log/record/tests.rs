@@ -1,4 +1,4 @@
-//! Round trips, damage, and hostile bytes.
+//! Tests of the record format: round trips, corruption and hostile input.
 
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ fn header() -> impl Strategy<Value = Header> {
         })
 }
 
-/// The record's bytes, and the extents that went in.
+/// Encodes a record from `header` and `parts`.
 fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
     let (mut payload, mut sums) = (Vec::new(), Vec::new());
     for part in parts {
@@ -181,7 +181,7 @@ proptest! {
 
     #[test]
     fn hostile_bytes_give_an_answer(mut bytes in proptest::collection::vec(any::<u8>(), 0..1024), kind in 0u8..4) {
-        // Random bytes, with ever more of a header that is right.
+        // Random bytes. The higher `kind` is, the more header fields are valid.
         if kind > 0 && bytes.len() >= FIXED_BYTES {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());

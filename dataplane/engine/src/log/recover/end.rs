@@ -1,4 +1,4 @@
-//! Whether the end of the log is its end, and not a place where acknowledged records were damaged.
+//! Distinguishes the true end of the log from corruption of acknowledged records.
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
@@ -12,17 +12,17 @@ use super::super::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_he
 use super::walk::Walked;
 use super::{RecoverError, Recovery};
 
-/// Where to look for records.
+/// A location to search for records.
 struct Place {
     shard: u8,
     id: ChunkId,
     offset: u32,
-    /// From there to the end of the chunk; else there only.
+    /// True to search up to the end of the chunk; false to check only `offset`.
     whole: bool,
 }
 
 impl<C: Chunks> Recovery<'_, C> {
-    /// Looks for records behind `end`, and refuses to go on if one shows that the record at `end` was acknowledged.
+    /// Searches for records after `end`. Fails if one proves that the record at `end` had been acknowledged.
     pub async fn check_end(&self, walked: &[Walked], end: &Position) -> Result<(), RecoverError> {
         let last = walked.last().expect("the walk has at least one segment");
         let (segment, at) = (last.segment, last.end);
@@ -38,8 +38,8 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// Whether the medium gives nothing of some part of what could be one more record. With one copy nobody else can tell whether
-    /// that was acknowledged.
+    /// Returns true if part of a possible next record is unreadable. Without a second replica, recovery
+    /// cannot tell whether that record was acknowledged.
     async fn may_hide_record(&self, last: &Walked, end: &Position) -> bool {
         if self.segments.is_replicated() || last.is_sealed {
             return false;
@@ -91,7 +91,7 @@ impl<C: Chunks> Recovery<'_, C> {
         places
     }
 
-    /// Whether there is a record that was sent after that of `sequence` had been acknowledged.
+    /// Returns true if `place` holds a record that was sent after record `sequence` had been acknowledged.
     async fn shows_loss(&self, place: &Place, sequence: u64) -> bool {
         let store = self.segments.store(place.shard);
         let Some(chunk) = store.open(place.id) else { return false };
@@ -101,13 +101,13 @@ impl<C: Chunks> Recovery<'_, C> {
         let step = if place.whole { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
         let (mut at, mut bytes, mut missing) = (place.offset, Vec::new(), 0);
-        // With one copy nobody else can tell what is there.
+        // Without a second replica, the contents of an unreadable range are unknown.
         let is_alone = !self.segments.is_replicated();
         while at < limit {
             let length = step.min(limit - at);
-            // A header may begin in what was read before.
+            // A header may start in the previously read range.
             let known = bytes.len();
-            // What cannot be read shows nothing; what is behind it may.
+            // An unreadable range is no evidence, but the data after it may be.
             match read_around(&chunk, &pool, (at, length), align as u32, &mut bytes).await {
                 Ok(some) => missing += some,
                 Err(_) => return is_alone,
@@ -128,7 +128,7 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             bytes.drain(..known);
         }
-        // The device may give nothing for a moment only.
+        // If nothing at all was readable, the device may be failing only transiently.
         is_alone && missing > 0 && missing == limit - place.offset
     }
 }

@@ -1,4 +1,4 @@
-//! Bringing the replicas of a segment to its agreed end, and sealing them.
+//! Repairs the replicas of a segment up to its agreed end, and seals them.
 
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, DiskError};
@@ -12,20 +12,20 @@ use super::table::{Action, Content, EpochIs, ReplicaState, SealIs, action};
 use super::walk::Walked;
 use super::{RecoverError, Recovery};
 
-/// Copies go through buffers of at most this many bytes.
+/// Maximum buffer size for copying a replica, in bytes.
 const COPY_BYTES_MAX: usize = 256 << 10;
 
-/// What is to be done with the replicas of a segment; nothing with those that are in neither set.
+/// The repair actions for the replicas of a segment. Replicas in neither set are left unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Plan {
-    /// They are sealed.
+    /// Replicas to seal.
     pub seal: ShardSet,
-    /// They are made again from others, and sealed.
+    /// Replicas to rebuild from the others and then seal.
     pub remake: ShardSet,
 }
 
 impl<C: Chunks> Recovery<'_, C> {
-    /// Decides what becomes of each replica of `one` that counts and is in reach.
+    /// Decides the action for each valid, reachable replica of `one`.
     pub async fn plan(&self, one: &Walked) -> Result<Plan, RecoverError> {
         let seal = one.seal();
         let mut plan = Plan::default();
@@ -41,8 +41,9 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(plan)
     }
 
-    /// Brings every replica in reach that counts to the end of `one`, and seals it. One that has to be made again and for which there
-    /// is no space does not count any more, as long as there is another: it is made when the lane is open and has space.
+    /// Brings every valid, reachable replica to the end of `one` and seals it. If there is no space to
+    /// rebuild a replica and a healthy one exists, the replica is dropped. It is rebuilt later, when the lane
+    /// is open and has space.
     pub async fn mend(&self, one: &mut Walked, plan: &Plan) -> Result<(), RecoverError> {
         let seal = one.seal();
         let whole = if plan.remake.is_empty() { Vec::new() } else { self.whole(one).await? };
@@ -66,7 +67,7 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// What is known of a replica.
+    /// Returns the state of replica `shard` of `one`, for the decision table.
     async fn look(&self, one: &Walked, shard: u8, seal: &Seal) -> ReplicaState {
         let mut state = ReplicaState {
             excluded: !one.members.contains(shard),
@@ -85,7 +86,7 @@ impl<C: Chunks> Recovery<'_, C> {
             state.epoch = EpochIs::Older;
         }
         match stat.sealed {
-            // Complete when it was sealed: whether it still is, the scrubber finds out.
+            // The replica was complete when it was sealed. Scrub detects later corruption.
             Some(sealed) if sealed == *seal => state.seal = SealIs::Agreeing,
             Some(_) => state.seal = SealIs::Differing,
             None => state.content = self.content(one, chunk).await,
@@ -93,10 +94,11 @@ impl<C: Chunks> Recovery<'_, C> {
         state
     }
 
-    /// How far the records of one replica go: from its beginning, since it is about to be sealed as sound.
+    /// Checks whether a replica's records reach the agreed end. Scans from the start of the segment, because
+    /// the replica is about to be sealed as valid.
     async fn content(&self, one: &Walked, chunk: C::Chunk) -> Content {
         if one.members.and(self.reachable).len() == 1 {
-            // The agreed end is where its own records end.
+            // The agreed end was derived from this replica alone.
             return Content::Equal;
         }
         let mut chain = one.whole();
@@ -114,7 +116,7 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(sealed.map_err(|error| ShardError { shard, error })?)
     }
 
-    /// The whole segment up to its agreed end, each record from any replica that has it.
+    /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
     async fn whole(&self, one: &Walked) -> Result<Vec<u8>, RecoverError> {
         let mut scan = Scan::new(self.segments.replicas(one.segment), !self.segments.is_replicated());
         let mut chain = one.whole();
@@ -126,15 +128,15 @@ impl<C: Chunks> Recovery<'_, C> {
         Err(RecoverError::Interrupted { segment: one.segment })
     }
 
-    /// Makes the replica on `shard` again with these bytes, under its other name. What it had is deleted when the new one
-    /// is complete and sealed: until then it counts, and may have records that no other has.
+    /// Rebuilds replica `shard` from `bytes` under its alternate chunk ID. The old chunk is deleted only
+    /// after the new one is sealed: until then it is valid and may hold records that no other replica has.
     async fn remake(&self, one: &Walked, shard: u8, bytes: &[u8]) -> Result<(), RecoverError> {
         let fail = |error| RecoverError::from(ShardError { shard, error });
         let store = self.segments.store(shard);
         let id = self.segments.copy_id(one.segment, SegmentKind::Log, shard);
         let old = self.segments.chunk_id(one.segment, SegmentKind::Log, shard);
         self.delete(shard, id).await?;
-        // A full group must be opened: nothing else gives space back.
+        // Use the reserve: a full group can free space only after it has been opened.
         let target = store.create_reserved(id, self.epoch).await.map_err(fail)?;
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 0] });
         let mut offset = 0;
@@ -155,7 +157,7 @@ impl<C: Chunks> Recovery<'_, C> {
         self.delete(shard, old).await
     }
 
-    /// Deletes a chunk, if it is there.
+    /// Deletes a chunk if it exists.
     pub async fn delete(&self, shard: u8, id: ChunkId) -> Result<(), RecoverError> {
         match self.segments.store(shard).delete(id, self.epoch).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),

@@ -1,39 +1,43 @@
-//! Finding the log again.
+//! Log recovery.
 //!
 //! # Overview
 //!
-//! A new owner with a new epoch fences every store it reaches, so that no older writer changes anything any more. It
-//! then follows the chain of records from a given position, through the next pointers, to the end: the longest chain of
-//! valid records found on any replica that counts. Whatever was acknowledged is on all of them, so it is in that chain.
-//! Every record is handed to the caller on the way. Replicas are then brought to that end, every segment passed is sealed,
-//! and the log goes on in a new segment.
+//! A new owner with a new epoch fences every reachable store, so that no older writer can change anything. It
+//! then follows the chain of records from a given position, through the next pointers, to its end: the
+//! longest chain of valid records found on any valid replica. Every acknowledged record is on all valid
+//! replicas and is therefore in that chain. Each record is replayed to the caller. The replicas are then
+//! brought to that end, every visited segment is sealed, and the log continues in a new segment.
 //!
-//! # Where a segment ends, and what is next
+//! # Finding a segment's end and successor
 //!
-//! 1. A [`Decision`] of the coordinator says both, and which replicas do not count.
-//! 2. Else a sealed replica says both.
-//! 3. Else the segment ends with the last valid record; if that is a *next* record, it says what is next. If not, this
-//!    is the end of the log.
+//! 1. A [`Decision`] of the coordinator gives both, and also the excluded replicas.
+//! 2. Otherwise a sealed replica gives both.
+//! 3. Otherwise the segment ends after its last valid record. If that is a *next* record, it names the
+//!    successor; if not, the log ends here.
 //!
-//! Where the end is only where valid records end, damage could look like a crash. It cannot hide for long: each record
-//! says below which sequence all was acknowledged when it was sent. If any record is found behind the end, in the last
-//! segment or in one that the chain does not reach, that shows the missing record to have been acknowledged, the recovery
-//! stops ([`RecoverError::Damaged`]) before it changes anything.
+//! In the third case, corruption can look like a crash. To tell them apart, each record carries the sequence
+//! number below which all records were acknowledged when it was sent. Recovery searches for records after the
+//! end, in the last segment and in segments that the chain does not reach. If one proves that the missing
+//! record was acknowledged, recovery fails ([`RecoverError::Damaged`]) before it changes anything.
 //!
-//! At each place any replica that counts may give the record: it is bound by sequence, chain and checksum, so there is
-//! only one it can be.
+//! Each record may be read from any valid replica, because its sequence number, chain link and checksum
+//! identify it uniquely.
 //!
 //! # Phases
 //!
-//! 1. Fence. 2. Walk and replay (`walk.rs`), and check the end (`end.rs`). 3. Delete segments that were made ahead and never
-//!    used. 4. Make the new segment. 5. Commit the end of each segment that has a replica out of reach, or gone with no
-//!    device for another, without that one; and of each that has one gone which is made again. 6. Bring each replica in reach
-//!    to its segment's end, as the table in `table.rs` says, and seal it. One that has to be made again is written beside what
-//!    there is of it, which counts until the new one is sealed. Where there is no space for that, the end is committed without it.
+//! 1. Fence the stores.
+//! 2. Walk and replay the log (`walk.rs`), and check its end (`end.rs`).
+//! 3. Delete preallocated segments that were never used.
+//! 4. Create the new segment.
+//! 5. Commit the end of each segment that has an unreachable or missing replica. The commit excludes the
+//!    replica, unless it is missing and a device is available to rebuild it.
+//! 6. Bring each reachable replica to its segment's end, as `table.rs` decides, and seal it. A rebuilt
+//!    replica is written next to the old chunk, which stays valid until the new one is sealed. If there is no
+//!    space for it, the end is committed without that replica.
 //!
-//! Nothing is appended to the new segment before all of this is durable. A crash on the way leaves a log that the next
-//! recovery finds just the same: each phase only adds what the next run agrees with. (A new segment that was made and
-//! named by a seal is found empty, and passed.)
+//! Nothing is appended to the new segment until all of this is durable. After a crash during recovery, the
+//! next recovery finds the same log, because each phase writes only what the next run agrees with. (A new
+//! segment that a seal already names is found empty and passed over.)
 
 mod end;
 mod mend;
@@ -58,72 +62,72 @@ use walk::Walked;
 
 pub use table::{Action, Content, EpochIs, ROWS, ReplicaState, Row, SealIs, action};
 
-/// What the recovery tells its caller, in log order.
+/// An event that recovery reports to its caller, in log order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event<'a> {
-    /// What follows is in this segment. Comes first for the segment of the position from which the recovery starts.
+    /// Subsequent operations are in this segment. The first event names the segment in which recovery starts.
     Opened(SegmentId),
     /// An operation.
     Applied(AppliedOp<'a>),
-    /// The segment is sealed at so many bytes. Comes after all operations.
+    /// The segment is sealed at the given length in bytes. Reported after all operations.
     Sealed(SegmentId, u32),
 }
 
-/// Where the log goes on: what [`super::Log::resume`] takes.
+/// The result of recovery, to be passed to [`super::Log::resume`].
 pub struct Recovered<K> {
     /// The position of the first new record, at the beginning of a new segment.
     pub position: Position,
     pub(super) replicas: Replicas<K>,
 }
 
-/// Why a log was not recovered.
+/// The reason recovery of a log failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoverError {
-    /// another writer has taken over
+    /// A newer writer has taken over the lane.
     #[error("another writer has taken over the lane at epoch {fence}")]
     Fenced {
-        /// its epoch
+        /// The newer writer's epoch.
         fence: u64,
     },
-    /// no store that counts has the segment
+    /// No reachable store has a valid replica of the segment.
     #[error(
         "segment {segment:?} is on no store in reach; nothing was changed. Bring back a store that has it"
     )]
     Missing {
-        /// the segment
+        /// The segment.
         segment: SegmentId,
     },
-    /// a segment's records end before it does, on every replica
+    /// On every replica, the valid records stop before the end of the segment.
     #[error(
         "segment {segment:?} is damaged at byte {at} of {length} on every replica in reach; nothing was changed"
     )]
     Damaged {
-        /// the segment
+        /// The segment.
         segment: SegmentId,
-        /// where no replica has a valid record
+        /// The byte offset at which no replica has a valid record.
         at: u32,
-        /// where the segment should end
+        /// The expected length of the segment, in bytes.
         length: u32,
     },
-    /// records that were there when the log was read cannot be read any more
+    /// Records that were read earlier in this recovery have become unreadable.
     #[error("a store failed while segment {segment:?} was being recovered; try again")]
     Interrupted {
-        /// the segment
+        /// The segment.
         segment: SegmentId,
     },
-    /// replicas were sealed differently
+    /// The replicas of a segment have conflicting seals.
     #[error("the replicas of segment {segment:?} were sealed at different lengths; nothing was changed")]
     Conflict {
-        /// the segment
+        /// The segment.
         segment: SegmentId,
     },
-    /// no space for the new segment
+    /// There is no space for the new segment.
     #[error("no space is left for a segment of the log; nothing was lost. Add a device")]
     Full,
-    /// a store failed on the way
+    /// A store failed during recovery.
     #[error("the log was not recovered, nothing of it was lost: {0}")]
     Store(ShardError),
-    /// the coordinator did not commit
+    /// The coordinator refused a commit.
     #[error("the log was not recovered, nothing of it was lost: {0}")]
     Refused(String),
 }
@@ -138,15 +142,14 @@ impl From<ShardError> for RecoverError {
     }
 }
 
-/// Recovers the log of `segments`' lane from position `from`, which a writer gave
-/// ([`super::Log::settled`], or [`super::Log::position`] right after its creation), under `epoch`, which is above all
-/// earlier ones. `each` gets every operation from there on.
+/// Recovers the log of the lane of `segments`, calling `each` with every operation from position `from` on.
 ///
-/// All of the lane's log segments on the stores that are not sealed and are not found on the way are deleted: they were
-/// made ahead and never used.
+/// `from` must come from a writer: [`super::Log::settled`], or [`super::Log::position`] right after the log
+/// was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane that the
+/// chain does not reach were preallocated and never used, and are deleted.
 ///
 /// # Errors
-/// [`RecoverError`]. It may be called again, with a higher epoch.
+/// [`RecoverError`]. The call may be retried with a higher epoch.
 pub async fn recover<E: Env, C: Chunks>(
     env: &E,
     segments: &Segments<C>,
@@ -177,7 +180,7 @@ pub async fn recover<E: Env, C: Chunks>(
     Ok(Recovered { position, replicas })
 }
 
-/// What the phases share.
+/// The state shared by the recovery phases.
 struct Recovery<'a, C: Chunks> {
     segments: &'a Segments<C>,
     coordinator: &'a dyn Coordinator,
@@ -186,7 +189,7 @@ struct Recovery<'a, C: Chunks> {
     planted: Planted,
 }
 
-/// Fences the stores; those that can be.
+/// Fences the stores. Returns those that succeeded before the timeout `over`.
 async fn fence<C: Chunks>(
     segments: &Segments<C>,
     epoch: Epoch,
@@ -211,7 +214,7 @@ async fn fence<C: Chunks>(
     }
 }
 
-/// Says of each segment what comes after it; after the last, the new one.
+/// Makes the new segment the successor of the last walked one.
 fn link(mut walked: Vec<Walked>, new: &Position) -> Vec<Walked> {
     let last = walked.last_mut().expect("the walk has at least one segment");
     last.next = Some((new.segment, new.shards));
@@ -219,13 +222,13 @@ fn link(mut walked: Vec<Walked>, new: &Position) -> Vec<Walked> {
 }
 
 impl<C: Chunks> Recovery<'_, C> {
-    /// Deletes log segments that nothing refers to, where they are in reach.
+    /// Deletes unreferenced log segments from the reachable stores.
     async fn delete_unused(&self, walked: &[Walked]) -> Result<(), RecoverError> {
         for (shard, stat) in self.segments.list() {
             let is_passed = walked.iter().any(|one| one.segment == stat.id.segment);
             let is_unused = if is_passed {
-                // A copy that was not completed, or what a complete one replaces: on its device there may have to be another
-                // replica. One that does not count is kept: what it has may be wanted yet.
+                // Delete an incomplete rebuild, or the chunk that a complete one replaces: its device may be
+                // needed for another replica. Keep an excluded replica, whose data may still be needed.
                 self.segments.find(stat.id.segment, SegmentKind::Log, shard) != stat.id
             } else {
                 stat.sealed.is_none()
@@ -237,7 +240,7 @@ impl<C: Chunks> Recovery<'_, C> {
                 return Err(RecoverError::Fenced { fence: stat.epoch.0 });
             }
             match self.delete(shard, stat.id).await {
-                // It is in nobody's way, and found again by the next recovery.
+                // The leftover is harmless, and the next recovery finds it again.
                 Err(RecoverError::Store(failed))
                     if self.segments.is_replicated() && failed.error.is_of_device() => {}
                 deleted => deleted?,
@@ -246,8 +249,8 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// The replicas of `one` that are not to count any more: on stores out of reach; on devices that take no seal; and those
-    /// that are not there, where no device could take another. Never all of them.
+    /// Returns the replicas of `one` to exclude: those on unreachable stores, those on devices that cannot
+    /// seal, and missing ones for which no device is available. Never returns all replicas.
     fn lost(&self, one: &Walked) -> ShardSet {
         let away = one.members.without(self.reachable);
         if !self.segments.is_replicated() {
@@ -275,14 +278,14 @@ impl<C: Chunks> Recovery<'_, C> {
         lost
     }
 
-    /// Whether a replica that counts is not there and will be made again. The device that had it may come back alone: it must
-    /// not take for the end of the log what was that when it went away.
+    /// Returns true if a valid replica is missing and will be rebuilt. Its old device may later return alone,
+    /// and recovery must not then mistake that stale replica's end for the end of the log.
     fn is_short(&self, one: &Walked) -> bool {
         one.members.without(one.lost).iter().any(|shard| self.stat(one.segment, shard).is_none())
     }
 
-    /// Commits, oldest first, where a segment ends and which of its replicas do not count any more: where one is lost or made
-    /// again, and where the next segment has other replicas.
+    /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
+    /// replica, or whose successor has a different replica set.
     async fn commit(&self, walked: &[Walked]) -> Result<(), RecoverError> {
         for one in walked {
             let next_shards = one.next.map(|(_, shards)| shards);

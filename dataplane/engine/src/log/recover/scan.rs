@@ -12,28 +12,28 @@ use super::super::config::Planted;
 use super::super::op::{Applied, AppliedOp, Place};
 use super::super::record::{BlockSum, Extent, Record, decode_header, verify_payload};
 
-/// The chain up to some place of a segment: what the next record has to follow.
+/// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
     pub lane: LaneId,
     pub segment: SegmentId,
-    /// Where the next record begins.
+    /// Byte offset of the next record.
     pub offset: u32,
     pub sequence: u64,
-    /// `None` where it is not known what came before: any first record will do.
+    /// Header CRC of the preceding record. `None` if unknown: any sequence number and link is then accepted.
     pub previous: Option<u32>,
-    /// That of the segment's records so far.
+    /// The epoch of the segment's records so far.
     pub epoch: Option<Epoch>,
-    /// No record has a higher one.
+    /// The highest epoch that a record may have.
     pub epoch_max: Epoch,
-    /// Where the segment ends at the latest.
+    /// Upper bound of the segment's length, in bytes.
     pub limit: u32,
     pub align_shift: u8,
     pub planted: Planted,
 }
 
 impl Chain {
-    /// Whether `record`, found at `offset` with `bytes` from there on, is the next one.
+    /// Returns true if `record`, decoded from `bytes` at `offset`, is the next record of the chain.
     fn accepts(&self, record: &Record<'_>, bytes: &[u8]) -> bool {
         let header = &record.header;
         let chained = match self.previous {
@@ -50,7 +50,7 @@ impl Chain {
             && (self.planted.skip_payload || verify_payload(record, bytes).is_ok())
     }
 
-    /// Goes past `record`.
+    /// Advances the chain past `record`.
     pub fn pass(&mut self, record: &Record<'_>) {
         self.offset += record.total_bytes() as u32;
         self.sequence = record.header.sequence + 1;
@@ -59,19 +59,20 @@ impl Chain {
     }
 }
 
-/// Memory for reads: there is one at a time.
+/// Read buffers. Only one read is in flight at a time.
 const PLAN: PoolPlan = PoolPlan { limits: [1, 1, 1, 1, 1] };
 
-/// Reads one replica from some place on.
+/// A buffered reader of one replica.
 struct Reader<K> {
     chunk: K,
-    /// Where in the segment `bytes` begin.
+    /// Segment offset of the first byte of `bytes`.
     start: u32,
     bytes: Vec<u8>,
 }
 
 impl<K: Chunk> Reader<K> {
-    /// Makes at least `need` bytes from the place of `chain` on available, as far as the segment goes. Whether they are.
+    /// Buffers at least `need` bytes from the offset of `chain`. Returns false if the segment ends first or a
+    /// read fails.
     async fn fill(&mut self, pool: &BufPool, chain: &Chain, need: usize) -> bool {
         let (offset, limit, align) = (chain.offset, chain.limit, 1 << chain.align_shift);
         let end = self.start as usize + self.bytes.len();
@@ -88,7 +89,7 @@ impl<K: Chunk> Reader<K> {
             if length == 0 {
                 return false;
             }
-            // An unreadable sector spoils the record that it is in, and no other; another replica may have that one.
+            // An unreadable sector invalidates only its own record, which another replica may have.
             let read = read_around(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
             if read.is_err() {
                 return false;
@@ -101,7 +102,7 @@ impl<K: Chunk> Reader<K> {
         &self.bytes[(offset - self.start) as usize..]
     }
 
-    /// Whether the next record of `chain` is here, with all its bytes at hand.
+    /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
         let mut need = super::super::record::FIXED_BYTES;
         loop {
@@ -124,7 +125,7 @@ pub(super) struct Scan<K> {
     readers: Vec<Reader<K>>,
     /// The replica that had the last record.
     at: usize,
-    /// Whether there is one copy.
+    /// True if the lane is not replicated.
     is_alone: bool,
     pool: BufPool,
 }
@@ -136,15 +137,16 @@ impl<K: Chunk> Scan<K> {
         Self { readers, at: 0, is_alone, pool: BufPool::on_heap(PLAN) }
     }
 
-    /// The bytes from the next record of `chain` on; `None` where no replica has it.
+    /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.
     pub async fn next(&mut self, chain: &Chain) -> Option<&[u8]> {
         let all = self.readers.len();
-        // With one copy nobody else can tell.
+        // Without a second replica to compare with, read twice.
         let looks = if self.is_alone { 2 } else { 1 };
         for nth in 0..looks * all {
             let reader = &mut self.readers[self.at];
             if nth >= all {
-                // The device may have given something else, once. What is taken for the log's end is cut off.
+                // The device may have returned wrong data transiently, and the log is truncated at its
+                // apparent end.
                 reader.bytes.clear();
             }
             if reader.has(&self.pool, chain).await {
@@ -155,7 +157,7 @@ impl<K: Chunk> Scan<K> {
         None
     }
 
-    /// Goes along `chain` to its end, and calls `each` with every record and its bytes.
+    /// Follows `chain` to its end, calling `each` with every record and its bytes.
     pub async fn run(&mut self, chain: &mut Chain, mut each: impl FnMut(&Record<'_>, &[u8])) {
         loop {
             let Some(bytes) = self.next(chain).await else { return };

@@ -1,91 +1,91 @@
-//! What becomes of a replica at recovery: a table, and nothing else decides.
+//! The decision table that alone determines how recovery treats a replica.
 //!
-//! The *agreed end* is where the walk found the segment to end.
+//! The *agreed end* is the end of the segment as found by the walk.
 
-/// How the epoch of a replica's chunk relates to others.
+/// The epoch of a replica's chunk, relative to those of the records and of the recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EpochIs {
-    /// Below that of the segment's records: it was made under this number by a writer that others superseded.
+    /// Below the epoch of the segment's records: a superseded writer created the chunk under the same number.
     Older,
-    /// At least that of the records and at most the recovery's own. (A replica that an earlier recovery made again has
-    /// that recovery's.)
+    /// Between the records' epoch and the recovery's, inclusive. A replica rebuilt by an earlier recovery has
+    /// that recovery's epoch.
     Sound,
-    /// Above the recovery's own.
+    /// Above the recovery's epoch.
     Newer,
 }
 
-/// How a replica was sealed.
+/// The seal state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SealIs {
-    /// It was not.
+    /// Not sealed.
     Open,
-    /// At the agreed end.
+    /// Sealed at the agreed end.
     Agreeing,
-    /// Elsewhere.
+    /// Sealed at a different end.
     Differing,
 }
 
-/// What a replica holds.
+/// The contents of a replica, relative to the agreed end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
     /// Its valid records end before the agreed end.
     Shorter,
-    /// Its valid records end there.
+    /// Its valid records end at the agreed end.
     Equal,
-    /// It has more after the agreed end.
+    /// It has more data after the agreed end.
     Longer,
-    /// A record before the agreed end is not the agreed one: damaged, or of another chain.
+    /// A record before the agreed end is corrupt or belongs to another chain.
     Mismatch,
 }
 
-/// All that is known of a replica.
+/// The inputs of the decision table for one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaState {
-    /// The coordinator has excluded it, or it never was one.
+    /// The coordinator has excluded the replica, or the segment never had it.
     pub excluded: bool,
-    /// Its store has no chunk of it.
+    /// The store has no chunk for the replica.
     pub missing: bool,
-    /// Of its chunk.
+    /// The chunk's epoch.
     pub epoch: EpochIs,
-    /// Of its chunk.
+    /// The chunk's seal state.
     pub seal: SealIs,
-    /// Of its chunk.
+    /// The chunk's contents.
     pub content: Content,
 }
 
-/// What is done.
+/// The action that recovery takes for a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Nothing: it does not count.
+    /// Do nothing: the replica is excluded.
     Ignore,
-    /// Nothing: it is as it should be.
+    /// Do nothing: the replica is complete and sealed.
     Keep,
-    /// It is sealed at the agreed end, which cuts off what follows.
+    /// Seal the replica at the agreed end, truncating any data after it.
     Seal,
-    /// It is made again from others, and sealed.
+    /// Rebuild the replica from the others and seal it.
     Remake,
-    /// The recovery ends: there is a newer owner.
+    /// Abort recovery: there is a newer owner.
     YieldTo,
-    /// The recovery ends: replicas that count contradict each other.
+    /// Abort recovery: valid replicas contradict each other.
     Conflict,
 }
 
-/// A row: a replica that fits every field that is given, and what is done with it.
+/// A row of the decision table: a pattern over replica states, and the resulting action.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// `None`: any.
+    /// The required value; `None` matches both.
     pub excluded: Option<bool>,
-    /// `None`: any.
+    /// The required value; `None` matches both.
     pub missing: Option<bool>,
-    /// Any of these.
+    /// The matching epoch states.
     pub epoch: &'static [EpochIs],
-    /// Any of these.
+    /// The matching seal states.
     pub seal: &'static [SealIs],
-    /// Any of these.
+    /// The matching contents.
     pub content: &'static [Content],
-    /// What is done.
+    /// The action for a matching replica.
     pub action: Action,
-    /// Why.
+    /// The rationale for the action.
     pub why: &'static str,
 }
 
@@ -97,7 +97,7 @@ const ANY_EPOCH: &[EpochIs] = &[Older, Sound, Newer];
 const ANY_SEAL: &[SealIs] = &[Open, Agreeing, Differing];
 const ANY_CONTENT: &[Content] = &[Shorter, Equal, Longer, Mismatch];
 
-/// The table. Every replica fits exactly one row.
+/// The decision table. Every replica state matches exactly one row.
 pub const ROWS: [Row; 9] = [
     Row {
         excluded: Some(true),
@@ -183,7 +183,7 @@ pub const ROWS: [Row; 9] = [
 ];
 
 impl Row {
-    /// Whether `state` fits.
+    /// Returns true if `state` matches this row.
     #[must_use]
     pub fn fits(&self, state: &ReplicaState) -> bool {
         self.excluded.is_none_or(|excluded| excluded == state.excluded)
@@ -194,7 +194,7 @@ impl Row {
     }
 }
 
-/// What is done with a replica.
+/// Returns the action for a replica in `state`.
 #[must_use]
 pub fn action(state: &ReplicaState) -> Action {
     ROWS.iter().find(|row| row.fits(state)).expect("every replica fits a row").action

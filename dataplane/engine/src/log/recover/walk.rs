@@ -8,35 +8,36 @@ use super::super::op::Position;
 use super::scan::{Chain, Scan, replay};
 use super::{Event, RecoverError, Recovery};
 
-/// A segment that was passed.
+/// A segment visited by the walk.
 #[derive(Clone, Debug)]
 pub(super) struct Walked {
     pub segment: SegmentId,
-    /// The replicas it was made with, and those of them that count.
+    /// The replicas that the segment was created with (`shards`), and those that are still valid (`members`).
     pub shards: ShardSet,
     pub members: ShardSet,
-    /// Those of them that count no more from this recovery on: out of reach, or gone with no device for another.
+    /// The members that this recovery excludes: unreachable, or missing with no device to rebuild them on.
     pub lost: ShardSet,
-    /// The chain at the place where the walk entered it.
+    /// The chain state at the position where the walk entered the segment.
     pub entered: Chain,
     /// The agreed end, in bytes.
     pub end: u32,
-    /// Whether a decision or a seal says so.
+    /// True if `end` comes from a decision or a seal.
     pub is_sealed: bool,
-    /// The epoch of its records; `None` where it has none.
+    /// The epoch of the segment's records; `None` if it has none.
     pub epoch: Option<Epoch>,
-    /// The segment after it, and its replicas.
+    /// The next segment and its replicas.
     pub next: Option<(SegmentId, ShardSet)>,
 }
 
 impl Walked {
-    /// How it is sealed.
+    /// Returns the seal for this segment.
     pub fn seal(&self) -> Seal {
         Seal { length: self.end, next: self.next.map(|(next, _)| next) }
     }
 
-    /// The chain from the segment's beginning to its agreed end. Where the walk entered it later, its first record is
-    /// taken as it is: it was acknowledged, and what follows is bound to it.
+    /// Returns a chain that covers the segment from its start to the agreed end. If the walk entered in
+    /// mid-segment, the first record's link is not checked: that record was acknowledged, and the rest chain
+    /// to it.
     pub fn whole(&self) -> Chain {
         let previous = self.entered.previous.filter(|_| self.entered.offset == 0);
         Chain { offset: 0, limit: self.end, previous, ..self.entered }
@@ -44,7 +45,8 @@ impl Walked {
 }
 
 impl<C: Chunks> Recovery<'_, C> {
-    /// Follows the log from `from` and tells `each` of all there is. The segments passed, and the end.
+    /// Follows the log from `from`, reporting every event to `each`. Returns the visited segments and the end
+    /// position.
     pub async fn walk(
         &self,
         from: Position,
@@ -135,7 +137,7 @@ impl<C: Chunks> Recovery<'_, C> {
         }
     }
 
-    /// How the segment was sealed, if it was on some replica that counts.
+    /// Returns the segment's seal if any replica in `shards` is sealed. Fails if their seals differ.
     fn seal(&self, segment: SegmentId, shards: ShardSet) -> Result<Option<Seal>, RecoverError> {
         let mut agreed: Option<Seal> = None;
         for shard in shards.iter() {
@@ -148,7 +150,7 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(agreed)
     }
 
-    /// What the store of `shard` knows of its replica.
+    /// Returns the status of the segment's replica on store `shard`.
     pub fn stat(&self, segment: SegmentId, shard: u8) -> Option<ChunkStat> {
         let id = self.segments.find(segment, SegmentKind::Log, shard);
         self.segments.store(shard).stat(id)
