@@ -1,8 +1,8 @@
-//! What was written over a leaf that is not in memory.
+//! Pending changes to a leaf that is not in memory.
 
 use super::entry::Entry;
 
-/// One entry for some blocks that follow each other: several only where they are holes.
+/// One entry for a run of consecutive blocks. Only holes form runs longer than 1.
 #[derive(Clone, Copy)]
 struct Change {
     first: u16,
@@ -10,39 +10,40 @@ struct Change {
     entry: Entry,
 }
 
-/// Changes of the blocks of one leaf, by their index in it: at most one for each, in no order. To clear a range takes as much memory
-/// as to write a block, however long it is.
+/// The unordered changes to one leaf, at most one per block index. Clearing a range of any length takes as
+/// much memory as writing one block.
 #[derive(Default)]
 pub struct Changes(Vec<Change>);
 
 impl Changes {
-    /// What one takes of memory, in bytes.
+    /// Memory per change, in bytes.
     pub const EACH_BYTES: usize = size_of::<Change>();
 
-    /// How many there are.
+    /// Returns the number of changes.
     #[must_use]
     pub const fn count(&self) -> usize {
         self.0.len()
     }
 
-    /// What they take of memory, in bytes.
+    /// Returns the memory used by the changes, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.0.capacity() * Self::EACH_BYTES
     }
 
-    /// What was written at `at` last, if anything was.
+    /// Returns the last entry written at index `at`, if any.
     #[must_use]
     pub fn find(&self, at: usize) -> Option<Entry> {
         let change = self.0.iter().find(|change| change.range().contains(&at));
         change.map(|change| change.entry)
     }
 
-    /// Writes `entry` at `at`. Gives what an earlier change had there; empty where there was none.
+    /// Writes `entry` at index `at`. Returns the entry of the change it replaces, or an empty entry if there
+    /// was none.
     pub fn write(&mut self, at: usize, entry: Entry) -> Entry {
         match self.0.iter_mut().find(|change| change.range().contains(&at)) {
             Some(change) if change.count == 1 => return std::mem::replace(&mut change.entry, entry),
-            // One of several holes is as good as nothing.
+            // A run of several blocks is a hole, so there is no entry to return.
             Some(_) => self.make_way(at, at + 1, |_| {}),
             None => {}
         }
@@ -50,18 +51,19 @@ impl Changes {
         Entry::EMPTY
     }
 
-    /// Makes `hole` of `count` blocks from `first` on, and gives `gone` what earlier changes had there, but for holes.
+    /// Sets `count` blocks starting at `first` to `hole`. Calls `gone` with each non-hole entry that this
+    /// replaces.
     pub fn clear(&mut self, first: usize, count: usize, hole: Entry, gone: impl FnMut(Entry)) {
         self.make_way(first, first + count, gone);
         self.0.push(Change { first: first as u16, count: count as u16, entry: hole });
     }
 
-    /// All of them, block by block.
+    /// Iterates over the changes block by block.
     pub fn all(&self) -> impl Iterator<Item = (usize, Entry)> {
         self.0.iter().flat_map(|change| change.range().map(|at| (at, change.entry)))
     }
 
-    /// Takes what lies from `first` up to `end` out of all changes.
+    /// Removes the range `first..end` from all changes.
     fn make_way(&mut self, first: usize, end: usize, mut gone: impl FnMut(Entry)) {
         let mut rest = None;
         self.0.retain_mut(|change| {
@@ -89,7 +91,7 @@ impl Changes {
 }
 
 impl Change {
-    /// `entry` from `first` up to `end`, if there is anything between.
+    /// Returns a change that sets `first..end` to `entry`, or `None` if the range is empty.
     fn of(first: usize, end: usize, entry: Entry) -> Option<Self> {
         (first < end).then(|| Self { first: first as u16, count: (end - first) as u16, entry })
     }

@@ -1,33 +1,33 @@
-//! The map's 16-byte entry: where a block or a page of the map is, and its checksum. `FORMATS.md` has it field by field.
+//! The 16-byte map entry: the address and checksum of a block or map page. `FORMATS.md` specifies the fields.
 //!
-//! The segment and position are *virtual*: compaction moves what they name without changing them. 32 bits of birth last for 136
-//! years at one snapshot a second.
+//! The segment and position are *virtual*: compaction relocates the data without changing them. The 32-bit
+//! birth lasts 136 years at 1 snapshot/s.
 
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
 
-/// Bytes of an entry.
+/// Size of an entry, in bytes.
 pub const ENTRY_BYTES: usize = 16;
 
 const POSITION_BITS: u32 = 18;
 const GRANULE_BITS: u32 = 8;
-/// The flag of a copy.
+/// Flag for an entry that shares another block's data (a reflink copy).
 const COPY: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
 
 /// A virtual address: a segment, and a position in it in granules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// The segment in which it was first written.
+    /// The segment to which the data was first written.
     pub segment: SegmentId,
-    /// Where in that segment, in granules.
+    /// The offset in that segment, in granules.
     pub position: u32,
 }
 
 impl Address {
-    /// After all others.
+    /// An address that sorts after all others.
     pub const LAST: Self = Self { segment: SegmentId(u32::MAX), position: u32::MAX };
 }
 
-/// Where something is stored, or that nothing is.
+/// The address of a stored block or page, or a hole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     segment: u32,
@@ -37,22 +37,23 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Nothing: never written, or unmapped. Reads as zeros.
+    /// A block that was never written or is unmapped. Reads as zeros.
     pub const EMPTY: Self = Self { segment: 0, place: 0, crc: 0, birth: 0 };
 
     /// Marks a node that needs no page. Never stored.
     pub(super) const VACANT: Self = Self { segment: u32::MAX, place: 0, crc: 0, birth: 0 };
 
-    /// Nothing, since `birth`: what an unmap leaves behind until it is merged. Stored as [`Self::EMPTY`].
+    /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
+    /// [`Self::EMPTY`].
     #[must_use]
     pub const fn hole(birth: u32) -> Self {
         Self { segment: 0, place: 0, crc: 0, birth }
     }
 
-    /// An entry for `granules` granules at `address`.
+    /// Creates an entry for `granules` granules at `address`.
     ///
     /// # Panics
-    /// If the segment is 0, or the address lies beyond what an entry can name.
+    /// If the segment or `granules` is 0, or the position is out of range.
     #[must_use]
     pub fn new(address: Address, granules: u8, crc: u32, birth: u32) -> Self {
         assert!(address.segment.0 != 0 && granules != 0, "an entry names something");
@@ -61,55 +62,56 @@ impl Entry {
         Self { segment: address.segment.0, place, crc, birth }
     }
 
-    /// Whether it names nothing.
+    /// Returns true if the entry refers to no data.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.segment == 0
     }
 
-    /// Where the stored bytes are.
+    /// Returns the virtual address of the stored bytes.
     #[must_use]
     pub const fn address(self) -> Address {
         Address { segment: SegmentId(self.segment), position: self.place & (CHUNK_GRANULES_MAX - 1) }
     }
 
-    /// How many granules are stored.
+    /// Returns the stored size, in granules.
     #[must_use]
     pub const fn granules(self) -> u8 {
         (self.place >> POSITION_BITS) as u8
     }
 
-    /// Whether a block is stored compressed.
+    /// Returns true if the block is stored compressed.
     #[must_use]
     pub const fn is_compressed(self) -> bool {
         self.granules() < BLOCK_GRANULES
     }
 
-    /// The entry of a copy of this block, made at `birth`: it refers to the same stored bytes. A hole stays one.
+    /// Returns the entry for a reflink copy of this block made at `birth`, which shares the stored bytes. The
+    /// copy of a hole is a hole.
     #[must_use]
     pub const fn copied(self, birth: u32) -> Self {
         if self.is_empty() { Self::hole(birth) } else { Self { place: self.place | COPY, birth, ..self } }
     }
 
-    /// Whether it refers to what was written for another block.
+    /// Returns true if the entry shares data that was written for another block.
     #[must_use]
     pub const fn is_copy(self) -> bool {
         self.place & COPY != 0
     }
 
-    /// The CRC32C of the stored bytes.
+    /// Returns the CRC32C of the stored bytes.
     #[must_use]
     pub const fn crc(self) -> u32 {
         self.crc
     }
 
-    /// The number of the first snapshot that would hold it.
+    /// Returns the number of the first snapshot that would contain this entry.
     #[must_use]
     pub const fn birth(self) -> u32 {
         self.birth
     }
 
-    /// The 16 bytes.
+    /// Encodes the entry in its on-disk format.
     #[must_use]
     #[inline]
     pub const fn encode(self) -> [u8; ENTRY_BYTES] {
@@ -121,7 +123,7 @@ impl Entry {
         (low as u128 | (high as u128) << 64).to_le_bytes()
     }
 
-    /// The entry of 16 bytes; `None` where no writer can have made it.
+    /// Decodes an entry. Returns `None` if the bytes are not a valid entry.
     #[must_use]
     #[inline]
     pub fn decode(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {

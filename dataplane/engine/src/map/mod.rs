@@ -1,7 +1,8 @@
-//! The map: from a volume's block to where its data is.
+//! The map from a volume's block numbers to the addresses of their data.
 //!
-//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s in memory and on disk; [`page`] is the form its nodes have
-//! on disk. Nothing here does I/O: what is not in memory is reported as [`Missing`], and whoever has it puts it in.
+//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s, in memory and on disk; [`page`] defines
+//! the on-disk format of its nodes. This module does no I/O: it reports a page that is not in memory as
+//! [`Missing`], and the caller loads and installs it.
 
 mod changes;
 pub mod entry;

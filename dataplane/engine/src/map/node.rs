@@ -1,11 +1,12 @@
-//! The nodes of a tree in memory.
+//! The in-memory nodes of a tree.
 //!
-//! A tree is persistent in the sense of functional data structures: a root can be kept as it is by one more reference
-//! (a snapshot, or what a checkpoint is about to write), and whoever changes the tree afterwards copies the nodes on the
-//! path first. So neither snapshots nor checkpoints stop writers, and both begin in constant time.
+//! The tree is a persistent data structure. Holding a reference to a root freezes that version, for a
+//! snapshot or a checkpoint, and later changes copy the nodes on their path first. Snapshots and checkpoints
+//! therefore start in constant time and do not block writers.
 //!
-//! A leaf need not be in memory to be changed: what is written to it is kept as *changes* over a *base*, and merged when
-//! it is saved. What a change replaces becomes known only then. The base may be in memory for readers, and go again.
+//! A leaf can be changed without being loaded: writes are recorded as *changes* over a *base* and merged when
+//! the leaf is saved. The entries that they replace are known only then. The base may be cached for readers
+//! and evicted again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use super::entry::Entry;
 /// A child of an inner node, or a root.
 #[derive(Clone, Default)]
 pub enum Slot {
-    /// Nothing below was ever written.
+    /// An empty subtree.
     #[default]
     Empty,
     /// A page on disk that is not in memory.
@@ -26,13 +27,13 @@ pub enum Slot {
 }
 
 impl Slot {
-    /// A page on disk, or nothing.
+    /// Returns a slot for the page at `entry`, or an empty slot if `entry` is empty.
     #[must_use]
     pub fn of(entry: Entry) -> Self {
         if entry.is_empty() { Self::Empty } else { Self::Stored(entry) }
     }
 
-    /// The page on disk that holds what the slot holds; `None` for a node that is not saved.
+    /// Returns the page that holds the slot's contents, or `None` for a dirty node.
     #[must_use]
     pub fn saved(&self) -> Option<Entry> {
         match self {
@@ -45,59 +46,59 @@ impl Slot {
 
 /// A version of a node.
 pub struct Node {
-    /// The page that holds this version; empty while there is none.
+    /// The page that holds this version; empty while the node is dirty.
     saved: Cell<Entry>,
     common: Rc<Common>,
-    /// The birth of the newest change in it.
+    /// The birth of the newest change to the node.
     birth: Cell<u32>,
-    /// In which generation (between two checkpoints) it changed last.
+    /// The generation (interval between two checkpoints) of the last change.
     generation: Cell<u64>,
-    /// Whether a reader has come by since the cache's hand passed.
+    /// The CLOCK reference bit: true if the node was accessed since the last eviction pass.
     pub(super) used: Cell<bool>,
     pub(super) body: Body,
 }
 
-/// What all versions of a node share.
+/// The state shared by all versions of a node.
 struct Common {
-    /// The page that holds the latest saved version, whichever that is.
+    /// The page that holds the most recently saved version.
     latest: Cell<Entry>,
-    /// Whether a leaf is among those whose memory is given back when there are too many.
+    /// True if the leaf is on the cache's eviction list.
     listed: Cell<bool>,
 }
 
-/// What a node holds.
+/// The contents of a node.
 pub enum Body {
-    /// Entries of blocks.
+    /// Block entries.
     Leaf(RefCell<Leaf>),
-    /// Other nodes.
+    /// Child nodes.
     Inner(RefCell<Box<[Slot]>>),
 }
 
 /// The entries of a leaf.
 pub struct Leaf {
-    /// All of them, once base and changes are merged.
+    /// All entries, once the base and the changes are merged.
     pub full: Option<Box<[Entry]>>,
-    /// What was written over the base.
+    /// The unmerged changes.
     pub changes: Changes,
-    /// What lies below the changes.
+    /// The version that the changes apply to.
     pub base: Base,
 }
 
-/// What lies below a leaf's changes.
+/// The version that a leaf's changes apply to.
 #[derive(Clone)]
 pub enum Base {
-    /// Nothing.
+    /// An empty leaf.
     Empty,
     /// A page on disk.
     Stored(Entry),
-    /// A page on disk, and what it holds.
+    /// A page on disk, and its cached entries.
     Cached(Entry, Box<[Entry]>),
     /// An earlier version that a checkpoint or a snapshot holds.
     Earlier(Rc<Node>),
 }
 
 impl Node {
-    /// A node as it is on disk.
+    /// Creates a clean node that was loaded from `page`.
     #[must_use]
     pub fn loaded(page: Entry, body: Body) -> Self {
         Self {
@@ -110,7 +111,7 @@ impl Node {
         }
     }
 
-    /// A new node that is on no disk, over `page` (which may be empty).
+    /// Creates a dirty node that supersedes `page`, which may be empty.
     #[must_use]
     pub fn changed(page: Entry, body: Body) -> Self {
         let node = Self::loaded(page, body);
@@ -118,7 +119,8 @@ impl Node {
         node
     }
 
-    /// The page that holds this version; empty where the version leads nowhere and needs none.
+    /// Returns the page that holds this version, an empty entry if it needs no page, or `None` if it is
+    /// dirty.
     #[must_use]
     pub fn saved(&self) -> Option<Entry> {
         match self.saved.get() {
@@ -128,50 +130,51 @@ impl Node {
         }
     }
 
-    /// The page that held the latest saved version of the node.
+    /// Returns the page of the most recently saved version of the node.
     #[must_use]
     pub fn latest(&self) -> Entry {
         self.common.latest.get()
     }
 
-    /// Whether a change has not been saved.
+    /// Returns true if the node has unsaved changes.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
         self.saved.get().is_empty()
     }
 
-    /// The birth of the newest change in it.
+    /// Returns the birth of the newest change to the node.
     #[must_use]
     pub fn birth(&self) -> u32 {
         self.birth.get()
     }
 
-    /// The generation of the newest change in it.
+    /// Returns the generation of the newest change to the node.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation.get()
     }
 
-    /// Takes note that `page` (empty: none is needed) holds this version now; gives the page that held the one before.
+    /// Records that this version is saved in `page`, which is empty if none is needed. Returns the page of
+    /// the previous version.
     pub fn set_saved(&self, page: Entry) -> Entry {
         self.saved.set(if page.is_empty() { Entry::VACANT } else { page });
         self.common.latest.replace(page)
     }
 
-    /// Puts a leaf that takes memory on the list of those; `false` where it was there.
+    /// Marks the leaf as being on the eviction list. Returns false if it already was.
     pub fn list(&self) -> bool {
         !self.common.listed.replace(true)
     }
 
-    /// Takes it off that list.
+    /// Marks the leaf as removed from the eviction list.
     pub fn unlist(&self) {
         self.common.listed.set(false);
     }
 
-    /// The leaf.
+    /// Returns the contents of a leaf.
     ///
     /// # Panics
-    /// If it is an inner node.
+    /// If this is an inner node.
     #[must_use]
     pub fn leaf(&self) -> &RefCell<Leaf> {
         match &self.body {
@@ -180,10 +183,10 @@ impl Node {
         }
     }
 
-    /// The children.
+    /// Returns the children of an inner node.
     ///
     /// # Panics
-    /// If it is a leaf.
+    /// If this is a leaf.
     #[must_use]
     pub fn children(&self) -> &RefCell<Box<[Slot]>> {
         match &self.body {
@@ -192,7 +195,7 @@ impl Node {
         }
     }
 
-    /// The next version of `this`, which stays as it is.
+    /// Creates the next version of `this`, leaving `this` unchanged.
     fn fork(this: &Rc<Self>) -> Self {
         let body = match &this.body {
             Body::Inner(children) => Body::Inner(RefCell::new(children.borrow().clone())),
@@ -208,7 +211,8 @@ impl Node {
         }
     }
 
-    /// The node to change: `this` itself where nobody else holds it, else a copy in its place.
+    /// Marks the node dirty and returns it for modification. If it is shared, first replaces `this` with a
+    /// copy.
     pub fn own(this: &mut Rc<Self>, birth: u32, generation: u64) -> &mut Self {
         if Rc::strong_count(this) != 1 {
             *this = Rc::new(Self::fork(this));
@@ -222,13 +226,13 @@ impl Node {
 }
 
 impl Leaf {
-    /// A leaf over `base` without changes.
+    /// Creates a leaf over `base` without changes.
     #[must_use]
     pub fn over(base: Base) -> Self {
         Self { full: None, changes: Changes::default(), base }
     }
 
-    /// A leaf that is all there.
+    /// Creates a fully merged leaf from `entries`.
     #[must_use]
     pub fn whole(entries: Box<[Entry]>) -> Self {
         Self { full: Some(entries), changes: Changes::default(), base: Base::Empty }
@@ -237,16 +241,17 @@ impl Leaf {
     fn fork(&self, this: &Rc<Node>) -> Self {
         match (&self.full, this.is_dirty()) {
             (Some(entries), _) => Self::whole(entries.clone()),
-            // What its changes replace is counted when that version is merged, once.
+            // Refer to the dirty version, so that the entries it replaces are counted only once, at its
+            // merge.
             (None, true) => Self::over(Base::Earlier(Rc::clone(this))),
             (None, false) => Self::over(self.base.clone()),
         }
     }
 
-    /// The entry at `at`, or the page to load for it.
+    /// Returns the entry at index `at`.
     ///
     /// # Errors
-    /// The page that lies below.
+    /// The base page, which must be loaded first.
     pub fn find(&self, at: usize) -> Result<Entry, Entry> {
         if let Some(entries) = &self.full {
             return Ok(entries[at]);
@@ -262,7 +267,7 @@ impl Leaf {
         }
     }
 
-    /// What the entries take that are there for all blocks, in bytes.
+    /// Returns the memory used by the leaf's full entry array, merged or cached, in bytes.
     #[must_use]
     pub fn whole_bytes(&self) -> usize {
         match (&self.full, &self.base) {
@@ -272,7 +277,7 @@ impl Leaf {
         }
     }
 
-    /// Keeps what `page` holds, where that lies below all changes and is not in memory. Whether it did.
+    /// Caches `entries` if `page` is the leaf's base and is not in memory. Returns true if they were cached.
     pub fn cache(&mut self, page: Entry, entries: Box<[Entry]>) -> bool {
         if self.full.is_some() {
             return false;
@@ -285,7 +290,9 @@ impl Leaf {
         true
     }
 
-    /// Keeps the changes alone, and of what is below them the page, if it `may` be read back. Whether no more than that is there now.
+    /// Evicts the base from memory, keeping the changes and the base's page address. An earlier version is
+    /// replaced by its page only if `may` allows reading that back. Returns true if no full entry array
+    /// remains.
     pub fn forget_base(&mut self, may: &impl Fn(Entry) -> bool) -> bool {
         if let Base::Earlier(node) = &self.base {
             match node.saved().filter(|page| !page.is_empty() && may(*page)) {

@@ -1,8 +1,8 @@
-//! A page of the map as it is stored: the entries of one node, all of them or only those that name something. `FORMATS.md` has both
-//! forms.
+//! The on-disk format of a map page: the entries of one node, in dense or sparse form. `FORMATS.md` specifies
+//! both.
 //!
-//! The checksum is in the entry that refers to the page, so none is in it. A page of few entries takes few granules: a sparse
-//! volume's map stays small.
+//! A page contains no checksum; that is in the entry that refers to it. The sparse form stores only non-empty
+//! entries, which keeps the map of a sparse volume small.
 
 use crate::ids::GRANULE_BYTES;
 
@@ -13,7 +13,7 @@ const HEADER_BYTES: usize = 8;
 const FORM_ALL: u16 = 0;
 const FORM_SOME: u16 = 1;
 
-/// The most bytes a page of `fanout` entries takes, in whole granules.
+/// Returns the maximum size in bytes of a page with `fanout` entries, rounded up to granules.
 #[must_use]
 pub fn page_bytes_max(fanout: usize) -> usize {
     (HEADER_BYTES + fanout * ENTRY_BYTES).next_multiple_of(GRANULE_BYTES)
@@ -32,7 +32,7 @@ fn append(entries: impl Iterator<Item = Entry>, count: usize, out: &mut Vec<u8>)
     }
 }
 
-/// Appends the page of `entries` to `out`; gives its length in bytes, whole granules.
+/// Appends the page for `entries` to `out`. Returns its length in bytes, a multiple of the granule size.
 pub fn encode(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut Vec<u8>) -> usize {
     let start = out.len();
     let fanout = entries.len();
@@ -59,7 +59,7 @@ pub fn encode(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut V
     len
 }
 
-/// The entries of a page of a node of `fanout`; `None` where it is not such a page.
+/// Decodes the page of a node with `fanout` entries. Returns `None` if `bytes` is not such a page.
 #[must_use]
 pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
     let (header, body) = bytes.split_at_checked(HEADER_BYTES)?;
@@ -93,7 +93,7 @@ pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
     Some(entries)
 }
 
-/// The entries of a page whose node has as many as the page says, or where it has only some, as many as any has.
+/// Decodes a page of unknown fan-out. A dense page gives its own; for a sparse page the maximum is assumed.
 #[must_use]
 pub fn decode_any(bytes: &[u8]) -> Option<Box<[Entry]>> {
     let [count, form] = bytes.first_chunk::<4>()?.as_chunks().0 else { return None };

@@ -1,4 +1,4 @@
-//! What a checkpoint has to write of a tree.
+//! Collects and encodes the dirty nodes of a tree for a checkpoint.
 
 use std::rc::Rc;
 
@@ -7,17 +7,18 @@ use super::node::{Body, Node, Slot};
 use super::page;
 use super::tree::{Shape, Tree};
 
-/// A node that is not saved.
+/// A dirty node.
 #[derive(Clone)]
 pub struct Unsaved {
-    /// The first block below it.
+    /// The first block that the node covers.
     pub first: u64,
     /// The node.
     pub node: Rc<Node>,
 }
 
-/// The inner nodes of `tree` that are not saved, or the leaf that it is: a list for each level, from 0. A list must be written before
-/// the next, and the leaves of each node at level 1 ([`unsaved_leaves`]) before that: pages hold the addresses of those below.
+/// Returns the dirty inner nodes of `tree`, or its root if that is a dirty leaf, in one list per level
+/// starting at 0. Pages hold the addresses of their children, so the lists must be written in order, and the
+/// leaves of a level 1 node ([`unsaved_leaves`]) before that node.
 #[must_use]
 pub fn unsaved(tree: &Tree) -> Vec<Vec<Unsaved>> {
     let mut levels: Vec<Vec<Unsaved>> = Vec::new();
@@ -45,7 +46,7 @@ fn gather(shape: Shape, node: &Rc<Node>, level: u32, first: u64, levels: &mut [V
     levels[level as usize].push(Unsaved { first, node: Rc::clone(node) });
 }
 
-/// The leaves below `parent`, a node at level 1, that are not saved.
+/// Returns the dirty leaves of `parent`, a node at level 1.
 #[must_use]
 pub fn unsaved_leaves(shape: Shape, parent: &Unsaved) -> Vec<Unsaved> {
     let children = parent.node.children().borrow();
@@ -57,10 +58,11 @@ pub fn unsaved_leaves(shape: Shape, parent: &Unsaved) -> Vec<Unsaved> {
     unsaved.collect()
 }
 
-/// Appends the page of `node` to `out` and gives its length in bytes; 0 where it leads nowhere and needs none.
+/// Appends the page for `node` to `out`. Returns its length in bytes, or 0 if the node is empty and needs no
+/// page.
 ///
 /// # Panics
-/// If it is a leaf that is not merged, or has a child that is not saved.
+/// If `node` is an unmerged leaf or has a dirty child.
 pub fn encode(node: &Node, out: &mut Vec<u8>) -> usize {
     match &node.body {
         Body::Leaf(leaf) => {

@@ -1,4 +1,5 @@
-//! A tree against a plain map: contents of all its versions, and an exact count of what each change let go of.
+//! Tests a tree against a model: the contents of all its versions, and an exact count of the entries that
+//! changes release.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ enum Step {
     Unload(u64),
     Read(u64),
     Crowd(bool),
-    /// Blocks from one on, as far as they are in one leaf.
+    /// Clears a range of blocks, truncated to one leaf.
     Clear(u64, usize),
 }
 
@@ -36,7 +37,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Pages on a pretended disk, and the account.
+/// A simulated disk of pages, and the space accounting.
 #[derive(Default)]
 struct World {
     pages: Vec<Vec<u8>>,
@@ -44,7 +45,7 @@ struct World {
     released: BTreeMap<u32, u32>,
     mapped: i64,
     is_crowded: bool,
-    /// What there is to save, as trees have told, and what was saved, in bytes.
+    /// The dirty bytes that the trees estimated, and the bytes actually saved.
     unsaved_bytes: u64,
     saved_bytes: u64,
 }
@@ -101,7 +102,7 @@ impl World {
                 Ok(bytes) => break self.unsaved_bytes += bytes,
                 Err(missing) => missing,
             };
-            // Nodes on the way there have changed, and nobody is told.
+            // The failed call dirtied the nodes on the path without reporting their bytes.
             let on_the_way = u64::from(tree.level() - missing.level);
             self.unsaved_bytes += on_the_way * (page::page_bytes_max(tree.shape().fanout()) as u64 + 64);
             let bytes = self.page(missing.page);

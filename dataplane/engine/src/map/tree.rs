@@ -18,38 +18,38 @@ impl Shape {
     /// Fan-out 512: a leaf maps 2 MiB.
     pub const DEFAULT: Self = Self { bits: 9 };
 
-    /// Fan-out 2 to the power of `bits`, from 1 to 9.
+    /// Returns the shape with fan-out `2^bits`, or `None` unless `bits` is 1 to 9.
     #[must_use]
     pub const fn new(bits: u32) -> Option<Self> {
         if bits >= 1 && bits <= 9 { Some(Self { bits }) } else { None }
     }
 
-    /// The binary logarithm of the fan-out.
+    /// Returns the binary logarithm of the fan-out.
     #[must_use]
     pub const fn bits(self) -> u32 {
         self.bits
     }
 
-    /// Children of a node.
+    /// Returns the number of children per node.
     #[must_use]
     pub const fn fanout(self) -> usize {
         1 << self.bits
     }
 
-    /// Which child of a node at `level` leads to `block`.
+    /// Returns the index of the child that covers `block` in a node at `level`.
     #[must_use]
     pub const fn index(self, level: u32, block: u64) -> usize {
         (block >> (self.bits * level)) as usize & (self.fanout() - 1)
     }
 
-    /// Blocks below a node at `level`; 2^64 - 1 where that does not fit.
+    /// Returns the number of blocks that a node at `level` covers, saturating at 2^64 - 1.
     #[must_use]
     pub const fn span(self, level: u32) -> u64 {
         let shift = self.bits * (level + 1);
         if shift >= 64 { u64::MAX } else { 1 << shift }
     }
 
-    /// The level of the root of a tree for `blocks` blocks.
+    /// Returns the root level of a tree for `blocks` blocks.
     #[must_use]
     pub const fn root_level(self, blocks: u64) -> u32 {
         let mut level = 0;
@@ -60,39 +60,40 @@ impl Shape {
     }
 }
 
-/// A leaf with changes for one in so many of its blocks is merged if what lies below is in memory.
+/// A leaf whose base is in memory is merged once it has `fanout / CHANGES_PART` changes.
 const CHANGES_PART: usize = 8;
 
-/// What a page takes for an entry, in bytes.
+/// Size of an entry with its index in a sparse page, in bytes.
 const EACH_BYTES: usize = ENTRY_BYTES + 2;
 
-/// A page that must be in memory before an operation can go on.
+/// A page that must be loaded before an operation can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missing {
     /// The level of its node; leaves are at 0.
     pub level: u32,
-    /// A block below it.
+    /// A block that the node covers.
     pub block: u64,
-    /// Where it is.
+    /// The address of the page.
     pub page: Entry,
 }
 
-/// Who keeps count of what the changes of a tree do.
+/// Callbacks for the space and memory accounting of changes to a tree.
 pub trait Counts {
-    /// The block that was at `old` (perhaps nowhere) is at `new` (perhaps nowhere), by a change of `generation`.
+    /// Reports that a change in `generation` replaced entry `old` with `new`. Either may be empty.
     fn replaced(&mut self, old: Entry, new: Entry, generation: u64);
 
-    /// What was written to `old` in `generation` was written again before it was merged.
+    /// Reports that entry `old`, written in `generation`, was overwritten before it was merged.
     fn dropped(&mut self, old: Entry, generation: u64);
 
-    /// The leaf of `block` takes memory now, beside what was changed of it.
+    /// Reports that the leaf of `block` now has a full entry array in memory, in addition to any changes.
     fn leaf_in_memory(&mut self, block: u64);
 
-    /// Whether the memory of a leaf that `page` holds is wanted back when it changes: whole, it could not go before it is saved.
+    /// Returns true if the clean leaf stored at `page` should be evicted before it is changed. A fully loaded
+    /// dirty leaf cannot be evicted until it is saved.
     fn wants_back(&self, page: Entry) -> bool;
 }
 
-/// A volume's map. Cloning keeps a version: constant time, and later changes of either do not show in the other.
+/// A volume's map. Cloning takes constant time and yields an independent copy-on-write version.
 #[derive(Clone)]
 pub struct Tree {
     shape: Shape,
@@ -101,37 +102,37 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// A map of `blocks` blocks whose root is at `root` (empty: nothing is written).
+    /// Creates a map of `blocks` blocks with its root page at `root`, which is empty for an unwritten volume.
     #[must_use]
     pub fn new(shape: Shape, blocks: u64, root: Entry) -> Self {
         Self::at_level(shape, shape.root_level(blocks), root)
     }
 
-    /// A map whose root, at `root`, is at `level`.
+    /// Creates a map with its root page at `root` and at the given `level`.
     #[must_use]
     pub fn at_level(shape: Shape, level: u32, root: Entry) -> Self {
         Self { shape, level, root: Slot::of(root) }
     }
 
-    /// The level of the root.
+    /// Returns the level of the root.
     #[must_use]
     pub fn level(&self) -> u32 {
         self.level
     }
 
-    /// The shape.
+    /// Returns the shape.
     #[must_use]
     pub fn shape(&self) -> Shape {
         self.shape
     }
 
-    /// The root.
+    /// Returns the root.
     #[must_use]
     pub fn root(&self) -> &Slot {
         &self.root
     }
 
-    /// Whether `blocks` are within what it can map without growing.
+    /// Returns true if the tree can map `blocks` blocks without growing.
     #[must_use]
     pub fn covers(&self, blocks: u64) -> bool {
         self.shape.span(self.level) >= blocks
@@ -153,7 +154,7 @@ impl Tree {
         }
     }
 
-    /// Where `block` is.
+    /// Returns the entry of `block`.
     ///
     /// # Errors
     /// The page to load and [`Self::install`] first.
@@ -170,7 +171,7 @@ impl Tree {
                 self.find_below(&node.children().borrow()[self.shape.index(level, block)], level - 1, block)
             }
             Slot::Loaded(leaf) => {
-                // Mostly it is: the line need not be written.
+                // The bit is usually set already; avoid dirtying the cache line.
                 if !leaf.used.get() {
                     leaf.used.set(true);
                 }
@@ -180,10 +181,10 @@ impl Tree {
         }
     }
 
-    /// Puts the page that was missing into memory. Without effect where it is not missing any more.
+    /// Installs the contents of a missing page. Has no effect if the page is no longer missing.
     ///
     /// # Errors
-    /// `bytes` are not a page of this tree.
+    /// `bytes` is not a valid page for this tree.
     pub fn install(
         &mut self,
         missing: Missing,
@@ -215,11 +216,11 @@ impl Tree {
         Ok(())
     }
 
-    /// Sets the entries of `block` and those after it, all in one leaf. How much more is to be saved for that, in bytes: about, and
-    /// hardly ever less than it is.
+    /// Sets the entries starting at `block`, which must all be in one leaf. Returns an estimate of the
+    /// additional bytes to save, which is rarely too low.
     ///
     /// # Errors
-    /// An inner page to load and [`Self::install`] first; nothing is changed then.
+    /// An inner page to load and [`Self::install`] first; no entry is changed then.
     pub fn set(
         &mut self,
         block: u64,
@@ -271,8 +272,8 @@ impl Tree {
         Ok(more as u64)
     }
 
-    /// Whether `block` is anywhere, and the end of the run from it of which the same is known by this look: the block
-    /// alone, or all below the node that is missing.
+    /// Returns whether `block` is mapped, and the end of the run of blocks known to have the same state. The
+    /// run is the single block, or the rest of an empty subtree.
     ///
     /// # Errors
     /// As for [`Self::find`].
@@ -283,7 +284,7 @@ impl Tree {
         }
     }
 
-    /// The end of the run from `block` on to which no node leads; `block` itself where one does.
+    /// Returns the end of the empty subtree that contains `block`, or `block` itself if there is none.
     #[must_use]
     pub fn behind_nothing(&self, block: u64) -> u64 {
         let Some(level) = self.empty_level(block) else { return block };
@@ -291,12 +292,12 @@ impl Tree {
         (block - block % span).saturating_add(span)
     }
 
-    /// Whether no node leads to `block`.
+    /// Returns true if `block` is in an empty subtree.
     fn is_empty_at(&self, block: u64) -> bool {
         self.empty_level(block).is_some()
     }
 
-    /// The level of the node that would lead to `block`, where there is none.
+    /// Returns the level of the empty subtree that contains `block`, if there is one.
     fn empty_level(&self, block: u64) -> Option<u32> {
         let mut level = self.level;
         let mut slot = self.root.clone();
@@ -313,7 +314,8 @@ impl Tree {
         }
     }
 
-    /// Inner pages that are not in memory, at most `count`: those below them are not known yet.
+    /// Returns up to `count` inner pages that are not in memory. Their descendants are unknown until they are
+    /// loaded.
     #[must_use]
     pub fn missing_inner(&self, count: usize) -> Vec<Missing> {
         let mut missing = Vec::new();
@@ -338,7 +340,7 @@ impl Tree {
         }
     }
 
-    /// The page that last held the node at `level` over `block`; empty where none did.
+    /// Returns the page that last held the node at `level` covering `block`, or an empty entry if none did.
     ///
     /// # Errors
     /// The page to load and [`Self::install`] first.
@@ -362,8 +364,8 @@ impl Tree {
         }
     }
 
-    /// Gives the memory of the leaf of `block` back, but for changes that are not saved, if nobody has used it since the last time
-    /// this was asked and what goes `may` be read back. Says whether the leaf still takes memory.
+    /// Evicts the leaf of `block`, except for its unsaved changes, if it was not accessed since the last call
+    /// and `may` allows reading its page back. Returns true if the leaf stays in memory.
     pub fn unload_leaf(&mut self, block: u64, may: impl Fn(Entry) -> bool) -> bool {
         if self.level == 0 {
             return unload(&mut self.root, may);
@@ -373,8 +375,8 @@ impl Tree {
         unload(&mut children[self.shape.index(1, block)], may)
     }
 
-    /// Holds the leaf of `block` by its page alone from now on, if it is saved and there are others: it takes memory only where
-    /// another version holds it.
+    /// Replaces the leaf of `block` with a reference to its page, if it is clean and not the root. It then
+    /// stays in memory only if another version holds it.
     pub fn let_go_of_leaf(&self, block: u64) {
         let Some(parent) = self.node_at(1, block) else { return };
         let slot = &mut parent.children().borrow_mut()[self.shape.index(1, block)];
@@ -383,7 +385,7 @@ impl Tree {
         }
     }
 
-    /// The node at `level` over `block`, if there is one in memory.
+    /// Returns the node at `level` that covers `block`, if it is in memory.
     fn node_at(&self, level: u32, block: u64) -> Option<Rc<Node>> {
         let Slot::Loaded(mut node) = self.root.clone() else { return None };
         for above in (level + 1..=self.level).rev() {
@@ -394,7 +396,7 @@ impl Tree {
         (level <= self.level).then_some(node)
     }
 
-    /// Replaces the root of a tree that is saved by its page, so that its nodes need not stay in memory.
+    /// Replaces the root of a clean tree with a reference to its page, so that its nodes can be freed.
     pub fn unload(&mut self) {
         if let Some(page) = self.root.saved() {
             self.root = Slot::of(page);
@@ -402,7 +404,7 @@ impl Tree {
     }
 }
 
-/// Bytes that are no page although their checksum says so.
+/// The bytes have a valid checksum but are not a valid map page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a page of the map")]
 pub struct NotAPage;
@@ -421,7 +423,7 @@ fn load(missing: Missing, entries: Box<[Entry]>, counts: &mut impl Counts) -> No
     leaf
 }
 
-/// Keeps what lies below the changes of `leaf` for readers.
+/// Caches the base of `leaf` for readers.
 fn cache(leaf: &Node, missing: Missing, entries: Box<[Entry]>, counts: &mut impl Counts) {
     if leaf.leaf().borrow_mut().cache(missing.page, entries) {
         leaf.used.set(true);
@@ -453,7 +455,7 @@ fn unload(slot: &mut Slot, may: impl Fn(Entry) -> bool) -> bool {
     false
 }
 
-/// The inner node in `slot` to change, or its page to load first.
+/// Returns the inner node in `slot` for modification, or the page to load first.
 fn own_inner(slot: &mut Slot, shape: Shape, birth: u32, generation: u64) -> Result<&mut Node, Entry> {
     if matches!(slot, Slot::Empty) {
         let body = Body::Inner(RefCell::new(empty_children(shape)));
@@ -466,17 +468,18 @@ fn own_inner(slot: &mut Slot, shape: Shape, birth: u32, generation: u64) -> Resu
     }
 }
 
-/// What the page takes that a change of the node in `slot` makes necessary, in bytes; none where one is to be written anyway.
+/// Estimates the bytes of the new page that changing the node in `slot` requires. Returns 0 if it will be
+/// written anyway.
 fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
     let before = match slot {
         Slot::Empty => Entry::EMPTY,
         Slot::Stored(page) => *page,
         Slot::Loaded(node) if !node.is_dirty() => node.latest(),
         Slot::Loaded(node) if Rc::strong_count(node) == 1 => return 0,
-        // Another version has it, and is not saved either.
+        // The dirty node is shared with another version, so both will need a page.
         Slot::Loaded(_) => return page::page_bytes_max(shape.fanout()) + GRANULE_BYTES,
     };
-    // One more for its header, and one for what describes it where it lies.
+    // Add one granule for the page header and one for its batch item.
     (usize::from(before.granules()) + 2) * GRANULE_BYTES
 }
 
@@ -491,14 +494,14 @@ fn own_leaf(slot: &mut Slot, birth: u32, generation: u64) -> &mut Node {
     Node::own(node, birth, generation)
 }
 
-/// The hole that all of `entries` are, if they are.
+/// Returns the hole if all `entries` are the same hole.
 fn hole_of(entries: &(impl ExactSizeIterator<Item = Entry> + Clone)) -> Option<Entry> {
     let hole = entries.clone().next().filter(|first| first.is_empty())?;
     entries.clone().all(|entry| entry == hole).then_some(hole)
 }
 
-/// Notes `entries` from `first` on over the base. Over nothing, what they replace is known and counted at once; else only that an
-/// earlier change of the same version is not there any more.
+/// Records `entries`, starting at index `first`, as changes over the base. With an empty base, the replaced
+/// entries are known and counted immediately. Otherwise only overwritten changes of this version are counted.
 fn change(
     leaf: &mut Leaf,
     first: usize,
@@ -521,7 +524,7 @@ fn change(
     }
 }
 
-/// Merges a leaf if no page from disk is needed for that.
+/// Merges a leaf if that requires no page from disk.
 fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut impl Counts) {
     let below = match &leaf.base {
         Base::Empty => Some(vec![Entry::EMPTY; shape.fanout()].into_boxed_slice()),
@@ -545,7 +548,8 @@ fn merge_over(leaf: &mut Leaf, mut entries: Box<[Entry]>, generation: u64, count
     *leaf = Leaf::whole(entries);
 }
 
-/// Merges `node`, the versions below it first. `lowest`: a page that is at hand, and what it holds, if it is below the lowest.
+/// Merges `node` after merging its earlier versions. `lowest` optionally supplies the oldest version's base
+/// page and its entries.
 fn merge(
     node: &Rc<Node>,
     fanout: usize,
@@ -575,10 +579,10 @@ fn merge(
 }
 
 impl Tree {
-    /// Merges the leaf of `block`, as far as that can be done without a page from disk.
+    /// Merges `node`, the leaf of `block`, if that requires no page from disk.
     ///
     /// # Errors
-    /// The page to load first, and to merge it with ([`merge_with`]).
+    /// The page to load and pass to [`merge_with`].
     pub fn merge_leaf(&self, node: &Rc<Node>, block: u64, counts: &mut impl Counts) -> Result<(), Missing> {
         let page = lowest_page(node);
         match page {
@@ -591,7 +595,7 @@ impl Tree {
     }
 }
 
-/// The page on disk below all versions of a leaf that is not merged, if what it holds is not in memory.
+/// Returns the base page of an unmerged leaf's oldest version, if its entries are not in memory.
 fn lowest_page(node: &Rc<Node>) -> Option<Entry> {
     let leaf = node.leaf().borrow();
     if leaf.full.is_some() {
@@ -604,10 +608,10 @@ fn lowest_page(node: &Rc<Node>) -> Option<Entry> {
     }
 }
 
-/// Merges `node`, the bytes of whose lowest page are at hand.
+/// Merges `node`, given the `bytes` of `page`, the base of its oldest version.
 ///
 /// # Errors
-/// `bytes` are not a page of this shape.
+/// `bytes` is not a valid page for this shape.
 pub fn merge_with(
     node: &Rc<Node>,
     shape: Shape,

@@ -1,8 +1,8 @@
-//! Devices that do not answer: reads of what another device has as well go on there.
+//! Read failover from unresponsive devices to other replicas.
 //!
-//! A device that hangs fails nothing by which it could be known, and what is read of it may take until the kernel gives up, minutes later. So
-//! somebody looks at the reads under way now and then. Who has waited from one look to the next but one gives up; from then on
-//! the device is read last, until it has answered again.
+//! A hung device returns no error, and a read from it may block for minutes until the kernel times it out. A
+//! watchdog therefore checks the reads in flight periodically. A read that is still pending after two checks
+//! is abandoned, and its device is read last until it responds again.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -19,14 +19,14 @@ use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::SegmentId;
 use crate::signal::Signal;
 
-/// How many looks a read waits for: at least one whole time between two of them.
+/// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
 const LOOKS: u64 = 2;
 
-/// What is known of the devices' answers.
+/// Tracks pending reads and unresponsive devices.
 #[derive(Default)]
 pub(super) struct Lateness {
     looks: Cell<u64>,
-    /// Reads that wait, and places of theirs that are free.
+    /// The wakers of pending reads (`waiting`), and the unused indexes of that slab (`free`).
     waiting: RefCell<Vec<Option<Waker>>>,
     free: RefCell<Vec<usize>>,
     begun: Signal,
@@ -34,13 +34,13 @@ pub(super) struct Lateness {
 }
 
 impl Lateness {
-    /// Whether the device has not answered lately.
+    /// Returns true if `device` is marked unresponsive.
     pub fn is_late(&self, device: Option<Uuid>) -> bool {
         let late = self.devices.borrow();
         !late.is_empty() && device.is_some_and(|device| late.contains(&device))
     }
 
-    /// Takes note that a device is late, or has answered again. Whether that is new.
+    /// Marks `device` as unresponsive or responsive. Returns true if its state changed.
     pub fn note(&self, device: Uuid, is_late: bool) -> bool {
         let was_late = self.is_late(Some(device));
         let mut late = self.devices.borrow_mut();
@@ -51,19 +51,19 @@ impl Lateness {
         was_late != is_late
     }
 
-    /// Whether a read waits.
+    /// Returns true if any read is pending.
     fn any_waits(&self) -> bool {
         self.waiting.borrow().len() > self.free.borrow().len()
     }
 
-    /// Has all reads that wait see how long they have.
+    /// Advances the watchdog by one tick and wakes all pending reads to check their timeouts.
     pub fn look(&self) {
         self.looks.set(self.looks.get() + 1);
         let all = self.waiting.borrow();
         all.iter().flatten().for_each(Waker::wake_by_ref);
     }
 
-    /// What `read` comes to; `None` where it has waited too long and `gives_up` then.
+    /// Awaits `read`. Returns `None` if it has timed out and `gives_up` returns true.
     pub async fn watch<F: Future>(&self, read: F, gives_up: impl Fn() -> bool) -> Option<F::Output> {
         let mut read = pin!(read);
         let mut waits = Waits { of: self, since: self.looks.get(), at: None };
@@ -82,7 +82,8 @@ impl Lateness {
 }
 
 impl<C: Chunks> Segments<C> {
-    /// Reads a replica, and the one that is `nth` then where its device does not answer and another has the segment as well.
+    /// Reads from `replica`. If its device times out and another device has the segment, retries on the
+    /// replica that is then `nth` in read order.
     pub(super) async fn read_in_time(
         &self,
         segment: SegmentId,
@@ -97,13 +98,14 @@ impl<C: Chunks> Segments<C> {
             if let Some(read) = self.in_time(segment, &replica.chunk, read).await {
                 return read;
             }
-            // The device may still write to the other one.
+            // The unresponsive device may still write to the old buffer.
             buf = own_memory(len).await;
             replica = self.inner.nth(segment, nth).ok_or(StoreError::NotFound)?;
         }
     }
 
-    /// As [`Self::read_shard`]; fails where the device does not answer and another one has the segment as well.
+    /// Reads like [`Self::read_shard`], but fails if the device is unresponsive and another device has the
+    /// segment.
     pub(crate) async fn read_shard_in_time(
         &self,
         segment: SegmentId,
@@ -120,13 +122,13 @@ impl<C: Chunks> Segments<C> {
         read.unwrap_or_else(|| Err(no_answer()))
     }
 
-    /// Whether the device with the segment's replica on the store of `shard` has not answered lately.
+    /// Returns true if the device that holds replica `shard` of `segment` is marked unresponsive.
     pub(crate) fn is_late(&self, segment: SegmentId, shard: u8) -> bool {
         self.chunk_on(segment, shard).is_some_and(|chunk| self.inner.late.is_late(chunk.device()))
     }
 
-    /// What `read`, of a replica of the segment, comes to; `None` where its device does not answer and another one has the segment
-    /// as well.
+    /// Awaits `read` from `chunk`, a replica of `segment`. Returns `None` if its device times out and another
+    /// device has the segment.
     pub(crate) async fn in_time<F: Future>(
         &self,
         segment: SegmentId,
@@ -135,7 +137,7 @@ impl<C: Chunks> Segments<C> {
     ) -> Option<F::Output> {
         let late = &self.inner.late;
         let Some(device) = chunk.device().filter(|device| !late.is_late(Some(*device))) else {
-            // Nobody else was left to be asked.
+            // An unresponsive device is read only as a last resort, so wait without a timeout.
             return Some(read.await);
         };
         let ended = late.watch(read, || self.inner.has_other(segment, device)).await;
@@ -145,8 +147,8 @@ impl<C: Chunks> Segments<C> {
         ended
     }
 
-    /// What `read`, of the segment's replica on the store of `shard`, comes to; `None` where its device does not answer, also if no other
-    /// one has the segment. It is not waited for again before it has.
+    /// Awaits `read` from replica `shard` of `segment`. Returns `None` on timeout, even if no other device
+    /// has the segment. Further calls return `None` immediately until the device responds.
     pub(crate) async fn read_if_it_answers<F: Future>(
         &self,
         segment: SegmentId,
@@ -164,8 +166,9 @@ impl<C: Chunks> Segments<C> {
         ended
     }
 
-    /// Looks after reads that wait, each time that the pause is over, and gives chunks of devices that have not answered any since the last
-    /// time: whoever reads one of them to an end tells by [`Self::has_answered`].
+    /// Runs one watchdog tick for the pending reads, after the store timeout. Returns a chunk of each device
+    /// that has become unresponsive since the last call. The caller probes it with a read and calls
+    /// [`Self::has_answered`] when that completes.
     pub(crate) async fn silent(&self) -> Vec<C::Chunk> {
         let (late, silent) = (&self.inner.late, &self.inner.silent);
         late.begun.wait_until(|| late.any_waits() || !silent.borrow().is_empty()).await;
@@ -174,7 +177,7 @@ impl<C: Chunks> Segments<C> {
         silent.take()
     }
 
-    /// The device of this chunk has answered again.
+    /// Marks the device of `chunk` as responsive again.
     pub(crate) fn has_answered(&self, chunk: &C::Chunk) {
         if let Some(device) = chunk.device() {
             self.inner.late.note(device, false);
@@ -183,7 +186,7 @@ impl<C: Chunks> Segments<C> {
 }
 
 impl<C: Chunks> Inner<C> {
-    /// Takes note that the chunk's device does not answer.
+    /// Marks the device of `chunk` as unresponsive.
     fn note_late(&self, chunk: &C::Chunk) {
         if chunk.device().is_some_and(|device| self.late.note(device, true)) {
             self.silent.borrow_mut().push(chunk.clone());
@@ -191,7 +194,7 @@ impl<C: Chunks> Inner<C> {
         }
     }
 
-    /// Whether a device that works and answers has the segment, beside this one.
+    /// Returns true if a healthy, responsive device other than `device` has the segment.
     fn has_other(&self, segment: SegmentId, device: Uuid) -> bool {
         let known = self.known.borrow();
         let mut chunks =
@@ -203,7 +206,7 @@ impl<C: Chunks> Inner<C> {
     }
 }
 
-/// A read that waits.
+/// The watchdog registration of a pending read.
 struct Waits<'a> {
     of: &'a Lateness,
     since: u64,

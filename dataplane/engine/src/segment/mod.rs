@@ -1,13 +1,13 @@
-//! Segments: append-only pieces of a lane, replicated over chunk stores.
+//! Segments: the append-only storage units of a lane, replicated across chunk stores.
 //!
-//! [`Segments`] knows the lane's stores, hands out segment numbers, and keeps a handle of every replica of every segment
-//! in use. [`SegmentWriter`] appends plain bytes to a segment of its own; the log
-//! ([`crate::log`]) appends records.
+//! [`Segments`] holds the lane's stores, allocates segment numbers, and keeps a handle to every replica of
+//! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
+//! appends records.
 //!
-//! A store's place in the list is the shard number of the chunks on it. Nothing is repaired in place, because chunks are
-//! append-only. A replica that is made again is written under a second name ([`Segments::copy_id`]) and takes the place
-//! of the first when it is sealed, so that at no time is there less than before. The log's recovery does that, and the
-//! lane's repair for replicas that are missing or were damaged later.
+//! A store's index in the list is the replica index (`shard`) of its chunks. Chunks are append-only, so
+//! nothing is repaired in place. A rebuilt replica is written under an alternate ID ([`Segments::copy_id`])
+//! and replaces the original once it is sealed, so redundancy never decreases. Log recovery rebuilds replicas
+//! this way, as does the lane's repair of missing or corrupt replicas.
 
 mod late;
 mod set;
@@ -34,32 +34,32 @@ use late::Lateness;
 pub use set::{SHARDS_MAX, ShardSet};
 pub use writer::SegmentWriter;
 
-/// How many numbers [`Segments::create`] tries that a store turns out to have already.
+/// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
 const TRIES: u32 = 64;
 
-/// A failure, and the store it came from.
+/// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("store {shard}: {error}")]
 pub struct ShardError {
-    /// Which store.
+    /// The store's replica index.
     pub shard: u8,
-    /// What happened there.
+    /// The store's error.
     pub error: StoreError,
 }
 
 /// A replica of a segment.
 #[derive(Clone)]
 pub struct Replica<K> {
-    /// Which store it is on.
+    /// The replica index, which identifies the store.
     pub shard: u8,
     /// Its chunk.
     pub chunk: K,
 }
 
-/// The replicas of a segment, in the order of their shards.
+/// The replicas of a segment, ordered by replica index.
 pub type Replicas<K> = SmallVec<[Replica<K>; 2]>;
 
-/// A lane's segments. Cloning shares them.
+/// A lane's segments. Clones share state.
 pub struct Segments<C: Chunks> {
     inner: Rc<Inner<C>>,
 }
@@ -71,7 +71,7 @@ struct Inner<C: Chunks> {
     known: RefCell<FxHashMap<SegmentId, Known<C::Chunk>>>,
     patience: RefCell<Option<Patience>>,
     late: Lateness,
-    /// A chunk of each device that has become late and is not looked after yet.
+    /// One chunk for each newly unresponsive device that is not being probed yet.
     silent: RefCell<Vec<C::Chunk>>,
 }
 
@@ -82,12 +82,13 @@ impl<C: Chunks> Inner<C> {
     }
 }
 
-/// Memory for one read, of nobody's pool: whoever waits for a device may hold all that there is.
+/// Allocates a read buffer outside the shared pools, whose buffers may all be held by tasks waiting for a
+/// device.
 pub(crate) async fn own_memory(len: usize) -> BufMut {
     BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }
 
-/// Gives futures that end when a store has had time enough to answer, where another has answered.
+/// Creates timers for the store timeout, which applies once another store has responded.
 type Patience = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
 
 struct Known<K> {
@@ -96,7 +97,7 @@ struct Known<K> {
 }
 
 impl<K: Chunk> Known<K> {
-    /// The replica to be tried after `nth` others: those on devices that work come first.
+    /// Returns the `nth` replica in read order. Replicas on healthy, responsive devices come first.
     fn nth(&self, nth: usize, late: &Lateness) -> Option<&Replica<K>> {
         let nth = nth % self.replicas.len().max(1);
         if self.replicas.len() < 2 {
@@ -117,7 +118,8 @@ impl<C: Chunks> Clone for Segments<C> {
 }
 
 impl<C: Chunks> Segments<C> {
-    /// The segments of `lane` on `stores`. None is known yet; numbers begin after the highest that any store has.
+    /// Creates an empty segment table for `lane` on `stores`. New segment numbers start above the highest on
+    /// any store.
     ///
     /// # Panics
     /// If there is no store, or more than [`SHARDS_MAX`].
@@ -139,13 +141,14 @@ impl<C: Chunks> Segments<C> {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Takes a store that does not answer before the futures of `pause` end for failed, where others have answered.
+    /// Sets the store timeout. A store that has not responded when a future from `pause` completes is treated
+    /// as failed, provided that another store has responded.
     pub fn be_patient<F: Future<Output = ()> + 'static>(&self, pause: impl Fn() -> F + 'static) {
         let patience: Patience = Rc::new(move || Box::pin(pause()));
         *self.inner.patience.borrow_mut() = Some(patience);
     }
 
-    /// Ends when a store has had time enough; never for a single one.
+    /// Returns a timer for the store timeout. It never expires for an unreplicated lane.
     pub(crate) fn patience(&self) -> Pin<Box<dyn Future<Output = ()>>> {
         match &*self.inner.patience.borrow() {
             Some(pause) if self.is_replicated() => pause(),
@@ -153,7 +156,8 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// What `change` of a store comes to. It has failed where it takes too long, and goes on by itself.
+    /// Awaits the store operation `change`. On timeout it returns an error, and the operation continues in
+    /// the background.
     pub(crate) async fn in_patience<T>(
         &self,
         change: impl Future<Output = Result<T, StoreError>>,
@@ -161,13 +165,14 @@ impl<C: Chunks> Segments<C> {
         before(self.patience(), change).await.unwrap_or_else(|| Err(no_answer()))
     }
 
-    /// Whether segments have more than one replica when all is well.
+    /// Returns true if the lane is configured with more than one replica.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         self.inner.stores.len() > 1
     }
 
-    /// The stores that a new segment could be made on now, those of `first` before others. Space is not asked for.
+    /// Returns the stores that have a device for a new segment, preferring those in `first`. Ignores free
+    /// space.
     #[must_use]
     pub fn placeable(&self, first: ShardSet) -> ShardSet {
         let mut found = ShardSet::EMPTY;
@@ -179,69 +184,71 @@ impl<C: Chunks> Segments<C> {
         found
     }
 
-    /// The lane.
+    /// Returns the lane's ID.
     #[must_use]
     pub fn lane(&self) -> LaneId {
         self.inner.lane
     }
 
-    /// The stores, by shard number.
+    /// Returns the stores, by replica index.
     #[must_use]
     pub fn stores(&self) -> &[C] {
         &self.inner.stores
     }
 
-    /// All stores.
+    /// Returns the set of all stores.
     #[must_use]
     pub fn all(&self) -> ShardSet {
         ShardSet::first(self.inner.stores.len())
     }
 
-    /// What a segment on all stores may hold, in bytes.
+    /// Returns the capacity of a segment that fits on every store, in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u32 {
         self.inner.stores.iter().map(|store| store.info().chunk_bytes).min().expect("there is a store")
     }
 
-    /// The alignment of appends and reads that suits all stores, in bytes.
+    /// Returns the alignment of appends and reads that suits all stores, in bytes.
     #[must_use]
     pub fn align_bytes(&self) -> u32 {
         self.inner.stores.iter().map(|store| store.info().align_bytes).max().expect("there is a store")
     }
 
-    /// The number the next segment gets.
+    /// Returns the number of the next segment.
     #[must_use]
     pub fn next_number(&self) -> u32 {
         self.inner.next.get()
     }
 
-    /// Never hands out `number` or a lower one: a checkpoint knows of numbers whose chunks are deleted.
+    /// Ensures that new segment numbers are above `number`. A checkpoint may refer to numbers whose chunks
+    /// are deleted.
     pub fn skip_to(&self, number: u32) {
         self.inner.next.set(self.inner.next.get().max(number.saturating_add(1)));
     }
 
-    /// The next number; `None` after 64 PiB of writes to one lane, or where a device says that there were so many.
+    /// Allocates a segment number. Returns `None` if they are exhausted, which takes 64 PiB of writes to one
+    /// lane or a device that reports such a number.
     fn take_number(&self) -> Option<SegmentId> {
         let number = self.inner.next.get();
         self.inner.next.set(number.checked_add(1)?);
         Some(SegmentId(number))
     }
 
-    /// The name of a replica.
+    /// Returns the primary chunk ID of a replica.
     #[must_use]
     pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
         ChunkId { lane: self.inner.lane, segment, kind, shard }
     }
 
-    /// The other name a replica may have: that of a copy that replaces it. It counts once it is sealed, and the chunk of
-    /// the first name does not any more.
+    /// Returns the alternate chunk ID of a replica, used for rebuilding it. Once that chunk is sealed, it
+    /// supersedes the one with the primary ID.
     #[must_use]
     pub fn copy_id(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
         self.chunk_id(segment, kind, shard + SHARDS_MAX as u8)
     }
 
-    /// The name under which the store of `shard` has its replica, if it has one. Of two complete ones it is the copy, unless
-    /// that is on a device that has failed: then the first name may have been used again.
+    /// Returns the chunk ID under which store `shard` holds its replica, if it has one. If both IDs are
+    /// sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
         let (first, copy) = (self.chunk_id(segment, kind, shard), self.copy_id(segment, kind, shard));
@@ -252,22 +259,22 @@ impl<C: Chunks> Segments<C> {
         if is_copied { copy } else { first }
     }
 
-    /// Makes a segment with a chunk on each store of `shards`, durably. It is known from then on.
+    /// Durably creates a segment with a chunk on each store in `shards`, and registers it.
     ///
     /// # Errors
-    /// The first store that fails; chunks made on the others are deleted in passing, or left to the next recovery.
+    /// The first store error. Chunks created on the other stores are deleted, or left to the next recovery.
     pub async fn create(
         &self,
         kind: SegmentKind,
         epoch: Epoch,
         shards: ShardSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
-        // Checkpoints and compaction make space, and must always be able to.
+        // Checkpoints and compaction free space, so they may always use the reserve.
         self.create_until(std::future::pending(), kind != SegmentKind::Log, kind, epoch, shards).await
     }
 
-    /// As [`Self::create`], from the stores' reserve as well whatever the kind: for a log that is recovered when nothing
-    /// else is left.
+    /// Creates a segment like [`Self::create`], but may use the stores' reserve for any kind. Needed to
+    /// recover a log when the pool is full.
     ///
     /// # Errors
     /// As [`Self::create`].
@@ -280,8 +287,8 @@ impl<C: Chunks> Segments<C> {
         self.create_until(std::future::pending(), true, kind, epoch, shards).await
     }
 
-    /// Makes a segment on as many stores of `shards` as there are devices for, one at least: a device that fails is no
-    /// reason to stop, one that is full is.
+    /// Creates a segment on as many stores in `shards` as have a device, and on at least one. Skips a failed
+    /// device, but fails if a device is full.
     ///
     /// # Errors
     /// As [`Self::create`].
@@ -304,8 +311,8 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// As [`Self::create`], perhaps from the stores' reserve; when `over` has ended, a store that has not answered while another
-    /// has is taken for failed.
+    /// Creates a segment like [`Self::create`], using the stores' reserve if `reserved`. When `over`
+    /// completes, a store that has not responded is treated as failed, provided that another one has.
     ///
     /// # Errors
     /// As [`Self::create`].
@@ -368,27 +375,27 @@ impl<C: Chunks> Segments<C> {
         let delete = |replica: &Replica<C::Chunk>| {
             self.store(replica.shard).delete(self.chunk_id(segment, kind, replica.shard), epoch)
         };
-        // What cannot be deleted is found by the next recovery: nothing refers to it.
+        // If a delete fails, the next recovery finds the unreferenced chunk.
         drop(join(replicas.iter().map(delete)).await);
         Err(failed)
     }
 
-    /// The store of `shard`.
+    /// Returns the store with replica index `shard`.
     ///
     /// # Panics
-    /// If there is none.
+    /// If there is no such store.
     #[must_use]
     pub fn store(&self, shard: u8) -> &C {
         &self.inner.stores[usize::from(shard)]
     }
 
-    /// Takes note of a segment that was found.
+    /// Registers an existing segment.
     pub fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
         self.skip_to(segment.0);
         self.inner.known.borrow_mut().insert(segment, Known { kind, replicas });
     }
 
-    /// Opens the replicas of a segment in `shards` that are there, and takes note of them. The number of replicas.
+    /// Opens the existing replicas of a segment on `shards` and registers them. Returns their number.
     pub fn open(&self, segment: SegmentId, kind: SegmentKind, shards: ShardSet) -> usize {
         let mut replicas = Replicas::new();
         for shard in shards.iter() {
@@ -409,13 +416,13 @@ impl<C: Chunks> Segments<C> {
         ids
     }
 
-    /// Whether the segment is known.
+    /// Returns true if the segment is registered.
     #[must_use]
     pub fn contains(&self, segment: SegmentId) -> bool {
         self.inner.known.borrow().contains_key(&segment)
     }
 
-    /// The stores that have a replica of the segment.
+    /// Returns the stores that have a replica of the segment.
     #[must_use]
     pub fn shards(&self, segment: SegmentId) -> ShardSet {
         let known = self.inner.known.borrow();
@@ -424,20 +431,20 @@ impl<C: Chunks> Segments<C> {
             .map_or(ShardSet::EMPTY, |known| known.replicas.iter().map(|replica| replica.shard).collect())
     }
 
-    /// The replicas of the segment; none where it is not known.
+    /// Returns the replicas of the segment; none if it is not registered.
     #[must_use]
     pub fn replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
         self.inner.known.borrow().get(&segment).map(|known| known.replicas.clone()).unwrap_or_default()
     }
 
-    /// From now on knows of no replica of the segment on these stores.
+    /// Unregisters the segment's replicas on the stores in `without`.
     pub fn leave(&self, segment: SegmentId, without: ShardSet) {
         if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
             known.replicas.retain(|replica| !without.contains(replica.shard));
         }
     }
 
-    /// What the stores say of the chunks of this lane, with the store's number.
+    /// Returns the lane's chunks on all stores, each with its store's replica index.
     pub fn list(&self) -> Vec<(u8, ChunkStat)> {
         let lane = self.inner.lane;
         let mut all = Vec::new();
@@ -448,11 +455,11 @@ impl<C: Chunks> Segments<C> {
         all
     }
 
-    /// Fills `buf` from byte `offset` of the segment, from any replica that can be read; with other memory where one could
-    /// not.
+    /// Fills `buf` from byte `offset` of the segment, trying each replica in turn. After a failed read, the
+    /// returned buffer is a new allocation.
     ///
     /// # Errors
-    /// What the last replica's store said; [`StoreError::NotFound`] where there is none.
+    /// The error of the last replica tried; [`StoreError::NotFound`] if there is no replica.
     pub async fn read(&self, segment: SegmentId, offset: u32, buf: BufMut) -> Result<BufMut, StoreError> {
         let len = buf.len();
         let mut read = self.read_from(segment, 0, offset, buf).await;
@@ -466,10 +473,10 @@ impl<C: Chunks> Segments<C> {
         read
     }
 
-    /// Fills `buf` from byte `offset` of one of the segment's replicas: the one to be tried after `nth` others failed or
-    /// gave bytes without their checksum. Beyond the last one it begins anew.
+    /// Fills `buf` from byte `offset` of the segment's `nth` replica in read order, wrapping around after the
+    /// last. Callers increment `nth` after a read error or a checksum mismatch.
     ///
-    /// [`StoreError::NotFound`] where there is none.
+    /// Fails with [`StoreError::NotFound`] if there is no replica.
     pub fn read_from(
         &self,
         segment: SegmentId,
@@ -490,14 +497,14 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// The chunk of the replica that is read first.
+    /// Returns the chunk of the first replica in read order.
     #[must_use]
     pub fn first(&self, segment: SegmentId) -> Option<C::Chunk> {
         self.inner.nth(segment, 0).map(|replica| replica.chunk)
     }
 
-    /// Fills `out` from byte `offset` of the replica that is read first, by this call, where its store has the bytes in
-    /// memory.
+    /// Synchronously fills `out` from byte `offset` of the first replica in read order. Returns false unless
+    /// its store has the bytes in memory.
     #[must_use]
     pub fn read_now(&self, segment: SegmentId, offset: u32, out: &mut [u8]) -> bool {
         let known = self.inner.known.borrow();
@@ -505,21 +512,21 @@ impl<C: Chunks> Segments<C> {
         first.is_some_and(|replica| replica.chunk.read_now(offset, out))
     }
 
-    /// Which store [`Self::read_from`] reads from.
+    /// Returns the replica index that [`Self::read_from`] uses for `nth`.
     #[must_use]
     pub fn shard_of(&self, segment: SegmentId, nth: usize) -> Option<u8> {
         self.inner.nth(segment, nth).map(|replica| replica.shard)
     }
 
-    /// The stores with replicas of a segment, in the order in which they are read.
+    /// Returns the replica indexes of a segment, in read order.
     #[must_use]
     pub fn shards_in_order(&self, segment: SegmentId) -> SmallVec<[u8; SHARDS_MAX]> {
         (0..self.shards(segment).len()).filter_map(|nth| self.shard_of(segment, nth)).collect()
     }
 
-    /// Fills `buf` from byte `offset` of the segment's replica on the store of `shard`.
+    /// Fills `buf` from byte `offset` of the segment's replica on store `shard`.
     ///
-    /// [`StoreError::NotFound`] where there is none.
+    /// Fails with [`StoreError::NotFound`] if there is no such replica.
     pub fn read_shard(
         &self,
         segment: SegmentId,
@@ -536,13 +543,13 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// The segment's replica on the store of `shard`, if it has one.
+    /// Returns the segment's chunk on store `shard`, if there is one.
     fn chunk_on(&self, segment: SegmentId, shard: u8) -> Option<C::Chunk> {
         let replica = self.replicas(segment).into_iter().find(|replica| replica.shard == shard);
         replica.map(|replica| replica.chunk)
     }
 
-    /// Takes `replica` for the one on its store from now on.
+    /// Registers `replica`, replacing any previous replica with the same index.
     pub fn replace(&self, segment: SegmentId, replica: Replica<C::Chunk>) {
         if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
             known.replicas.retain(|other| other.shard != replica.shard);
@@ -551,24 +558,25 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Whether chunk `id` is what is known as a replica of its segment.
+    /// Returns true if chunk `id` is the registered replica `shard` of its segment.
     #[must_use]
     pub fn is_replica(&self, shard: u8, id: ChunkId) -> bool {
         self.shards(id.segment).contains(shard) && self.find(id.segment, id.kind, shard) == id
     }
 
-    /// Deletes the replicas of a segment and forgets it. Reads that follow find nothing. Ready when durable.
+    /// Unregisters a segment and deletes its replicas. Later reads fail. Completes when the deletion is
+    /// durable.
     ///
     /// # Errors
-    /// The first store that fails; what it holds is then found again by the next recovery.
+    /// The first store error. The next recovery finds the chunks that remain.
     pub async fn delete(&self, segment: SegmentId, epoch: Epoch) -> Result<(), ShardError> {
         self.delete_all([segment], epoch).await
     }
 
-    /// The same for several, one after the other. A store that does not answer is waited for once, not for each.
+    /// Deletes several segments in sequence. Waits out the timeout of an unresponsive store only once.
     ///
     /// # Errors
-    /// As [`Self::delete`]; those after it are not deleted.
+    /// As [`Self::delete`]; the remaining segments are not deleted.
     pub async fn delete_all(
         &self,
         segments: impl IntoIterator<Item = SegmentId>,
@@ -583,8 +591,8 @@ impl<C: Chunks> Segments<C> {
         Ok(())
     }
 
-    /// Deletes a segment; when `over` has ended, a store that has not answered while another has is left behind: what it was asked for
-    /// goes on. Whether all have answered.
+    /// Deletes a segment. Once `over` has completed and one store has responded, the remaining deletes
+    /// continue in the background. Returns true if all stores responded.
     async fn delete_until(
         &self,
         over: impl Future<Output = ()>,
@@ -592,7 +600,7 @@ impl<C: Chunks> Segments<C> {
         epoch: Epoch,
     ) -> Result<bool, ShardError> {
         let Some(known) = self.inner.known.borrow_mut().remove(&segment) else { return Ok(true) };
-        // Of a lane with several replicas a store may have one that does not count any more.
+        // In a replicated lane, any store may still hold an excluded replica.
         let shards: Vec<u8> = match self.is_replicated() {
             true => self.all().iter().collect(),
             false => known.replicas.iter().map(|replica| replica.shard).collect(),
@@ -612,7 +620,7 @@ impl<C: Chunks> Segments<C> {
         for ((shard, _), gone) in names.iter().zip(gone) {
             match gone.unwrap_or_else(|| Err(no_answer())) {
                 Ok(()) | Err(StoreError::NotFound) => {}
-                // What is left on it is found when it comes back.
+                // The leftover chunk is found when the device returns.
                 Err(error) if self.is_replicated() && error.is_of_device() => {}
                 Err(error) => result = result.and(Err(ShardError { shard: *shard, error })),
             }
@@ -621,7 +629,7 @@ impl<C: Chunks> Segments<C> {
     }
 }
 
-/// What is said of a store that does not answer in time.
+/// Returns the error for a store that has timed out.
 pub(crate) fn no_answer() -> StoreError {
     StoreError::Disk(DiskError::Medium("no answer in time".into()))
 }

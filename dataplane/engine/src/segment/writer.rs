@@ -1,4 +1,4 @@
-//! Plain appends to a replicated segment: pages of the map, checkpoints, and blocks that compaction moved.
+//! Raw appends to a replicated segment, for map pages, checkpoints and blocks relocated by compaction.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -13,27 +13,29 @@ use crate::ids::{Epoch, SegmentId, SegmentKind};
 
 use super::{Replica, Replicas, Segments, ShardError, ShardSet, no_answer};
 
-/// Writes one segment from its beginning to its seal.
+/// Writes one segment from creation to seal.
 ///
-/// A replica whose device fails, or does not answer while another has, is left behind: the segment goes on with the
-/// others, and nobody is asked. What refers to bytes of such a segment has their checksum, so a replica that lacks some
-/// is never taken for one that has them; and it is not sealed, so it does not count once the segment is.
+/// A replica is dropped if its device fails, or times out while another responds. The segment continues on
+/// the other replicas without a coordinator commit. That is safe because every reference into such a segment
+/// carries a checksum, which detects missing data, and because a dropped replica is never sealed and so is
+/// invalid once the segment is.
 ///
-/// Where all replicas fail, whoever uses it gives up the whole segment, deletes it and writes what it held elsewhere:
-/// until a checkpoint names it, nothing refers to it.
+/// If all replicas fail, the caller must abandon the segment, delete it and write its contents elsewhere.
+/// Nothing refers to the segment until a checkpoint does.
 pub struct SegmentWriter<C: Chunks> {
     segments: Segments<C>,
     segment: SegmentId,
     epoch: Epoch,
     replicas: Replicas<C::Chunk>,
-    /// Those of them that were left behind.
+    /// The replicas that have been dropped.
     left: Rc<Cell<ShardSet>>,
     end: u32,
     bytes_max: u32,
     align_bytes: u32,
 }
 
-/// What came of the same done to several replicas: those that failed are left behind, as long as one is left.
+/// Combines the per-replica results of one operation and drops the failed replicas. Fails if no replica
+/// remains.
 fn settle<C: Chunks>(
     segments: &Segments<C>,
     segment: SegmentId,
@@ -56,7 +58,7 @@ fn settle<C: Chunks>(
     }
     left.set(left.get().with(failed));
     if all.without(left.get()).is_empty() {
-        // Each replica lacks something, though perhaps not what this was about.
+        // Every replica has missed some write, though not necessarily this one.
         let lost = StoreError::Disk(ashlar_env::DiskError::Medium("every replica has failed".into()));
         return Err(first.unwrap_or(ShardError { shard: 0, error: lost }));
     }
@@ -65,10 +67,10 @@ fn settle<C: Chunks>(
 }
 
 impl<C: Chunks> SegmentWriter<C> {
-    /// Makes a segment on as many stores of `segments` as there are devices for, and begins to write it.
+    /// Creates a segment on as many stores of `segments` as have a device, and returns its writer.
     ///
     /// # Errors
-    /// As [`Segments::create`]; [`StoreError::Full`] where a store has no slot left.
+    /// As [`Segments::create`]; [`StoreError::Full`] if a store has no free slot.
     pub async fn create(segments: &Segments<C>, kind: SegmentKind, epoch: Epoch) -> Result<Self, ShardError> {
         let made = segments.create_some(kind != SegmentKind::Log, kind, epoch, segments.all()).await;
         let (segment, replicas) = made?;
@@ -77,31 +79,31 @@ impl<C: Chunks> SegmentWriter<C> {
         Ok(Self { segments, segment, epoch, replicas, left: Rc::default(), end: 0, bytes_max, align_bytes })
     }
 
-    /// The segment's number.
+    /// Returns the segment's number.
     #[must_use]
     pub fn segment(&self) -> SegmentId {
         self.segment
     }
 
-    /// What has been appended, completed or not, in bytes.
+    /// Returns the bytes appended so far, including appends in flight.
     #[must_use]
     pub fn len(&self) -> u32 {
         self.end
     }
 
-    /// Whether nothing has been appended.
+    /// Returns true if nothing has been appended.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.end == 0
     }
 
-    /// How much more fits, in bytes.
+    /// Returns the remaining capacity, in bytes.
     #[must_use]
     pub fn room(&self) -> u32 {
         self.bytes_max - self.end
     }
 
-    /// The stores whose replicas have all that was appended.
+    /// Returns the replicas that have not been dropped.
     #[must_use]
     pub fn shards(&self) -> ShardSet {
         self.all().without(self.left.get())
@@ -111,12 +113,14 @@ impl<C: Chunks> SegmentWriter<C> {
         self.replicas.iter().map(|replica| replica.shard).collect()
     }
 
-    /// Appends `data`, one after the other, each a multiple of the stores' alignment, and gives the offset of the first
-    /// byte. The place is taken at once, so several appends may be in flight, begun (polled first) in the order of
-    /// the calls; ready when durable on every replica that is not left behind.
+    /// Appends the buffers in `data`, each a multiple of the stores' alignment, and returns the offset of the
+    /// first byte. Completes when the data is durable on every remaining replica.
+    ///
+    /// The range is claimed immediately, so several appends may be in flight. Their futures must first be
+    /// polled in call order.
     ///
     /// # Errors
-    /// [`StoreError::OutOfRange`] where it does not fit or is not aligned, else what a store said first.
+    /// [`StoreError::OutOfRange`] if the data does not fit or is misaligned; otherwise the first store error.
     pub fn append(&mut self, data: &[Buf]) -> impl Future<Output = Result<u32, ShardError>> + use<C> {
         let bytes: usize = data.iter().map(|piece| piece.len()).sum();
         let aligned = data.iter().all(|piece| piece.len().is_multiple_of(self.align_bytes as usize));
@@ -145,10 +149,10 @@ impl<C: Chunks> SegmentWriter<C> {
         }
     }
 
-    /// Ends the segment where it is. All appends must have completed.
+    /// Seals the segment at its current length. All appends must have completed.
     ///
     /// # Errors
-    /// What a store said first.
+    /// The first store error.
     pub async fn seal(self) -> Result<(SegmentId, u32), ShardError> {
         let seal = Seal { length: self.end, next: None };
         let shards: Vec<u8> = self.shards().iter().collect();
