@@ -1,4 +1,4 @@
-//! Verifying a stopped store.
+//! Offline verification of a store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,78 +17,78 @@ use crate::lane::{CheckReport, DamagedBlock, LaneConfig, LaneError};
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
 use crate::store::{ChunkStore, OpenReport};
 
-/// Something that is not as it should be.
+/// A finding of the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Found {
-    /// The device, as it was named to [`check`].
+    /// The device name that was passed to [`check`].
     pub device: Option<String>,
     /// The group.
     pub group: Option<GroupId>,
     /// The volume.
     pub volume: Option<VolumeId>,
-    /// The earliest snapshot that holds it; `None` where it is the volume as it is.
+    /// The earliest snapshot that holds the block; `None` for the live volume.
     pub snapshot: Option<u32>,
-    /// The volume's block of 4 KiB.
+    /// The block number in the volume, in units of 4 KiB.
     pub block: Option<u64>,
     /// The segment.
     pub segment: Option<u32>,
-    /// Where in the segment, in bytes.
+    /// The offset in the segment, in bytes.
     pub byte: Option<u32>,
-    /// What is wrong, for people.
+    /// A human-readable description.
     pub what: String,
 }
 
-/// What was found on a device.
+/// The check statistics of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceCheck {
-    /// As it was named to [`check`].
+    /// The device name that was passed to [`check`].
     pub path: String,
-    /// Its identity.
+    /// The device's UUID.
     pub device: Uuid,
-    /// Its slots.
+    /// Number of slots.
     pub slots: u32,
-    /// Chunks in them.
+    /// Number of chunks.
     pub chunks: u64,
     /// Bytes of chunks that were read and verified.
     pub bytes: u64,
-    /// Records, batches and checkpoints that are whole.
+    /// Number of intact records, batches and checkpoints.
     pub whole: u64,
 }
 
-/// What was found of a group.
+/// The check statistics of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCheck {
     /// The group.
     pub group: GroupId,
-    /// Whether it can be recovered.
+    /// True if the group can be recovered.
     pub opened: bool,
-    /// Its volumes.
+    /// Number of volumes.
     pub volumes: u64,
-    /// Its snapshots.
+    /// Number of snapshots.
     pub snapshots: u64,
-    /// Blocks that volumes and snapshots hold, each once.
+    /// Number of distinct blocks that the volumes and snapshots hold.
     pub blocks: u64,
-    /// Pages of their maps.
+    /// Number of map pages.
     pub pages: u64,
     /// Operations in the log since the last checkpoint.
     pub replayed: u64,
 }
 
-/// What was found in a store.
+/// The result of checking a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreCheck {
-    /// Device by device.
+    /// Statistics for each device.
     pub devices: Vec<DeviceCheck>,
-    /// Group by group.
+    /// Statistics for each group.
     pub groups: Vec<GroupCheck>,
-    /// What is damaged.
+    /// The corruption found.
     pub damages: Vec<Found>,
-    /// What a crash may have left, and harms nobody.
+    /// Harmless findings that a crash can explain.
     pub notes: Vec<Found>,
 }
 
 impl StoreCheck {
-    /// Whether nothing is damaged.
+    /// Returns true if no corruption was found.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         self.damages.is_empty()
@@ -99,18 +99,18 @@ impl StoreCheck {
     }
 }
 
-/// What is kept of groups beside their devices.
+/// The control state of groups, which is stored outside their devices.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
-    /// How many copies each group has; of one that is not named, as many as its chunks tell of.
+    /// The replica count of each group. For an unlisted group it is inferred from the chunks.
     pub copies: BTreeMap<GroupId, usize>,
-    /// How segments of logs ended whose replicas do not all count.
+    /// The coordinator's decisions on log segments with excluded replicas.
     pub decisions: Vec<Decision>,
-    /// How new checkpoints have to be.
+    /// The oldest valid checkpoint of each lane.
     pub checkpoints: Vec<CheckpointMin>,
 }
 
-/// A chunk in which something is wrong.
+/// A chunk with corruption.
 struct Flawed {
     device: String,
     id: ChunkId,
@@ -119,14 +119,16 @@ struct Flawed {
 
 type Stores<E, D> = Vec<(String, ChunkStore<E, D>)>;
 
-/// Verifies the store on `disks`, each with the name it has for people, and changes nothing on them. They should be all
-/// that the node has: what lies on a device that is not given is reported as missing. Takes memory for what a recovery
-/// would write: about the pages of maps that were changed since the last checkpoint.
+/// Verifies the store on `disks`, each given with a display name, without modifying them.
+///
+/// Pass all devices of the node: data on an omitted device is reported as missing. Recovery's writes are
+/// buffered in memory, which takes roughly the size of the map pages changed since the last checkpoint.
 pub async fn check<E: Env, D: Overlaid>(env: &E, disks: Vec<(String, D)>) -> StoreCheck {
     check_with(env, disks, Known::default()).await
 }
 
-/// The same with what is `known` of groups: those with copies need it where a device was away.
+/// Verifies the store on `disks` using the control state in `known`. Replicated groups need that state if a
+/// device was ever missing.
 pub async fn check_with<E: Env, D: Overlaid>(env: &E, disks: Vec<(String, D)>, known: Known) -> StoreCheck {
     let mut report = StoreCheck::default();
     let mut stores: Stores<E, D> = Vec::new();
@@ -148,7 +150,7 @@ pub async fn check_with<E: Env, D: Overlaid>(env: &E, disks: Vec<(String, D)>, k
     report
 }
 
-/// What opening a store found.
+/// Reports the defects found while opening a store.
 fn structures(path: &str, found: &OpenReport, report: &mut StoreCheck) {
     if let Some(why) = &found.superblock {
         report.damage(
@@ -212,7 +214,8 @@ async fn chunks<E: Env, D: Disk>(
     report.devices.push(device);
 }
 
-/// All bytes of a chunk, with zeros where they cannot be read; and where that is.
+/// Reads a whole chunk, substituting zeros for unreadable ranges. Also returns the offset and error of each
+/// such range.
 async fn read<E: Env, D: Disk>(store: &ChunkStore<E, D>, stat: &ChunkStat) -> (Vec<u8>, Vec<(u32, String)>) {
     let info = store.info();
     let len = stat.sealed.map_or(info.chunk_bytes, |seal| seal.length) as usize;
@@ -232,16 +235,16 @@ async fn read<E: Env, D: Disk>(store: &ChunkStore<E, D>, stat: &ChunkStat) -> (V
     (bytes, unreadable)
 }
 
-/// What recovery and the maps of a group told.
+/// The results of recovering a group and walking its maps.
 struct Told {
-    /// Damaged blocks that some version holds, by segment and byte.
+    /// The corrupt blocks that a volume or snapshot refers to, by segment and byte offset.
     places: BTreeSet<(SegmentId, u32)>,
-    /// All that is not among these is held by nobody.
+    /// True if the walk was complete, so that any corrupt block not in `places` is unreferenced.
     complete: bool,
     volumes: BTreeMap<u32, VolumeId>,
 }
 
-/// Recovers every group, on top of the devices, and verifies what its maps refer to.
+/// Recovers every group on the device overlays and verifies the data that its maps refer to.
 async fn groups<E: Env, D: Disk>(
     env: &E,
     stores: &Stores<E, D>,
@@ -251,7 +254,7 @@ async fn groups<E: Env, D: Disk>(
 ) -> BTreeMap<GroupId, Told> {
     let mut told = BTreeMap::new();
     let Some(cluster) = stores.first().map(|(_, store)| store.cluster()) else { return told };
-    // Nothing is to be compacted: that would only fill memory.
+    // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_part: 0, ..LaneConfig::default() };
     let groups = Groups::new(env.clone(), cluster, config);
     let Known { copies, decisions, checkpoints } = known;
@@ -280,7 +283,7 @@ async fn groups<E: Env, D: Disk>(
     told
 }
 
-/// Whether the group was about to go or to come: it has no checkpoint, and none can have been lost.
+/// Returns true if the group was being created or deleted: it has no checkpoint, and none can have been lost.
 fn is_leftover<E: Env, D: Disk>(
     groups: &Groups<E, D>,
     group: GroupId,
@@ -340,7 +343,7 @@ async fn recovered<E: Env, D: Disk>(
     Ok((before.volumes.iter().map(|volume| (volume.number, volume.id)).collect(), found))
 }
 
-/// Takes over what the maps of a group told.
+/// Adds the findings from a group's maps to `report`.
 fn add_check(group: GroupId, told: &Told, found: &CheckReport, report: &mut StoreCheck) {
     let blank = || Found { group: Some(group), ..Found::default() };
     for &DamagedBlock { volume, snapshot, block, place } in &found.blocks_damaged {
@@ -368,7 +371,7 @@ fn add_check(group: GroupId, told: &Told, found: &CheckReport, report: &mut Stor
     }
 }
 
-/// Takes over what the chunks themselves told, but for what the maps have told already.
+/// Adds the findings from the chunk scans to `report`, except those already found through the maps.
 fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<GroupId, Told>, report: &mut StoreCheck) {
     for Flawed { device, id, scanned } in flawed {
         let group = id.lane.group;

@@ -1,4 +1,4 @@
-//! Printing what is on a device, field by field: finding it. What it looks like is in [`super::text`].
+//! Locates the on-disk structures to dump. [`super::text`] formats them.
 
 use ashlar_env::Disk;
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
@@ -17,45 +17,45 @@ use crate::store::format::{
 
 const PAGE: usize = PAGE_BYTES as usize;
 
-/// What is to be printed.
+/// The structure to dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
     /// Both superblocks.
     Superblock,
     /// All fences, and both copies of their pages.
     Fences,
-    /// What each slot holds, a line each.
+    /// The contents of each slot, one per line.
     Slots,
     /// Both headers of a slot.
     Slot(u32),
-    /// What a segment consists of: its records, batches or checkpoints, a line each.
+    /// The records, batches or checkpoints of a segment, one per line.
     Segment(GroupId, u16, SegmentId),
     /// The newest checkpoint of a lane, with all its parts.
     Checkpoint(GroupId, u16),
-    /// The page of a map that an entry names by a segment and a byte in it, wherever compaction has put it.
+    /// The map page at a virtual address (segment and byte offset), even if compaction has relocated it.
     Page(GroupId, u16, SegmentId, u32),
-    /// The record, batch or checkpoint of a segment that begins at a byte, with all it says.
+    /// The record, batch or checkpoint at a byte offset of a segment, with all its fields.
     Record(GroupId, u16, SegmentId, u32),
 }
 
-/// Why nothing was printed.
+/// The reason a dump failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DumpError {
-    /// the device cannot be read
+    /// The device cannot be read.
     #[error("the device cannot be read: {0}")]
     Disk(#[from] DiskError),
-    /// there is no superblock to go by
+    /// Neither superblock is valid.
     #[error("neither superblock can be read ({0}), so nobody knows where anything else is")]
     Superblock(Damage),
-    /// there is no such thing
+    /// The requested structure does not exist.
     #[error("{0}")]
     NotThere(String),
 }
 
-/// What `what` looks like on `disk`, for people: a line per field.
+/// Formats the structure `what` on `disk` as text, one field per line.
 ///
 /// # Errors
-/// [`DumpError`]. What is damaged is printed as such, and is no error.
+/// [`DumpError`]. A corrupt structure is reported in the text and is not an error.
 pub async fn dump<D: Disk>(disk: &D, what: What) -> Result<String, DumpError> {
     let raw = Raw { disk, pool: BufPool::on_heap(PoolPlan { limits: [1; 5] }) };
     if what == What::Superblock {
@@ -100,7 +100,7 @@ impl<D: Disk> Raw<'_, D> {
         Ok(Superblock::decode(page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger")))
     }
 
-    /// Where the second superblock is, if the first one is `first`.
+    /// Returns the offset of the second superblock, given the result of reading the first.
     fn second(&self, first: &Result<Superblock, Damage>) -> Option<u64> {
         let size = self.disk.info().size_bytes;
         let formatted = first.as_ref().map_or(size, |it| it.geometry.size_bytes.min(size));
@@ -161,7 +161,7 @@ impl<D: Disk> Raw<'_, D> {
         Ok([decode(0), decode(PAGE)])
     }
 
-    /// The header that holds.
+    /// Returns the authoritative header of `slot`: the valid copy with the greater sequence number.
     async fn header(&self, it: &Superblock, slot: u32) -> Result<Result<SlotHeader, Damage>, DiskError> {
         let [a, b] = self.headers(it, slot).await?;
         Ok(match (a, b) {
@@ -209,7 +209,7 @@ impl<D: Disk> Raw<'_, D> {
         Ok(out)
     }
 
-    /// The chunk of a segment: its name, whether it is sealed, and its bytes.
+    /// Reads the chunk of a segment. Returns its ID, whether it is sealed, and its bytes.
     async fn chunk(
         &self,
         it: &Superblock,
@@ -230,7 +230,7 @@ impl<D: Disk> Raw<'_, D> {
         Ok((id, sealed.is_some(), bytes[..len as usize].to_vec()))
     }
 
-    /// Chunks that are `wanted`, with their sealed lengths and slots.
+    /// Returns the chunks that match `wanted`, with their sealed lengths and slots.
     async fn chunks(
         &self,
         it: &Superblock,
@@ -286,7 +286,7 @@ impl<D: Disk> Raw<'_, D> {
         Ok(out)
     }
 
-    /// The whole checkpoint at `spot`, if this device has it.
+    /// Returns the checkpoint at the given address, if this device has it intact.
     async fn state_at(
         &self,
         it: &Superblock,
@@ -304,7 +304,7 @@ impl<D: Disk> Raw<'_, D> {
         }
     }
 
-    /// The page that maps know by a byte of a segment.
+    /// Formats the map page at the given virtual address.
     async fn page(
         &self,
         it: &Superblock,

@@ -1,12 +1,12 @@
-//! Looking at a store from outside: verifying it end to end, and printing what is on a device.
+//! Offline tools: end-to-end verification of a store, and dumps of its on-disk structures.
 //!
-//! **Nothing here writes to a device.** [`check`] opens devices under an overlay ([`ashlar_env::overlay`]), which keeps in
-//! memory what the engine writes when it recovers a group: so a stopped store is verified by the very code that would start
-//! it, and stays as it is to the byte. [`dump`] only reads.
+//! **Nothing here writes to a device.** [`check`] opens devices under an overlay ([`ashlar_env::overlay`])
+//! that buffers recovery's writes in memory. A stopped store is thus verified by the same code that would
+//! start it, and stays byte-for-byte unchanged. [`dump`] only reads.
 //!
-//! *What is verified.* Both superblocks, both copies of every fence page and slot header; every record, batch and
-//! checkpoint of every chunk with all its checksums, whether or not anybody needs it still ([`scan`]); then each group is
-//! recovered, and every page and block that a volume or a snapshot holds is read through its map.
+//! *Coverage.* The check verifies both superblocks, both copies of every fence page and slot header, and all
+//! checksums of every record, batch and checkpoint in every chunk, live or not ([`scan`]). It then recovers
+//! each group and reads every page and block of each volume and snapshot through its map.
 
 pub mod check;
 pub mod dump;

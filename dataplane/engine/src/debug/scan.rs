@@ -1,4 +1,4 @@
-//! Verifying a chunk from its own bytes, whether or not anybody needs what is in it still.
+//! Verifies a chunk from its own bytes alone, including data that is no longer live.
 
 use ashlar_codec::crc32c;
 
@@ -8,16 +8,16 @@ use crate::lane::batch::{self, HEADER_BYTES, Item, ItemKind};
 use crate::lane::state::State;
 use crate::log::record::{Extent, Record, RecordError, decode_header, verify_payload};
 
-/// Bytes that are not what was written.
+/// A corrupt range of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Flaw {
-    /// Where in the chunk, in bytes.
+    /// The offset in the chunk, in bytes.
     pub byte: u32,
-    /// The volume's number in the lane, where it is known.
+    /// The volume's number in the lane, if known.
     pub volume: Option<u32>,
-    /// The volume's block, where it is one.
+    /// The block number in the volume, if a block is affected.
     pub block: Option<u64>,
-    /// What is wrong.
+    /// A description of the corruption.
     pub what: String,
 }
 
@@ -27,24 +27,24 @@ impl Flaw {
     }
 }
 
-/// What was found in a chunk.
+/// The result of scanning a chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scanned {
-    /// Records, batches or checkpoints that are whole.
+    /// Number of intact records, batches or checkpoints.
     pub whole: u64,
-    /// Blocks and pages in them.
+    /// Number of blocks and pages in them.
     pub items: u64,
-    /// What is damaged.
+    /// The corruption found.
     pub flaws: Vec<Flaw>,
-    /// What ends the chunk may be damaged, or what a crash left of an append that nobody was told of.
+    /// Byte offset of an invalid tail, which is either corrupt or an unacknowledged append torn by a crash.
     pub torn: Option<u32>,
 }
 
-/// Verifies the chunk `id`. `bytes`: all of it up to its sealed length, or all that it could hold if it is not sealed.
-/// `align`: the store's alignment in bytes.
+/// Verifies chunk `id`. `bytes` is the chunk up to its sealed length, or up to its capacity if it is
+/// unsealed. `align` is the store's alignment in bytes.
 ///
-/// Of a chunk that is not sealed only what was certainly acknowledged counts as damaged: a crash may leave any part of
-/// the appends that were in flight.
+/// In an unsealed chunk, only provably acknowledged data is reported as corrupt, because a crash may leave
+/// any part of the appends in flight.
 #[must_use]
 pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
     match id.kind {
@@ -54,7 +54,7 @@ pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned
     }
 }
 
-/// The record of chunk `id` that begins at `at`.
+/// Decodes the record at offset `at` of chunk `id`.
 pub(super) fn record_at(id: ChunkId, bytes: &[u8], at: usize) -> Result<Record<'_>, RecordError> {
     let record = decode_header(&bytes[at..])?;
     let own = record.header.lane == id.lane && record.header.segment == id.segment;
@@ -68,7 +68,8 @@ pub(super) fn record_at(id: ChunkId, bytes: &[u8], at: usize) -> Result<Record<'
 
 fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
     let mut found = Scanned::default();
-    // Flaws with the number of their record, and the number below which all records were acknowledged.
+    // Flaws with their record's sequence number, and the sequence number below which all records were
+    // acknowledged.
     let (mut flaws, mut acknowledged) = (Vec::new(), 0);
     let (mut at, mut last) = (0, None);
     while at + align <= bytes.len() {
@@ -105,7 +106,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
     found
 }
 
-/// Verifies what a record carries. How many blocks.
+/// Verifies a record's payload. Returns its number of blocks.
 fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(Flaw)) -> u64 {
     let (mut sums, mut blocks, mut wrong) = (Vec::new(), 0, false);
     record.for_each(&mut sums, |extent, place| {
@@ -129,7 +130,7 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(Fl
     blocks
 }
 
-/// The batch of chunk `id` that begins at `at`: its length with padding, and its items.
+/// Decodes the batch at offset `at` of chunk `id`. Returns its padded length in bytes and its items.
 pub(super) fn batch_at(id: ChunkId, bytes: &[u8], at: usize, align: usize) -> Option<(usize, Vec<Item>)> {
     let bytes = bytes.get(at..)?;
     let header = batch::peek(bytes)?;
@@ -163,7 +164,8 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned 
         at = end;
     }
     if !is_sealed {
-        // Several are in flight at once, and none says which were acknowledged. What a map needs is found through it.
+        // Several batches are in flight at once, and none records which were acknowledged. Live data is
+        // verified through the maps instead.
         found.flaws.clear();
     }
     found
@@ -185,8 +187,8 @@ fn item_flaw(item: &Item, bytes: &[u8]) -> Option<Flaw> {
     Some(Flaw { byte: start as u32, volume: Some(item.volume), block, what })
 }
 
-/// The checkpoint of chunk `id` that begins at `at`: its length with padding, and the state if it is whole. `None` where
-/// none begins.
+/// Decodes the checkpoint at offset `at` of chunk `id`. Returns its padded length in bytes, and its state if
+/// it is intact. Returns `None` if no checkpoint starts there.
 pub(super) fn checkpoint_at(
     id: ChunkId,
     bytes: &[u8],
@@ -196,7 +198,7 @@ pub(super) fn checkpoint_at(
     let bytes = bytes.get(at..)?;
     let total = State::length(bytes)?.next_multiple_of(align);
     match State::decode(bytes) {
-        // Of an earlier life of the slot.
+        // Left over from an earlier use of the slot.
         Some(state) if state.lane != id.lane || state.segment != id.segment => None,
         state => Some((total, state)),
     }
@@ -219,7 +221,8 @@ fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scan
         };
         let next = (at + align..bytes.len()).step_by(align).find(follows);
         if next.is_none() && !is_sealed {
-            // A slot's earlier contents may begin anything; only what is next in line counts as torn.
+            // Stale slot contents can resemble anything, so only a checkpoint at the next offset counts as
+            // torn.
             found.torn = state.map(|_| at as u32);
             break;
         }
@@ -268,7 +271,7 @@ mod tests {
             let id = ChunkId { lane: LaneId { group: GroupId(1), lane: 0 }, segment: SegmentId(1), kind, shard: 0 };
             let found = scan(id, sealed, 512, &bytes);
             prop_assert_eq!(found.whole, 0);
-            // Of a sealed one all must be there; the end of an open one nobody knows.
+            // A sealed chunk must be valid throughout, whereas the end of an open one is unknown.
             prop_assert_eq!(!found.flaws.is_empty(), sealed && bytes.len() >= 512);
         }
     }

@@ -1,4 +1,4 @@
-//! What is on a device as text: a line for each field.
+//! Formats on-disk structures as text, one field per line.
 
 use std::fmt::Write as _;
 
@@ -90,7 +90,8 @@ fn entry(entry: Entry) -> String {
     )
 }
 
-/// A line for each thing in the chunk `id`, which has `bytes`. `align`: the store's alignment in bytes.
+/// Lists the records, batches or checkpoints in `bytes`, the contents of chunk `id`, one per line. `align` is
+/// the store's alignment in bytes.
 #[must_use]
 pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> String {
     let mut out = String::new();
@@ -129,10 +130,10 @@ fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
     format!("record {}, epoch {}, {extents} extents{next}{verified}", header.sequence, header.epoch.0)
 }
 
-/// All that stands in what begins at `byte` of the chunk `id`.
+/// Formats all fields of the structure at offset `byte` of chunk `id`.
 ///
 /// # Errors
-/// [`DumpError::NotThere`] where nothing whole begins there.
+/// [`DumpError::NotThere`] if no intact structure starts there.
 pub fn one(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String, DumpError> {
     let at = byte as usize;
     let nothing = |why: String| {
@@ -185,7 +186,7 @@ fn item_text(item: &Item) -> String {
     )
 }
 
-/// An item of a batch; of a page also what is in it. `bytes`: the segment's.
+/// Prints a batch item, including the entries of a page. `bytes` is the whole segment.
 fn put_item(out: &mut String, item: &Item, bytes: &[u8]) {
     match item.kind {
         ItemKind::Block => line(out, 1, item_text(item)),
@@ -193,7 +194,7 @@ fn put_item(out: &mut String, item: &Item, bytes: &[u8]) {
     }
 }
 
-/// A page of a map, with all entries that name something.
+/// Prints a map page with its non-empty entries.
 pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     line(out, 1, item_text(item));
     let start = item.position as usize * GRANULE_BYTES;
@@ -211,7 +212,7 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     }
 }
 
-/// What blocks from `first` on take.
+/// Prints the stored size and checksum of each block, starting at block `first`.
 fn put_sums(out: &mut String, first: u64, sums: &[BlockSum]) {
     for (block, sum) in (first..).zip(sums) {
         let stored = usize::from(sum.granules) * GRANULE_BYTES;
@@ -261,7 +262,7 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
     });
 }
 
-/// A checkpoint with all that is in it.
+/// Prints all fields of a checkpoint.
 pub(super) fn put_state(out: &mut String, state: &State) {
     field(out, "sequence", state.sequence);
     field(out, "group", format!("{:016x}", state.lane.group.0));
@@ -293,7 +294,7 @@ pub(super) fn put_state(out: &mut String, state: &State) {
     put_digest(out, state);
 }
 
-/// What a version of a volume holds.
+/// Prints the origin, usage and map root of a volume version.
 fn put_version(out: &mut String, origin: Option<(u32, u32)>, (mapped, stored): (i64, i64), root: Root) {
     if let Some((snapshot, of)) = origin {
         line(out, 2, format!("clone of volume {of} in snapshot {snapshot}"));
@@ -306,7 +307,7 @@ fn root_text(root: Root) -> String {
     format!("root of level {}: {}", root.level, entry(root.page))
 }
 
-/// The lists of a checkpoint, or of a part of one.
+/// Prints the lists of a checkpoint or checkpoint part.
 pub(super) fn put_lists(out: &mut String, state: &State) {
     for volume in &state.volumes {
         let thick = if state.thick.contains(&volume.number) { ", thick" } else { "" };
@@ -356,7 +357,7 @@ fn segment_text(segment: &SegmentState) -> String {
     format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{host}", segment.birth)
 }
 
-/// What a checkpoint says that the log said.
+/// Prints the metadata delta of a checkpoint.
 pub(super) fn put_digest(out: &mut String, state: &State) {
     let Some(all) = digest::decode(&state.digest) else {
         return field(out, "damage", "its digest cannot be read");

@@ -1,4 +1,4 @@
-//! A pool here or on another reactor, and what lanes use of it.
+//! Pool, store and chunk handles that are either local or on another reactor.
 
 use std::future::Future;
 
@@ -11,27 +11,27 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, S
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
 use crate::store::pool::{CopyStore, Pool, PoolChunk};
 
-/// A pool here or elsewhere. Cloning gives the same.
+/// A local or remote pool. Clones refer to the same pool.
 pub enum AnyPool<E, D> {
     /// On this reactor.
     Here(Pool<E, D>),
-    /// On another one; some of its devices are read here.
+    /// On another reactor. Some of its devices can be read directly from this one.
     There(RemotePool, Near<D>),
 }
 
-/// The store of one shard in such a pool.
+/// The store of one replica index in a local or remote pool.
 pub enum AnyStore<E, D> {
     /// On this reactor.
     Here(CopyStore<E, D>),
-    /// On another one.
+    /// On another reactor.
     There(RemoteStore, Near<D>),
 }
 
-/// A handle of a chunk in such a pool.
+/// A handle to a chunk in a local or remote pool.
 pub enum AnyChunk<E, D> {
     /// On this reactor.
     Here(PoolChunk<E, D>),
-    /// On another one.
+    /// On another reactor.
     There(RemoteChunk, Near<D>),
 }
 
@@ -65,7 +65,7 @@ macro_rules! clones {
 
 clones!(AnyPool AnyStore AnyChunk);
 
-/// Begins the operation of the kind at hand, and gives its future.
+/// Starts an operation on the local or remote variant and returns its future.
 macro_rules! begin {
     ($self:expr, $it:ident => $operation:expr) => {
         match $self {
@@ -76,7 +76,7 @@ macro_rules! begin {
     };
 }
 
-/// Begins to make a chunk in a store of the kind at hand, and gives its future.
+/// Starts creating a chunk in the local or remote store and returns its future.
 macro_rules! make {
     ($self:expr, $it:ident => $operation:expr) => {
         match $self {
@@ -94,8 +94,8 @@ macro_rules! make {
 }
 
 impl<E: Env, D: Disk> AnyPool<E, D> {
-    /// The stores for a lane that is to be made or opened: one for each copy. `copies`: how many, if not as many as its
-    /// chunks tell of.
+    /// Returns one store per replica for a lane that is about to be created or opened. If `copies` is `None`,
+    /// the replica count is inferred from the lane's chunks.
     pub async fn enter(&self, lane: LaneId, copies: Option<usize>) -> Vec<AnyStore<E, D>> {
         match self {
             Self::Here(pool) => {
@@ -109,8 +109,8 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes what is left of `group` under names that complete chunks on other stores have: for a group that was opened
-    /// with those.
+    /// Deletes the chunks of `group` that are shadowed by sealed chunks on other stores. The group must have
+    /// been opened with those sealed chunks.
     pub async fn delete_shadowed(&self, group: GroupId) {
         match self {
             Self::Here(pool) => pool.delete_shadowed(group).await,
@@ -118,11 +118,11 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes all that is left of a lane that is not open, the only one of its group, and that group's fences: its identity
-    /// is never used again.
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its group. Also removes
+    /// the group's fences, because group IDs are never reused.
     ///
     /// # Errors
-    /// What the stores say; what is left is found by the next call.
+    /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         match self {
             Self::Here(pool) => pool.discard(lane).await,
@@ -130,7 +130,7 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Learns what others have changed.
+    /// Refreshes the cached state of a remote pool.
     pub async fn look(&self) {
         if let Self::There(pool, _) = self {
             pool.look().await;
@@ -228,7 +228,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         begin!(self, chunk => chunk.append(epoch, offset, data))
     }
 
-    /// As a chunk of the pool does it, without a future around that one's.
+    /// Reads like a pool chunk, but inlines the local case to avoid a nested future.
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
         let chunk = self.clone();
         async move {

@@ -1,4 +1,4 @@
-//! The requests of a reactor that wait for an answer.
+//! A reactor's requests in flight to a remote pool.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 
 use super::Answer;
 
-/// All calls under way. Their memory is used again.
+/// A slab of the calls in flight.
 #[derive(Default)]
 pub(super) struct Calls(RefCell<Table>);
 
@@ -23,12 +23,12 @@ enum State {
     /// Not answered yet.
     Open(Option<Waker>),
     Answered(Answer),
-    /// Nobody waits for the answer any more; it comes all the same.
+    /// The caller has dropped the call. The response will still arrive.
     Abandoned,
 }
 
 impl Calls {
-    /// A call for a request that is sent now.
+    /// Registers a call for a request that is about to be sent.
     pub fn open(self: &Rc<Self>) -> Call {
         let mut table = self.0.borrow_mut();
         let at = table.free.pop().unwrap_or_else(|| {
@@ -39,7 +39,7 @@ impl Calls {
         Call { calls: Rc::clone(self), at, is_answered: false }
     }
 
-    /// Takes in the answer to a call: there is one for each.
+    /// Delivers the response to call `at`. Each call receives exactly one.
     pub fn answer(&self, at: u32, answer: Answer) {
         let mut table = self.0.borrow_mut();
         let state = &mut table.calls[at as usize];
@@ -54,7 +54,7 @@ impl Calls {
             State::Abandoned => {
                 table.free.push(at);
                 drop(table);
-                // Its buffer may wake somebody.
+                // Drop after releasing the borrow: freeing the buffer may wake a task.
                 drop(answer);
             }
             State::Free | State::Answered(_) => panic!("call {at} was answered twice"),
@@ -62,7 +62,7 @@ impl Calls {
     }
 }
 
-/// A request under way. It goes on when this is dropped.
+/// A request in flight. Dropping it does not cancel the request.
 pub(super) struct Call {
     calls: Rc<Calls>,
     at: u32,
@@ -70,7 +70,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// The number by which it is answered.
+    /// Returns the ID that matches the response to this call.
     pub fn number(&self) -> u32 {
         self.at
     }

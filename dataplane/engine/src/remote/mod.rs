@@ -1,20 +1,22 @@
-//! A pool that is on another reactor.
+//! Access to a pool on another reactor.
 //!
-//! The devices belong to one reactor, lanes may run on any. The reactor that has the [`Pool`](crate::store::pool::Pool) runs a
-//! [`PoolServer`]; each of the others has a [`RemotePool`], whose stores lanes use like those of a pool of their own
-//! ([`AnyPool`] is either). What they ask crosses as the value it is, buffers by reference, and the answer comes back to a
-//! slot that waits for it.
+//! The devices belong to one reactor, but lanes may run on any. The reactor that owns the
+//! [`Pool`](crate::store::pool::Pool) runs a [`PoolServer`]. Each other reactor has a [`RemotePool`], whose
+//! stores lanes use like local ones ([`AnyPool`] is either). Requests are sent by value and buffers by
+//! reference, and each response is delivered to a waiting call slot.
 //!
-//! * **Order.** Links are first-in first-out, what does not fit one waits in line, and the server begins requests in the
-//!   order of their arrival. So appends, seals and deletions of a chunk meet in the order in which they were asked for.
-//! * **What is asked at once** (which chunks there are, how they ended, what is free) is answered from what this reactor was
-//!   told: the server tells before it answers what may have changed it. Only a lane itself makes, seals and deletes its chunks,
-//!   so of these it knows all; what others do to the pool it learns with its next change, or a moment later ([`LOOK`]).
-//! * **Reads.** A reactor that was lent a device ([`Near`]) reads what it knows by its sum from where the chunk was last, by itself;
-//!   where that is something else by now, it asks.
-//! * **Bounds.** A request that waits holds a buffer of a bounded pool, or is one of the few that a lane makes at a time. No
-//!   reactor ever stops receiving, and what waits for other lanes takes no place of what these ask for, so nothing waits in a
-//!   circle.
+//! * **Ordering.** Links are FIFO, messages that do not fit are queued, and the server starts requests in
+//!   arrival order. The appends, seals and deletes of a chunk therefore take effect in the order of
+//!   submission.
+//! * **Synchronous queries** (chunk lists, seals, free space) are answered from a local cache. The server
+//!   sends cache updates before any response that may have changed the state. Only a lane itself creates,
+//!   seals and deletes its chunks, so the cache is current for those. Other changes to the pool arrive with
+//!   the lane's next change, or after [`LOOK`].
+//! * **Reads.** A reactor with a shared read handle to a device ([`Near`]) reads checksummed data directly
+//!   from the chunk's last known location. If the data there has changed, it sends a request instead.
+//! * **Bounds.** A pending request either holds a buffer from a bounded pool or is one of the few that a lane
+//!   issues at a time. Reactors never stop receiving, and requests that wait for other lanes do not occupy
+//!   the slots that those lanes need, so there is no deadlock.
 
 mod any;
 mod calls;
@@ -40,24 +42,24 @@ pub use pool::RemotePool;
 pub use serve::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 
-/// How often the server looks for what others have changed.
+/// Interval at which the server checks the pool for changes to report.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What crosses between a pool and lanes on other reactors. A node's own message type carries it as one of its kinds.
+/// A message between a pool and lanes on other reactors. A node's message type wraps it as one variant.
 #[derive(Debug)]
 pub struct StoreMessage(Message);
 
 #[derive(Debug)]
 enum Message {
-    /// Do this; the answer is that of this call.
+    /// A request and its call ID.
     Ask(u32, Request),
-    /// This came of it.
+    /// The response to the call with this ID.
     Answer(u32, Answer),
-    /// The pool is like this from now on.
+    /// An unsolicited update of the pool's state.
     Notice(Box<Notice>),
 }
 
-/// What a lane asks of a pool.
+/// A request from a lane to a pool.
 #[derive(Debug)]
 enum Request {
     Append {
@@ -71,7 +73,7 @@ enum Request {
         offset: u32,
         buf: BufMut,
     },
-    /// Where is it?
+    /// Queries the device and slot of a chunk.
     Place {
         id: ChunkId,
     },
@@ -107,12 +109,12 @@ enum Request {
         lane: LaneId,
         help: Help,
     },
-    /// A lane is going to be made or opened, of so many copies if that is known.
+    /// Registers a lane that is about to be created or opened, with its replica count if known.
     Enter {
         lane: LaneId,
         copies: Option<usize>,
     },
-    /// Tell what is new.
+    /// Requests an immediate update of the pool's state.
     Look,
     /// See [`AnyPool::delete_shadowed`].
     DeleteShadowed {
@@ -131,7 +133,7 @@ enum Answer {
     Place(Option<(Uuid, u32)>),
     Changed(Box<Changed>),
     Promised(Result<(), u32>),
-    /// Others have given space back, or this lane is asked for some.
+    /// True if other lanes have reclaimed space, or if this lane has received a GC request.
     Helped(bool),
     Entered {
         copies: usize,
@@ -139,40 +141,40 @@ enum Answer {
     },
 }
 
-/// What became of a chunk that was to be made, sealed or deleted.
+/// The result of creating, sealing or deleting a chunk.
 #[derive(Debug)]
 struct Changed {
     result: Result<(), StoreError>,
     id: ChunkId,
-    /// What it is now, if it is there.
+    /// The chunk's new state, if it exists.
     now: Option<Shown>,
 }
 
-/// A chunk as its lane sees it.
+/// The state of a chunk as reported to its lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shown {
     stat: ChunkStat,
     is_failing: bool,
-    /// The device, and where the chunk's data begin there, in bytes: so it was when this was said.
+    /// The device and the device offset of the chunk's data in bytes, at the time of the report.
     at: Option<(Uuid, u64)>,
 }
 
-/// What is known of the pool as a whole.
+/// The state of the pool as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Facts {
-    /// For segments of one replica, of two, and so on.
+    /// The pool's info for each replica count, starting at 1.
     infos: [StoreInfo; SHARDS_MAX],
-    /// Devices that get new chunks.
+    /// Number of devices that accept new chunks.
     devices: usize,
 }
 
-/// What has become of the pool.
+/// An update of the pool's state.
 #[derive(Debug)]
 struct Notice {
     facts: Facts,
-    /// All chunks of these lanes: some are on a device that failed or went away.
+    /// The complete chunk lists of lanes that are affected by a failed or removed device.
     lanes: Vec<(LaneId, Vec<Shown>)>,
 }
 
-/// Links carry messages by value: they are no larger than those for volumes.
+/// Links carry messages by value, so these must be no larger than volume messages.
 const _: () = assert!(size_of::<StoreMessage>() <= 176);

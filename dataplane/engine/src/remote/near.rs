@@ -1,4 +1,4 @@
-//! Devices that a reactor reads by itself though another one has them.
+//! Shared read handles, through which a reactor reads devices that another reactor owns.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -9,10 +9,10 @@ use uuid::Uuid;
 
 use crate::chunks::StoreError;
 
-/// A device, as this reactor uses it.
+/// A device's UUID and this reactor's handle to it.
 type Lent<D> = (Uuid, Rc<D>);
 
-/// The devices. Cloning gives the same.
+/// A reactor's shared read handles. Clones refer to the same set.
 pub struct Near<D>(Rc<RefCell<Vec<Lent<D>>>>);
 
 impl<D> Clone for Near<D> {
@@ -28,18 +28,19 @@ impl<D> Default for Near<D> {
 }
 
 impl<D: Disk> Near<D> {
-    /// Reads `device` by `disk` from now on.
+    /// Registers `disk` as the read handle for `device`, replacing any previous one.
     pub fn lend(&self, device: Uuid, disk: D) {
         self.take_back(device);
         self.0.borrow_mut().push((device, Rc::new(disk)));
     }
 
-    /// Leaves `device` alone from now on.
+    /// Removes the read handle for `device`.
     pub fn take_back(&self, device: Uuid) {
         self.0.borrow_mut().retain(|(lent, _)| *lent != device);
     }
 
-    /// Begins to fill `buf` from byte `start` of a device; gives it back where that was not lent.
+    /// Starts filling `buf` from byte `start` of `device`. Returns the buffer as the error if there is no
+    /// handle for it.
     pub(super) fn read(
         &self,
         device: Uuid,

@@ -1,4 +1,4 @@
-//! The asking side: what a reactor knows of a pool on another one.
+//! The client side: a reactor's cached view of a remote pool.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use crate::chunks::{ChunkStat, StoreError, StoreInfo};
 use crate::ids::{ChunkId, GroupId, LaneId};
 use crate::segment::SHARDS_MAX;
 
-/// A pool on another reactor. Cloning gives the same.
+/// A pool on another reactor. Clones refer to the same pool.
 #[derive(Clone)]
 pub struct RemotePool(Rc<Client>);
 
@@ -27,14 +27,14 @@ pub(super) struct Client {
     lanes: RefCell<BTreeMap<LaneId, Rc<Mirror>>>,
 }
 
-/// The chunks of a lane, as far as this reactor was told.
+/// The cached state of a lane's chunks.
 #[derive(Default)]
 pub(super) struct Mirror(RefCell<BTreeMap<ChunkId, Rc<Known>>>);
 
-/// A chunk, as far as this reactor was told.
+/// The cached state of a chunk.
 pub(super) struct Known {
     shown: Cell<Shown>,
-    /// It is being deleted, or is not there any more.
+    /// True if the chunk is being deleted or no longer exists.
     gone: Cell<bool>,
 }
 
@@ -43,7 +43,7 @@ impl Known {
         self.shown.get().stat.id
     }
 
-    /// The device that it was on last, and where its data begin there, in bytes.
+    /// Returns the chunk's last known device and the device offset of its data, in bytes.
     pub fn at(&self) -> Option<(Uuid, u64)> {
         self.shown.get().at
     }
@@ -54,7 +54,7 @@ impl Known {
 }
 
 impl Mirror {
-    /// The chunk, if it is there for its users.
+    /// Returns the chunk unless it is unknown or being deleted.
     pub fn find(&self, id: ChunkId) -> Option<Rc<Known>> {
         self.0.borrow().get(&id).filter(|known| !known.gone.get()).cloned()
     }
@@ -68,14 +68,14 @@ impl Mirror {
         all.values().filter(|known| !known.gone.get()).map(|known| known.shown.get().stat).collect()
     }
 
-    /// The chunk is on its way out.
+    /// Hides a chunk whose deletion is in flight.
     pub fn hide(&self, id: ChunkId) {
         if let Some(known) = self.0.borrow().get(&id) {
             known.gone.set(true);
         }
     }
 
-    /// Takes note of what a chunk has become.
+    /// Updates the cached state of a chunk; `None` removes it.
     fn note(&self, id: ChunkId, now: Option<Shown>) {
         let mut all = self.0.borrow_mut();
         match (now, all.get(&id)) {
@@ -95,13 +95,13 @@ impl Mirror {
         }
     }
 
-    /// Takes note of all there is.
+    /// Replaces the cache with `chunks`, the lane's complete chunk list sorted by ID.
     fn renew(&self, chunks: Vec<Shown>) {
         let is_there = |id: &ChunkId| chunks.binary_search_by_key(id, |shown| shown.stat.id).is_ok();
         let lost: Vec<_> = self.0.borrow().keys().filter(|id| !is_there(id)).copied().collect();
         lost.into_iter().for_each(|id| self.note(id, None));
         for shown in chunks {
-            // One that is being deleted here may have been there still when this was said.
+            // The list may predate a delete that is in flight.
             let is_going = self.0.borrow().get(&shown.stat.id).is_some_and(|known| known.gone.get());
             if !is_going {
                 self.note(shown.stat.id, Some(shown));
@@ -111,7 +111,7 @@ impl Mirror {
 }
 
 impl Client {
-    /// Asks; the request is on its way when this returns.
+    /// Sends `request` immediately and returns the future of its response.
     pub fn ask(&self, request: Request) -> Call {
         let call = self.calls.open();
         self.post.post(StoreMessage(Message::Ask(call.number(), request)));
@@ -122,13 +122,13 @@ impl Client {
         self.facts.get()
     }
 
-    /// Asks for something that has no other answer than whether it was done.
+    /// Sends a request whose response is only success or an error.
     pub async fn order(&self, request: Request) -> Result<(), StoreError> {
         done(self.ask(request).await)
     }
 }
 
-/// The outcome of what is only done or not.
+/// Extracts the success or error status from `answer`.
 pub(super) fn done(answer: Answer) -> Result<(), StoreError> {
     match answer {
         Answer::Done(result) => result,
@@ -138,7 +138,7 @@ pub(super) fn done(answer: Answer) -> Result<(), StoreError> {
 }
 
 impl RemotePool {
-    /// The pool that reactor `at` has, where a [`PoolServer`](super::PoolServer) runs.
+    /// Creates a client for the pool on reactor `at`, which must run a [`PoolServer`](super::PoolServer).
     #[must_use]
     pub fn new<X, M>(spawn: &impl Spawn, mesh: &X, at: ReactorId) -> Self
     where
@@ -161,7 +161,7 @@ impl RemotePool {
         }))
     }
 
-    /// Takes in what the pool's reactor has sent.
+    /// Handles a message from the pool's reactor.
     pub fn take_in(&self, message: StoreMessage) {
         match message.0 {
             Message::Answer(call, answer) => {
@@ -185,11 +185,11 @@ impl RemotePool {
         }
     }
 
-    /// The stores for a lane that is to be made or opened: one for each copy. `copies`: how many, if not as many as its
-    /// chunks tell of.
+    /// Returns one store per replica for a lane that is about to be created or opened. If `copies` is `None`,
+    /// the replica count is inferred from the lane's chunks.
     pub(super) async fn enter(&self, lane: LaneId, copies: Option<usize>) -> Vec<RemoteStore> {
         let mirror = Rc::<Mirror>::default();
-        // Who has the lane open yet is over.
+        // This supersedes any earlier instance of the lane, whose cache gets no more updates.
         self.0.lanes.borrow_mut().insert(lane, Rc::clone(&mirror));
         let Answer::Entered { copies, chunks } = self.0.ask(Request::Enter { lane, copies }).await else {
             unreachable!("an answer of another kind")

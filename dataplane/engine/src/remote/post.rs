@@ -1,4 +1,4 @@
-//! Sending in order over links that may be full.
+//! Ordered sending over links that may be full.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -11,22 +11,22 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 
 use super::StoreMessage;
 
-/// The way to one reactor, whatever else its link carries.
+/// A sender to one reactor, independent of the link's message type.
 pub(super) trait Post {
-    /// Sends, or keeps what does not fit for later; in order either way.
+    /// Sends `message`, or queues it if the link is full. Preserves order in both cases.
     fn post(&self, message: StoreMessage);
 }
 
 struct Outbox<X, M> {
     mesh: X,
     to: ReactorId,
-    /// What did not fit the link yet.
+    /// Messages queued because the link was full.
     unsent: RefCell<VecDeque<M>>,
-    /// The task's that sends it.
+    /// Wakes the task that drains `unsent`.
     waker: Cell<Option<Waker>>,
 }
 
-/// The way to `to`.
+/// Creates a sender to reactor `to` and spawns its task.
 pub(super) fn way<X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Post>
 where
     X: Mesh<M>,
@@ -40,7 +40,7 @@ where
 }
 
 impl<X: Mesh<M>, M: Send + 'static> Outbox<X, M> {
-    /// Sends as much as there is room for. Never ready.
+    /// Sends queued messages until the link is full. Always returns `Pending`.
     fn send_rest(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.waker.set(Some(cx.waker().clone()));
         let mut unsent = self.unsent.borrow_mut();

@@ -1,4 +1,4 @@
-//! The answering side: does for lanes of other reactors what they ask of the pool here.
+//! The server side: executes requests from lanes on other reactors against the local pool.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -20,13 +20,13 @@ use crate::ids::{ChunkId, Epoch, LaneId};
 use crate::segment::SHARDS_MAX;
 use crate::store::pool::{CopyStore, Pool, PoolChunk};
 
-/// How many requests are done at once; more wait in line.
+/// Maximum number of requests executing concurrently. Further requests are queued.
 const SERVING_MAX: usize = 8192;
 
-/// How many are begun before other tasks have a turn.
+/// Maximum number of requests started before yielding to other tasks.
 const TURN_MAX: usize = 128;
 
-/// Serves a pool to the lanes of other reactors. Cloning gives the same.
+/// Serves a pool to the lanes of other reactors. Clones refer to the same server.
 pub struct PoolServer<E, D>(Rc<Inner<E, D>>);
 
 impl<E, D> Clone for PoolServer<E, D> {
@@ -37,21 +37,21 @@ impl<E, D> Clone for PoolServer<E, D> {
 
 struct Inner<E, D> {
     pool: Pool<E, D>,
-    /// The ways to the reactors, by number.
+    /// The senders to the reactors, by reactor number.
     posts: Vec<Rc<dyn Post>>,
     lanes: RefCell<BTreeMap<LaneId, Served<E, D>>>,
-    /// Handles of chunks that were asked for.
+    /// Cached handles of the chunks that requests have used.
     chunks: RefCell<FxHashMap<ChunkId, PoolChunk<E, D>>>,
-    /// Requests that were not begun yet.
+    /// Queued requests that have not been started.
     line: RefCell<VecDeque<Asked>>,
-    /// The serving task's.
+    /// Wakes the serving task.
     waker: Cell<Option<Waker>>,
-    /// What the reactors were told, by number.
+    /// The pool state last reported to each reactor, by reactor number.
     told: RefCell<Vec<Option<Facts>>>,
-    /// The devices, and whether each has failed, when lanes were last told of their chunks.
+    /// Each device and whether it had failed, as of the last check for changes to report.
     health: RefCell<Vec<(Uuid, bool)>>,
     env: E,
-    /// Whether lanes are told now and then.
+    /// True while the periodic update task runs.
     tells: Cell<bool>,
 }
 
@@ -59,7 +59,7 @@ struct Inner<E, D> {
 struct Served<E, D> {
     at: ReactorId,
     copies: Vec<CopyStore<E, D>>,
-    /// Where its reactor was told that its chunks are: see [`places`].
+    /// Hash of the chunk locations last reported to the lane's reactor; see [`places`].
     told: u64,
 }
 
@@ -70,7 +70,7 @@ struct Asked {
 }
 
 impl<E: Env, D: Disk> PoolServer<E, D> {
-    /// Serves `pool`, which is on this reactor, for as long as that runs.
+    /// Starts serving the local `pool` for the lifetime of this reactor.
     #[must_use]
     pub fn start<X, M>(env: &E, mesh: &X, pool: Pool<E, D>) -> Self
     where
@@ -94,7 +94,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         Self(inner)
     }
 
-    /// Takes in what reactor `from` has sent.
+    /// Handles a message from reactor `from`.
     pub fn take_in(&self, from: ReactorId, message: StoreMessage) {
         let Message::Ask(call, request) = message.0 else { unreachable!("nobody was asked anything") };
         let request = match request {
@@ -114,7 +114,8 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         }
     }
 
-    /// Answers when `helped` ends. It waits for lanes whose requests come by the line.
+    /// Responds when `helped` completes. Bypasses the request queue, because `helped` waits for lanes that
+    /// use it.
     fn wait(&self, from: ReactorId, call: u32, helped: impl Future<Output = bool> + 'static) {
         let post = Rc::clone(&self.0.posts[usize::from(from.0)]);
         self.0.env.spawn(async move {
@@ -124,7 +125,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
     }
 }
 
-/// Does what is asked, in the order in which it came.
+/// Executes requests, starting them in arrival order.
 async fn serve<E: Env, D: Disk>(server: Rc<Inner<E, D>>) {
     let mut serving = Slots::new(SERVING_MAX);
     let start = |asked: Asked| {
@@ -140,7 +141,7 @@ async fn serve<E: Env, D: Disk>(server: Rc<Inner<E, D>>) {
     poll_fn(|cx| server.turn(cx, &mut serving, start)).await
 }
 
-/// Tells lanes now and then what others have changed, for as long as there are any.
+/// Periodically reports pool changes to the remote lanes. Exits when there are none.
 async fn tell<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>) {
     loop {
         env.sleep_until(env.now().plus(LOOK)).await;
@@ -153,7 +154,7 @@ async fn tell<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>) {
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    /// Everything that can be done now. Never ready.
+    /// Starts queued requests and responds to completed ones. Always returns `Pending`.
     fn turn<F>(&self, cx: &mut Context<'_>, serving: &mut Slots<F>, start: impl Fn(Asked) -> F) -> Poll<()>
     where
         F: Future<Output = (ReactorId, u32, Answer)>,
@@ -231,7 +232,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
     }
 
-    /// Makes, seals or deletes a chunk.
+    /// Creates, seals or deletes a chunk.
     async fn change(&self, request: Request) -> Answer {
         let (id, result) = match request {
             Request::Create { id, epoch, from_reserve } => (id, self.create(id, epoch, from_reserve).await),
@@ -266,7 +267,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             false => store.create(id, epoch).await?,
         };
         if !self.lanes.borrow().contains_key(&id.lane) {
-            // Its lane was discarded meanwhile, and what there was of it listed before.
+            // The lane was discarded during the creation, and the discard did not see this chunk.
             let _ = self.pool.discard(id.lane).await;
             return Err(StoreError::NotFound);
         }
@@ -274,7 +275,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Ok(())
     }
 
-    /// The chunk, without a search where it was asked for before.
+    /// Returns a handle to chunk `id`, from the cache if possible.
     fn chunk(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
         if let Some(chunk) = self.chunks.borrow().get(&id) {
             return Some(chunk.clone());
@@ -289,7 +290,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Some(Shown { stat, is_failing: chunk.is_failing(), at: chunk.at() })
     }
 
-    /// All chunks of a lane, in order.
+    /// Returns all chunks of `lane`, ordered by ID.
     fn show_all(&self, lane: LaneId) -> Vec<Shown> {
         let chunks = self.pool.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane);
         chunks.filter_map(|stat| self.show(stat.id)).collect()
@@ -309,8 +310,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         self.chunks.borrow_mut().retain(|id, _| id.lane != lane);
     }
 
-    /// Tells the reactors that have lanes what is new. With `all` also which chunks are on devices that failed, though no device
-    /// has since: some may have moved away.
+    /// Reports pool changes to the reactors that have lanes. With `all`, also checks the chunk lists when no
+    /// device has changed state, because chunks may have moved off a failed device.
     fn look(&self, all: bool) {
         if self.lanes.borrow().is_empty() {
             return;
@@ -319,7 +320,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let facts = Facts { infos, devices: self.pool.devices_that_take() };
         let health: Vec<_> =
             self.pool.stores().iter().map(|store| (store.device(), store.info().failed)).collect();
-        // Chunks move away from devices that fail or are taken out.
+        // Chunks move off devices that have failed or are being removed.
         let is_ill = facts.devices < health.len();
         let is_other = *self.health.borrow() != health;
         *self.health.borrow_mut() = health;
@@ -347,7 +348,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 }
 
-/// Where chunks are, and whether they can be read there, as a number that is another one when that changes.
+/// Returns a hash of the locations and device health of `chunks`, for change detection.
 fn places(chunks: &[Shown]) -> u64 {
     let mut hasher = FxHasher::default();
     chunks.iter().for_each(|chunk| (chunk.stat.id, chunk.is_failing, chunk.at).hash(&mut hasher));

@@ -12,7 +12,7 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, S
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
 use crate::segment::SHARDS_MAX;
 
-/// The store of one shard of a lane. Cloning gives the same.
+/// The store of one replica index of a lane. Clones refer to the same store.
 #[derive(Clone)]
 pub struct RemoteStore {
     client: Rc<Client>,
@@ -22,7 +22,7 @@ pub struct RemoteStore {
     copies: usize,
 }
 
-/// A handle of a chunk.
+/// A handle to a chunk in a remote pool.
 #[derive(Clone)]
 pub struct RemoteChunk {
     client: Rc<Client>,
@@ -116,7 +116,7 @@ impl Chunks for RemoteStore {
         self.mirror.stat(id)
     }
 
-    /// Of the lane's own chunks: it is told of no others.
+    /// Lists only the lane's own chunks, because no others are cached.
     fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
         if group.is_some_and(|group| group != self.lane.group) {
             return Vec::new();
@@ -139,7 +139,7 @@ impl Chunks for RemoteStore {
 }
 
 impl RemoteChunk {
-    /// The device that it was on last, and where its data begin there, in bytes.
+    /// Returns the chunk's last known device and the device offset of its data, in bytes.
     pub(super) fn at(&self) -> Option<(Uuid, u64)> {
         self.known.at()
     }
