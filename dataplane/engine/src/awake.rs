@@ -1,8 +1,8 @@
-//! Waiting for others only as long as they can answer.
+//! Pause-tolerant timers.
 //!
-//! A node may stand still for seconds, or its clock jump: the machine was stopped, or moved to another. Whoever it waits for had no chance to
-//! be heard meanwhile, so that is no time in which they were silent. Taken for such, a pause beside the failure of one device would cost
-//! a group its other copy as well.
+//! A node may stall for seconds, or its clock may jump, when the machine is suspended or migrated. It cannot
+//! receive responses during such a pause, so the pause must not count towards their timeouts. Otherwise a
+//! pause that coincides with one device failure would also cost a group its other replica.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -12,18 +12,18 @@ use std::time::Duration;
 
 use ashlar_env::Clock;
 
-/// Parts that a time is waited for in. Of a pause no more than one of them counts.
+/// Number of steps into which a timeout is divided. A pause consumes at most one step.
 pub(crate) const STEPS: u32 = 8;
 
-/// Ends when the node has been awake for `time`.
+/// Sleeps for `time`, not counting pauses of the node.
 pub(crate) async fn awake(clock: impl Clock, time: Duration) {
     for _ in 0..STEPS {
         clock.sleep_until(clock.now().plus(time / STEPS)).await;
     }
 }
 
-/// What `future` comes to; `None` where the number of `answers` has stayed the same for `time`. A large disk may take long, but answers
-/// all the time.
+/// Awaits `future`. Returns `None` if the counter `answers` does not change for `time`. This bounds the time
+/// without progress, because a large disk may legitimately take long in total.
 pub(crate) async fn while_answered<F: Future>(
     clock: impl Clock + Clone,
     time: Duration,
@@ -40,7 +40,7 @@ pub(crate) async fn while_answered<F: Future>(
     }
 }
 
-/// What `future` comes to; `None` where `over` has ended before.
+/// Awaits `future`. Returns `None` if `over` completes first.
 pub(crate) async fn before<F: Future>(over: impl Future<Output = ()>, future: F) -> Option<F::Output> {
     let (mut over, mut future) = (pin!(over), pin!(future));
     poll_fn(|cx| match future.as_mut().poll(cx) {

@@ -1,7 +1,8 @@
-//! What a store of chunks offers its writers, wherever it is.
+//! The interface between a chunk store, local or remote, and its writers.
 //!
-//! The engine above knows chunks only through these traits. The store of a local device implements them; that of
-//! another node will. Futures may be dropped at any await: what was begun goes on.
+//! The layers above access chunks only through these traits. The store of a local device implements them, and
+//! a store on another node will. Futures may be dropped at any await; an operation that has started
+//! continues.
 
 use std::future::{Future, pending, ready};
 
@@ -10,121 +11,122 @@ use ashlar_env::disk::DiskError;
 
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId};
 
-/// Why a chunk store did not do what it was asked.
+/// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// the store has no such chunk
+    /// The store has no such chunk.
     #[error("no such chunk")]
     NotFound,
-    /// the chunk exists already
+    /// The chunk already exists.
     #[error("the chunk exists already")]
     Exists,
-    /// a newer writer has fenced this one off
+    /// A newer writer has fenced this one.
     #[error("fenced: epoch {fence} has taken over")]
     Fenced {
-        /// the epoch below which the store refuses
+        /// The epoch below which the store rejects writers.
         fence: u64,
     },
-    /// an append that does not begin at the chunk's end, or differs from what is there
+    /// An append does not start at the chunk's end, or differs from the existing data.
     #[error("the chunk ends at byte {end}, not at {asked}")]
     NotAtEnd {
-        /// where it ends
+        /// The chunk's end, in bytes.
         end: u32,
-        /// where the append began
+        /// The requested offset, in bytes.
         asked: u32,
     },
-    /// the chunk is sealed
+    /// The chunk is sealed.
     #[error("the chunk is sealed")]
     Sealed,
-    /// the range is not aligned or does not lie in the chunk
+    /// The range is misaligned or outside the chunk.
     #[error("the chunk does not have this range")]
     OutOfRange,
-    /// no slot is free
+    /// No slot is free.
     #[error("no space is left in the store")]
     Full,
-    /// every device that works has a copy of the segment
+    /// Every working device already has a replica of the segment.
     #[error("no device is left that could take another copy")]
     NoDevice,
-    /// the device failed
+    /// The device failed.
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
 
 impl StoreError {
-    /// Whether it is the device's, and another device might have done it.
+    /// Returns true if the error is specific to the device, so that another device might succeed.
     #[must_use]
     pub fn is_of_device(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::NoDevice)
     }
 }
 
-/// What a store is.
+/// The geometry and state of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreInfo {
-    /// The device's identity.
+    /// The device's UUID.
     pub device: uuid::Uuid,
-    /// What a chunk holds at most, in bytes; a multiple of `align_bytes`.
+    /// The capacity of a chunk, in bytes; a multiple of `align_bytes`.
     pub chunk_bytes: u32,
-    /// The granule of appends and reads, in bytes: 512 or 4096 (or the device's block). Data that is durable is never in
-    /// the same granule as data that is not.
+    /// The alignment of appends and reads, in bytes: 512 or 4096 (or the device's block size). Durable and
+    /// non-durable data never share an alignment unit.
     pub align_bytes: u32,
-    /// All chunks the store may hold.
+    /// The total number of slots.
     pub slots: u32,
-    /// How many more it may take now.
+    /// The number of chunks that can be created now.
     pub free: u32,
-    /// The device failed a write or a flush: nothing more is written to it.
+    /// True if the device has failed a write or a flush and rejects further writes.
     pub failed: bool,
 }
 
-/// What a lane can have in all.
+/// A space reservation: the total number of segments guaranteed to a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Promise {
-    /// Segments.
+    /// Number of segments, including those the lane already has.
     pub segments: u32,
-    /// Replicas of each.
+    /// Number of replicas per segment.
     pub copies: u8,
 }
 
-/// What came of the space that other lanes asked one for.
+/// A lane's response to a cross-lane GC request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Help {
-    /// It gained some.
+    /// The lane reclaimed space.
     Gained,
-    /// It has none to give, or was not asked yet.
+    /// The lane could not reclaim space, or has not received a request yet.
     None,
-    /// It is closed, and not to be asked any more.
+    /// The lane is closed and accepts no more requests.
     Over,
 }
 
-/// What is known of a chunk without reading it.
+/// The metadata of a chunk, available without reading it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkStat {
-    /// Its name.
+    /// The chunk's ID.
     pub id: ChunkId,
-    /// The epoch of the writer that made it.
+    /// The epoch of the writer that created the chunk.
     pub epoch: Epoch,
-    /// Its length and successor, once sealed. The length of an open chunk is not on the device: whoever recovers finds
-    /// it by reading.
+    /// The chunk's length and successor, once sealed. The length of an open chunk is not stored; recovery
+    /// finds it by reading.
     pub sealed: Option<Seal>,
 }
 
-/// How a chunk ended.
+/// The final length and successor of a sealed chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seal {
     /// Its length in bytes.
     pub length: u32,
-    /// Where the log continues, if it was a segment of a log.
+    /// The segment in which the log continues, if this is a log segment.
     pub next: Option<SegmentId>,
 }
 
-/// An open handle of a chunk: no look-up per operation.
+/// An open handle to a chunk. Operations through it need no lookup.
 pub trait Chunk: Clone + 'static {
-    /// Appends `data`, one after the other, at `offset` (bytes), which must be the end of what was appended before
-    /// (completed or not: appends may be in flight together and complete in any order). Each piece is a multiple of
-    /// [`StoreInfo::align_bytes`]. Ready when durable.
+    /// Appends the buffers in `data` at byte `offset`, which must be the end of all previous appends,
+    /// including those in flight. Each buffer must be a multiple of [`StoreInfo::align_bytes`]. Completes
+    /// when the data is durable; concurrent appends may complete in any order.
     ///
     /// # Errors
-    /// [`StoreError`]; after a failed append the store is failed, and what it holds there is unknown.
+    /// [`StoreError`]. After a failed write the contents of the range are unknown, and the store has failed
+    /// unless it only ran out of space.
     fn append(
         &self,
         epoch: Epoch,
@@ -132,15 +134,15 @@ pub trait Chunk: Clone + 'static {
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
-    /// Fills `buf` from `offset`. Beyond the end of an open chunk, within its capacity, anything may be read.
+    /// Fills `buf` from byte `offset`. Bytes past the end of an open chunk, but within its capacity, are
+    /// undefined.
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static;
 
-    /// Begins to fill `buf` from `offset` where the chunk was when that was last told, without asking its store; gives the buffer
-    /// back where there is no such way. What comes may be something else, since the chunk may have moved: it is for those who
-    /// know the bytes by their sums.
+    /// Starts filling `buf` from byte `offset` at the chunk's last known location, bypassing its store. The
+    /// chunk may have moved, so the caller must verify the data against a checksum.
     ///
     /// # Errors
-    /// The buffer.
+    /// Returns the buffer if a direct read is not possible.
     fn read_near(
         &self,
         offset: u32,
@@ -150,50 +152,52 @@ pub trait Chunk: Clone + 'static {
         Err::<std::future::Ready<_>, _>(buf)
     }
 
-    /// Fills `out` from `offset` by this call, where the store has the bytes in memory; see [`ashlar_env::Disk::read_now`].
+    /// Synchronously fills `out` from byte `offset`. Returns false unless the store has the bytes in memory;
+    /// see [`ashlar_env::Disk::read_now`].
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
         let _ = (offset, out);
         false
     }
 
-    /// Whether its device takes no more writes: it is read last, and better made again elsewhere.
+    /// Returns true if the chunk's device rejects writes. Such a replica is read last and should be rebuilt
+    /// elsewhere.
     fn is_failing(&self) -> bool {
         false
     }
 
-    /// The device that it is on, as far as that is known here.
+    /// Returns the chunk's last known device.
     fn device(&self) -> Option<uuid::Uuid>;
 
-    /// The device that it is on, and its slot there, where there are such.
+    /// Returns the chunk's device and slot number, if it has them.
     fn place(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
         ready(None)
     }
 
-    /// Ends the chunk at `seal.length`, durably. Sealing again with the same is done already.
+    /// Durably seals the chunk at `seal.length`. Repeating the same seal succeeds.
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }
 
-/// A store of chunks. Cloning is cheap and gives the same store.
+/// A chunk store. Clones are cheap and refer to the same store.
 pub trait Chunks: Clone + 'static {
-    /// A handle of one of its chunks.
+    /// A handle to one of the store's chunks.
     type Chunk: Chunk;
 
-    /// What it is now.
+    /// Returns the store's geometry and current state.
     fn info(&self) -> StoreInfo;
 
-    /// Whether a device would take a new chunk of a segment that `beside` other stores have chunks of. Space is not asked
-    /// for.
+    /// Returns true if a device is available for a new replica of a segment that already has `beside`
+    /// replicas on other stores. Ignores free space.
     fn can_hold(&self, beside: usize) -> bool {
         let _ = beside;
         !self.info().failed
     }
 
-    /// Sees to it that a lane can have the segments of `promise` in all, those that it has included, whatever others ask for:
-    /// a new chunk that would take what is promised is refused with [`StoreError::Full`]. It takes the place of the lane's
-    /// promise before. `force`: also where that cannot be had now.
+    /// Reserves space so that `lane` can have the segments in `promise` in total, including its existing
+    /// ones. Creating another lane's chunk in that space fails with [`StoreError::Full`]. Replaces the lane's
+    /// previous reservation. With `force`, succeeds even if the space is not available now.
     ///
     /// # Errors
-    /// How many segments could have been promised, at most; the promise before stays.
+    /// The largest number of segments that could have been reserved. The previous reservation remains.
     fn promise(
         &self,
         lane: LaneId,
@@ -204,15 +208,15 @@ pub trait Chunks: Clone + 'static {
         ready(if promise.segments == 0 { Ok(()) } else { Err(0) })
     }
 
-    /// Asks the other lanes that have chunks here to give space back, which each knows of its own only. Ends when one of
-    /// them has, or when none can: whether one has.
+    /// Asks the other lanes in this store to reclaim space, since only a lane knows its own garbage. Returns
+    /// true as soon as one has reclaimed some, or false if none can.
     fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         let _ = lane;
         ready(false)
     }
 
-    /// Says what came of the last time that `lane` was asked for space, and ends when it is asked again. A lane that has
-    /// begun with this has to go on until it says [`Help::Over`]: others wait for it.
+    /// Reports the result of the last GC request to `lane` and waits for the next. After its first call, a
+    /// lane must keep calling until it reports [`Help::Over`], because other lanes wait for its responses.
     fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
         let _ = lane;
         async move {
@@ -222,14 +226,15 @@ pub trait Chunks: Clone + 'static {
         }
     }
 
-    /// Takes a free slot for a new chunk, durably.
+    /// Durably creates a chunk in a free slot.
     fn create(
         &self,
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static;
 
-    /// The same from the slots kept in reserve as well, if the store keeps any: for what makes space.
+    /// Durably creates a chunk, using the store's reserve if necessary. Intended for operations that free
+    /// space.
     fn create_reserved(
         &self,
         id: ChunkId,
@@ -238,19 +243,19 @@ pub trait Chunks: Clone + 'static {
         self.create(id, epoch)
     }
 
-    /// The chunk, if it is there.
+    /// Returns a handle to the chunk, if it exists.
     fn open(&self, id: ChunkId) -> Option<Self::Chunk>;
 
-    /// What is known of the chunk.
+    /// Returns the chunk's metadata, if it exists.
     fn stat(&self, id: ChunkId) -> Option<ChunkStat>;
 
-    /// All chunks of a group, or of all groups, in order.
+    /// Returns the chunks of `group`, or of all groups, ordered by ID.
     fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat>;
 
-    /// Frees the chunk's slot. Ready when that is durable; only then may the slot be taken again.
+    /// Deletes a chunk. Completes when the deletion is durable; only then can its slot be reused.
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
-    /// From now on refuses writers of `group` with an epoch below `epoch`, durably. A lower fence than the present is
-    /// refused with [`StoreError::Fenced`].
+    /// Durably fences `group`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
+    /// with [`StoreError::Fenced`].
     fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }

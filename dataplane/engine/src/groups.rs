@@ -1,7 +1,8 @@
-//! The groups of a reactor: a lane for each, known by their identities, over a pool of devices.
+//! The groups of one reactor: a lane per group ID, over a pool of devices.
 //!
-//! One reactor of a node has the pool. Groups may be there or on others ([`Groups::away`]), and their volumes are reached from other
-//! reactors by message. What operators know as a group that is spread over reactors is one here for each of its lanes.
+//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`Groups::away`]), and
+//! other reactors access their volumes by message. A volume group that spans several reactors appears here as
+//! one group per lane.
 
 mod unwritten;
 
@@ -28,26 +29,26 @@ use crate::store::pool::{Added, Pool, PoolError};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenGroup};
 
-/// Leaves of maps that every group may have in memory, however many groups there are.
+/// Minimum number of map leaves that each group may cache, regardless of the number of groups.
 const LEAVES_MIN: usize = 16;
 
-/// No group is scrubbed more often than once in this time.
+/// Minimum interval between the starts of two scrubs of a group.
 const SCRUB_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
-/// How often scrubbing looks for a group whose turn it is.
+/// Interval at which the scrub task checks for a group that is due.
 const SCRUB_LOOK: Duration = Duration::from_secs(5);
 
-/// The lane of a group in a pool: a store for each copy.
+/// The lane of a group in a pool, with one store per replica.
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 
-/// Most copies of a group.
+/// Maximum replica count of a group.
 pub const COPIES_MAX: usize = 3;
 const _: () = assert!(COPIES_MAX <= SHARDS_MAX);
 
-/// How often a group is tried to be opened when devices fail meanwhile.
+/// Maximum number of attempts to open a group when devices fail during recovery.
 const OPEN_TRIES: usize = 3;
 
-/// The groups. Cloning gives the same.
+/// The groups of a reactor. Clones share state.
 pub struct Groups<E: Env, D: Disk> {
     inner: Rc<Inner<E, D>>,
 }
@@ -64,22 +65,23 @@ struct Inner<E: Env, D: Disk> {
     config: LaneConfig,
     coordinator: RefCell<Rc<dyn Coordinator>>,
     lanes: RefCell<BTreeMap<GroupId, PoolLane<E, D>>>,
-    /// Groups that the control state records as never written. One that is being materialized has a lane too.
+    /// Groups that the control state records as never written. One that is being materialized also has a
+    /// lane.
     unwritten: RefCell<BTreeMap<GroupId, Rc<Unwritten>>>,
-    /// Groups of the node's other reactors.
+    /// Number of groups on the node's other reactors.
     elsewhere: Cell<usize>,
 }
 
 impl<E: Env, D: Disk> Groups<E, D> {
-    /// Groups in a pool of `cluster`, without devices yet. `config` is each group's, but for the leaves in memory, which are all
-    /// groups' together.
+    /// Creates an empty set of groups over a new, empty pool of `cluster`. `config` applies to each group,
+    /// except that its leaf cache limit is shared by all groups.
     #[must_use]
     pub fn new(env: E, cluster: Uuid, config: LaneConfig) -> Self {
         let pool = AnyPool::Here(Pool::new(&env, cluster));
         Self::over(env, pool, config)
     }
 
-    /// Groups over a pool that is on another reactor.
+    /// Creates an empty set of groups over a pool on another reactor.
     #[must_use]
     pub fn away(env: E, pool: RemotePool, config: LaneConfig) -> Self {
         Self::over(env, AnyPool::There(pool, Near::default()), config)
@@ -96,8 +98,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Self { inner }
     }
 
-    /// From now on has `coordinator` decide for groups that are made or opened. One in memory only, which is what there is
-    /// before, does for groups with one copy.
+    /// Sets the coordinator for groups that are created or opened from now on. The default in-memory
+    /// coordinator suffices for unreplicated groups.
     pub fn set_coordinator(&self, coordinator: Rc<dyn Coordinator>) {
         *self.inner.coordinator.borrow_mut() = coordinator;
     }
@@ -106,10 +108,10 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Rc::clone(&self.inner.coordinator.borrow())
     }
 
-    /// Takes a device's store into the pool.
+    /// Sets the GC reserve of `store` and adds it to the pool.
     ///
     /// # Errors
-    /// [`PoolError`]; the pool is then as it was.
+    /// [`PoolError`]; the pool is then unchanged.
     pub async fn add(&self, store: ChunkStore<E, D>) -> Result<Added, PoolError> {
         store.set_reserve(reserve_slots(store.info().slots));
         self.pool().add(store).await
@@ -128,10 +130,10 @@ impl<E: Env, D: Disk> Groups<E, D> {
         refreshed
     }
 
-    /// The devices.
+    /// Returns the pool.
     ///
     /// # Panics
-    /// If they are on another reactor.
+    /// If the pool is on another reactor.
     #[must_use]
     pub fn pool(&self) -> &Pool<E, D> {
         match &self.inner.pool {
@@ -140,7 +142,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         }
     }
 
-    /// The devices that groups here read by themselves, where the pool is on another reactor.
+    /// Returns this reactor's shared read handles, if the pool is on another reactor.
     #[must_use]
     pub fn near(&self) -> Option<&Near<D>> {
         match &self.inner.pool {
@@ -149,7 +151,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         }
     }
 
-    /// The groups that have chunks in the pool, open or not, here or elsewhere.
+    /// Returns all groups that have chunks in the pool, whether or not they are open on any reactor.
     ///
     /// # Panics
     /// If the pool is on another reactor.
@@ -158,7 +160,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.pool().list(None).into_iter().map(|stat| stat.id.lane.group).collect()
     }
 
-    /// The open groups, including those that were never written and have no lane.
+    /// Returns the open groups, including those that were never written and have no lane.
     #[must_use]
     pub fn open_groups(&self) -> Vec<GroupId> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
@@ -171,13 +173,13 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.lane(group).is_some() || self.unwritten(group).is_some()
     }
 
-    /// The lane of an open group.
+    /// Returns the lane of an open group.
     #[must_use]
     pub fn lane(&self, group: GroupId) -> Option<PoolLane<E, D>> {
         self.inner.lanes.borrow().get(&group).cloned()
     }
 
-    /// Recovers a group that is in the pool, with as many copies as its chunks there tell of.
+    /// Recovers a group from the pool, inferring its replica count from its chunks.
     ///
     /// # Errors
     /// See [`Lane::open`].
@@ -185,7 +187,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.open_with(group, None).await
     }
 
-    /// Recovers a group of `copies` copies, of which not all need to be there.
+    /// Recovers a group with `copies` replicas, some of which may be missing.
     ///
     /// # Errors
     /// See [`Lane::open_with`].
@@ -202,7 +204,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             let copies = stores.len();
             let coordinator = self.coordinator();
             match Lane::open_with(env, stores, lane_of(group), coordinator, inner.config).await {
-                // A device has failed on the way: the next try does without it.
+                // A device failed during recovery. Retry without it.
                 Err(LaneError::Store(error)) if copies > 1 && error.is_of_device() && tries < OPEN_TRIES => {}
                 opened => {
                     let (lane, recovery) = opened?;
@@ -215,24 +217,24 @@ impl<E: Env, D: Disk> Groups<E, D> {
             inner.pool.delete_shadowed(group).await;
         }
         self.share_cache();
-        // Before the next group is opened, which may need the slot.
+        // Do this before opening the next group, which may need the slot.
         lane.release_empty_log_segments().await;
         Ok(recovery)
     }
 
-    /// Deletes all that is left of a group that is not open.
+    /// Deletes all remaining chunks of a group that is not open.
     ///
     /// # Errors
-    /// What the stores say.
+    /// The first error from a store.
     pub async fn discard(&self, group: GroupId) -> Result<(), LaneError> {
         self.coordinator().forget(lane_of(group));
         Ok(self.inner.pool.discard(lane_of(group)).await?)
     }
 
-    /// Makes an empty volume, and its group with the first one.
+    /// Creates an empty volume, and its unreplicated group if that does not exist.
     ///
     /// # Errors
-    /// [`LaneError::Exists`], [`LaneError::Full`], or what the stores say.
+    /// [`LaneError::Exists`], [`LaneError::Full`], or a store error.
     pub async fn create_volume(
         &self,
         group: GroupId,
@@ -243,10 +245,11 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.create_volume_in(group, 1, id, size_bytes, compression).await
     }
 
-    /// The same; the group, if it is made, has `copies` copies, each on another device.
+    /// Creates an empty volume. If its group does not exist, creates it with `copies` replicas on distinct
+    /// devices.
     ///
     /// # Errors
-    /// As [`Self::create_volume`]; a store's [`StoreError::NoDevice`] where there are fewer devices.
+    /// As [`Self::create_volume`]; [`StoreError::NoDevice`] if there are too few devices.
     pub async fn create_volume_in(
         &self,
         group: GroupId,
@@ -268,7 +271,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
         made.map(|_| ())
     }
 
-    /// The same for a thick volume. Where its space cannot be had the other groups are asked for what they can give back.
+    /// Creates an empty thick volume, and its group with `copies` replicas if necessary. If the space cannot
+    /// be reserved, has the other groups reclaim space and retries.
     ///
     /// # Errors
     /// As [`Self::create_volume_in`]; [`LaneError::Unreserved`].
@@ -292,12 +296,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
         made.map(|_| ())
     }
 
-    /// Has all groups but one give back what they can.
+    /// Has all groups except `but` reclaim as much space as they can.
     pub async fn make_space(&self, but: Option<GroupId>) {
         let lanes: Vec<_> =
             self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.clone())).collect();
         for (_, lane) in lanes.into_iter().filter(|(group, _)| Some(*group) != but) {
-            // One that cannot keeps what it has.
+            // Best effort: a group that fails simply reclaims nothing.
             let _ = lane.make_space().await;
         }
     }
@@ -334,17 +338,18 @@ impl<E: Env, D: Disk> Groups<E, D> {
             return Err(LaneError::Absent("the group has data on devices and is not open".into()));
         }
         if !left.is_empty() {
-            // A segment that was being made while the group was deleted: without a checkpoint nobody can read it.
+            // These segments were being created while the group was deleted. Without a checkpoint they are
+            // unreadable.
             self.discard(group).await?;
             stores = inner.pool.enter(lane_of(group), Some(copies)).await;
         }
         let made = Lane::create_with(env, stores, lane_of(group), self.coordinator(), inner.config).await;
         let lane = match made {
             Ok(lane) => lane,
-            // Somebody had it before: what there is of it is not this call's to delete.
+            // The group had an earlier writer, so this call must not delete its chunks.
             Err(error @ LaneError::Store(StoreError::Fenced { .. })) => return Err(error),
             Err(error) => {
-                // What was begun; where that fails as well, the next start finds it.
+                // Remove the partial lane. If that fails too, the next startup finds it.
                 let _ = self.discard(group).await;
                 return Err(error);
             }
@@ -357,24 +362,24 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Ok(lane)
     }
 
-    /// Takes note of how many groups the node's other reactors have: leaves in memory and the rate of scrubbing are shared
-    /// with them.
+    /// Sets the number of groups on the node's other reactors, which share the leaf cache limit and the scrub
+    /// rate.
     pub fn set_elsewhere(&self, groups: usize) {
         self.inner.elsewhere.set(groups);
         self.share_cache();
     }
 
-    /// Gives every group an equal part of the leaves in memory.
+    /// Divides the leaf cache limit equally among the groups.
     fn share_cache(&self) {
         let lanes = self.inner.lanes.borrow();
         let each = self.inner.config.leaves_max / (lanes.len() + self.inner.elsewhere.get()).max(1);
         lanes.values().for_each(|lane| lane.set_leaves_max(each.max(LEAVES_MIN)));
     }
 
-    /// Deletes a volume, and its group with the last one. What is not there is deleted already.
+    /// Deletes a volume, and its group if it was the last volume. Succeeds if the volume does not exist.
     ///
     /// # Errors
-    /// What the log or the stores say.
+    /// An error from the log or a store.
     pub async fn delete_volume(&self, group: GroupId, id: VolumeId) -> Result<(), LaneError> {
         let unwritten = self.unwritten_at_rest(group).await;
         let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
@@ -393,13 +398,14 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Ok(())
     }
 
-    /// Deletes a group with all that is in it.
+    /// Deletes a group and all its data.
     async fn delete(&self, group: GroupId) -> Result<(), LaneError> {
         self.shut(group).await;
         self.discard(group).await
     }
 
-    /// Closes a group as it is, since what it needs is gone. Its volumes' disks say so until it is opened again.
+    /// Closes a group without a checkpoint, because storage that it needs is unavailable. Its volumes return
+    /// errors until it is reopened.
     pub async fn shut(&self, group: GroupId) {
         if self.unwritten_at_rest(group).await.is_some() {
             self.inner.unwritten.borrow_mut().remove(&group);
@@ -411,7 +417,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.share_cache();
     }
 
-    /// Closes the groups that take no more writes since a device has failed, but for those that are to stay. Which.
+    /// Closes the groups that reject writes after a device failure, except those in `stay`. Returns the
+    /// closed groups.
     pub async fn shut_failed(&self, stay: &BTreeSet<GroupId>) -> Vec<GroupId> {
         let failed = |lane: &PoolLane<E, D>| lane.failure().is_some();
         let groups: Vec<_> = {
@@ -438,8 +445,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
         groups
     }
 
-    /// A volume as a disk of blocks of `block_bytes`. `None` in a group that was never written: see
-    /// [`Self::unwritten_disk`].
+    /// Returns a volume as a disk with blocks of `block_bytes`. Returns `None` for a group that was never
+    /// written; see [`Self::unwritten_disk`].
     #[must_use]
     pub fn disk(
         &self,
@@ -451,7 +458,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Some(lane.disk(lane.number_of(id)?, block_bytes))
     }
 
-    /// Makes volume `to` of what `snapshot` holds of volume `from`.
+    /// Creates volume `to` as a clone of volume `from` in `snapshot`.
     ///
     /// # Errors
     /// See [`Lane::clone_volume`].
@@ -467,27 +474,27 @@ impl<E: Env, D: Disk> Groups<E, D> {
         lane.clone_volume(to, snapshot, of).await.map(|_| ())
     }
 
-    /// Makes all that was written durable in checkpoints, so that the next start replays nothing, and closes the groups.
+    /// Checkpoints and closes all groups, so that the next startup has no log to replay.
     pub async fn close(&self) {
         self.inner.unwritten.borrow_mut().clear();
         let lanes = std::mem::take(&mut *self.inner.lanes.borrow_mut());
         for lane in lanes.into_values() {
-            // What was acknowledged is in the log; a checkpoint only makes the next start shorter.
+            // Acknowledged writes are in the log, so a failed checkpoint only lengthens the next startup.
             let _ = lane.close().await;
         }
     }
 
-    /// How many copies there are of what, in each open group.
+    /// Returns the replication status of each open group.
     #[must_use]
     pub fn copies(&self) -> BTreeMap<GroupId, Copies> {
         self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.copies())).collect()
     }
 
-    /// Makes the copies that are missing, of one group after the other. `progress` is told of bytes done and bytes in all.
-    /// How many replicas were made.
+    /// Rebuilds missing replicas, one group at a time. Calls `progress` with the bytes done and the total
+    /// bytes. Returns the number of replicas rebuilt.
     ///
     /// # Errors
-    /// The first group's that could not be made whole, after all others have been tried.
+    /// The error of the first group that could not be rebuilt, after all groups have been tried.
     pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
         self.inner.pool.look().await;
         let lanes: Vec<_> = self.inner.lanes.borrow().values().cloned().collect();
@@ -502,7 +509,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             });
             match rebuilt.await {
                 Ok(replicas) => made += replicas,
-                // A group that is deleted meanwhile needs nothing.
+                // A group that was deleted in the meantime needs no rebuild.
                 Err(LaneError::Closed) => {}
                 Err(error) => failed = failed.and(Err(error)),
             }
@@ -511,14 +518,14 @@ impl<E: Env, D: Disk> Groups<E, D> {
         failed.map(|()| made)
     }
 
-    /// Bytes that scrubbing has read of the open groups, and how much it found damaged.
+    /// Returns the bytes that scrub has read in the open groups, and the amount of corruption it found.
     #[must_use]
     pub fn scrub_totals(&self) -> (u64, u64) {
         let lanes = self.inner.lanes.borrow();
         lanes.values().map(Lane::scrub_totals).fold((0, 0), |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
     }
 
-    /// How far scrubbing has come in each open group; nothing where it is turned off.
+    /// Returns the scrub progress of each open group; empty if scrub is disabled.
     #[must_use]
     pub fn scrubs(&self) -> BTreeMap<GroupId, ScrubProgress> {
         if self.inner.config.scrub_bytes_per_second == 0 {
@@ -527,7 +534,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.scrub_progress())).collect()
     }
 
-    /// What is in each open group.
+    /// Returns a report for each open group.
     #[must_use]
     pub fn reports(&self) -> BTreeMap<GroupId, LaneReport> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
@@ -536,14 +543,15 @@ impl<E: Env, D: Disk> Groups<E, D> {
     }
 }
 
-/// How many of a store's slots are kept for checkpoints and compaction: what one round of these takes before it gives anything back,
-/// and a part for the maps, which grow with what is stored: see `lane/headroom.rs`.
+/// Returns the GC reserve, in slots, of a store with `slots` slots. 12 slots cover one round of compaction
+/// and checkpointing before it frees space; 1/128 of the store covers the maps, which grow with the data. See
+/// `lane/headroom.rs`.
 #[must_use]
 pub fn reserve_slots(slots: u32) -> u32 {
     12 + slots / 128
 }
 
-/// Scrubs one group after the other, again and again, for as long as the groups are there.
+/// Scrubs the groups one at a time, repeatedly, until `groups` is dropped.
 async fn scrub<E: Env, D: Disk>(env: E, groups: Weak<Inner<E, D>>, bytes_per_second: u64) {
     let mut begun = BTreeMap::new();
     loop {
@@ -554,15 +562,16 @@ async fn scrub<E: Env, D: Disk>(env: E, groups: Weak<Inner<E, D>>, bytes_per_sec
         let is_due = |(group, _): &(&GroupId, &PoolLane<E, D>)| {
             last(group).is_none_or(|last: Instant| env.now().since(last) >= SCRUB_PERIOD)
         };
-        // Where one pass over all takes longer than the period, the first would be due again before the last had its turn.
+        // Pick the least recently scrubbed group. If a full pass exceeds the period, the first group would
+        // otherwise starve the last.
         let next = {
             let lanes = inner.lanes.borrow();
             let next = lanes.iter().filter(is_due).min_by_key(|(group, _)| last(group));
             next.map(|(group, lane)| (*group, lane.clone()))
         };
-        // As many as there are here, of all.
+        // This reactor's share of the scrub rate is proportional to its number of groups.
         let (here, elsewhere) = (inner.lanes.borrow().len() as u64, inner.elsewhere.get() as u64);
-        // Neither the groups nor a lane are kept while this rests.
+        // Do not keep the groups alive during the scrub or the sleep.
         drop(inner);
         if let Some((group, lane)) = next {
             begun.insert(group, env.now());

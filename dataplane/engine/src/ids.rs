@@ -1,4 +1,4 @@
-//! The vocabulary: ids and units of the engine.
+//! The identifiers and units of the engine.
 
 use std::fmt;
 
@@ -8,16 +8,16 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The binary logarithm of [`BLOCK_BYTES`].
 pub const BLOCK_SHIFT: u32 = 12;
 
-/// The unit in which the map addresses stored data, in bytes: compressed blocks are packed at it.
+/// The unit in which the map addresses stored data, in bytes. Compressed blocks are aligned to it.
 pub const GRANULE_BYTES: usize = 64;
 
-/// Granules of a block that is stored as it is.
+/// Size of an uncompressed block, in granules.
 pub const BLOCK_GRANULES: u8 = (BLOCK_BYTES / GRANULE_BYTES) as u8;
 
-/// The most granules a chunk may hold: 16 MiB. Positions take 18 bits of a map entry.
+/// Maximum size of a chunk, in granules (16 MiB). Positions take 18 bits of a map entry.
 pub const CHUNK_GRANULES_MAX: u32 = 1 << 18;
 
-/// A volume group's identity in the engine, drawn at random when it is made; never reused.
+/// The engine's ID of a volume group. Generated randomly at creation and never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u64);
 
@@ -40,26 +40,26 @@ pub struct LaneId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SegmentId(pub u32);
 
-/// A writer's term of office. A chunk store refuses appends of an epoch below the group's fence.
+/// A writer's epoch. A chunk store rejects appends with an epoch below the group's fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 
-/// What a segment is for.
+/// The type of data that a segment holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum SegmentKind {
-    /// Records of the lane's log: replayed at recovery.
+    /// Records of the lane's log, which recovery replays.
     Log = 1,
     /// Pages of the map.
     Map = 2,
-    /// Blocks that compaction moved.
+    /// Blocks relocated by compaction.
     Moved = 3,
     /// Checkpoints.
     Checkpoint = 4,
 }
 
 impl SegmentKind {
-    /// The kind of code `code`.
+    /// Returns the kind with the on-disk code `code`, if there is one.
     #[must_use]
     pub const fn of(code: u8) -> Option<Self> {
         match code {
@@ -72,15 +72,16 @@ impl SegmentKind {
     }
 }
 
-/// A chunk's name: a segment, and which of its shards. Replicas of one segment are shards 0, 1, ... on different stores.
+/// A chunk's ID: a segment and a replica index. The replicas of a segment have indexes 0, 1, ... and are on
+/// different stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkId {
     /// The lane.
     pub lane: LaneId,
     /// The segment.
     pub segment: SegmentId,
-    /// What the segment is for.
+    /// The segment's kind.
     pub kind: SegmentKind,
-    /// Which replica.
+    /// The replica index.
     pub shard: u8,
 }

@@ -2,18 +2,18 @@
 //!
 //! From the bottom up:
 //!
-//! * [`chunks`] is what a device (or, later, another node) offers: fixed-size append-only chunks; [`store`]
-//!   implements it on a [`ashlar_env::Disk`].
-//! * [`segment`] replicates one append-only piece over several chunk stores; [`log`] writes records into a chain of
-//!   segments, acknowledges them in order, and finds the end of the chain again after a crash.
-//! * [`map`] is the copy-on-write tree from a volume's block to where its data is.
-//! * [`lane`] puts them together: reads and writes of volumes, checkpoints, recovery, snapshots, compaction.
-//! * [`remote`] lets lanes run on other reactors than the one that has the devices.
-//! * [`groups`] is all of a reactor's: a lane for each group, over a pool of devices here or elsewhere.
-//! * [`debug`] looks at a store from outside: it verifies all of it and prints what is on a device.
+//! * [`chunks`] is the interface of a device (or, later, another node): fixed-size append-only chunks.
+//!   [`store`] implements it on an [`ashlar_env::Disk`].
+//! * [`segment`] replicates an append-only segment across several chunk stores. [`log`] writes records into a
+//!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
+//! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
+//! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
+//! * [`remote`] lets lanes run on reactors other than the one that owns the devices.
+//! * [`groups`] manages the lanes of one reactor, one per group, over a local or remote pool of devices.
+//! * [`debug`] verifies a stopped store and dumps its on-disk structures.
 //!
-//! **Architecture invariant:** this crate reaches disks, time, randomness and tasks only through `ashlar-env`, has no
-//! state outside its values, and no branch for the simulator.
+//! **Architecture invariant:** this crate accesses disks, time, randomness and tasks only through
+//! `ashlar-env`. It has no global state and no simulator-specific code paths.
 
 mod awake;
 pub mod chunks;

@@ -1,21 +1,23 @@
-//! Reading what is left around sectors that cannot be read.
+//! Reads that tolerate unreadable sectors.
 //!
-//! A start reads ahead in large pieces. One unreadable sector somewhere in such a piece must not hide what is sound before and
-//! behind it: what looks like the end of the log would be none.
+//! Recovery reads ahead in large I/Os. One unreadable sector must not hide the valid data around it, or
+//! recovery would mistake it for the end of the log.
 
 use ashlar_env::BufPool;
 use ashlar_env::disk::DiskError;
 
 use crate::chunks::{Chunk, StoreError};
 
-/// After so many unreadable places, pieces are not divided any more: a device may take seconds for each.
+/// Number of unreadable ranges after which failed reads are no longer split. Each may take the device
+/// seconds.
 const PLACES_MAX: usize = 32;
 
-/// Appends `length` bytes of a chunk from `at` on, both multiples of `align`, to `bytes`; zeros where the medium gives none: how many
-/// these are. `pool` has a buffer of that length.
+/// Reads `length` bytes at offset `at` of `chunk`, both multiples of `align`, and appends them to `bytes`.
+/// Substitutes zeros for ranges with medium errors and returns their total size in bytes. `pool` must have a
+/// buffer of `length` bytes.
 ///
 /// # Errors
-/// What is not the medium's. `bytes` may have grown.
+/// Any error other than a medium error. `bytes` may have grown.
 pub async fn read_around<K: Chunk>(
     chunk: &K,
     pool: &BufPool,
@@ -23,7 +25,7 @@ pub async fn read_around<K: Chunk>(
     align: u32,
     bytes: &mut Vec<u8>,
 ) -> Result<u32, StoreError> {
-    // Pieces that are still to be read, the next one last.
+    // A stack of the ranges that remain to be read.
     let mut pieces = vec![(at, length)];
     let (mut places, mut missing) = (0, 0);
     while let Some((at, length)) = pieces.pop() {

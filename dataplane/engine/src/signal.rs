@@ -4,23 +4,23 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Wakes whoever waits for something to change.
+/// A condition variable for the tasks of one reactor.
 #[derive(Default)]
 pub struct Signal {
     waiting: RefCell<Vec<Waker>>,
 }
 
 impl Signal {
-    /// Something has changed.
+    /// Wakes all waiting tasks.
     pub fn notify(&self) {
-        // Taken first: a waker may run code that waits again.
+        // Take the list first: a waker may run code that waits again.
         let waiting = std::mem::take(&mut *self.waiting.borrow_mut());
         for waker in waiting {
             waker.wake();
         }
     }
 
-    /// Ends when `is_so`, which is asked now and after each [`Self::notify`].
+    /// Waits until `is_so` returns true. It is evaluated immediately and after each [`Self::notify`].
     pub async fn wait_until(&self, mut is_so: impl FnMut() -> bool) {
         poll_fn(|cx| {
             if is_so() {

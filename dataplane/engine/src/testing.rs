@@ -1,8 +1,8 @@
-//! A store of chunks in memory, for tests: slow, failing and full on demand, and with crashes.
+//! An in-memory chunk store for tests, with injectable latency, failures, lack of space and crashes.
 //!
-//! A [`Medium`] is what survives: tests keep it, a [`MemoryStore`] of the node's present life works on it. At a crash
-//! each append that was not acknowledged is kept, dropped or torn at the store's alignment. A chunk in a slot that was
-//! used before begins with what is left in it.
+//! A [`Medium`] is the persistent state. A test keeps it across crashes and creates a [`MemoryStore`] on it
+//! for each run of the node. In a crash, each unacknowledged append is persisted, dropped, or torn at the
+//! store's alignment. A chunk in a reused slot initially contains that slot's old data.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,24 +17,24 @@ use ashlar_env::{Buf, BufMut, Env};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, GroupId};
 
-/// What a medium does to its users.
+/// The faults that a medium injects.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// Each operation takes a time between these.
+    /// Minimum latency of an operation. The actual latency is random, up to `delay_max`.
     pub delay_min: Duration,
-    /// See `delay_min`.
+    /// Maximum latency of an operation.
     pub delay_max: Duration,
-    /// The medium fails for good with the operation after so many more appends.
+    /// Number of further appends to accept before the medium fails permanently.
     pub fail_after: Option<u64>,
-    /// Every operation that changes something fails.
+    /// Every mutating operation fails.
     pub failed: bool,
     /// Every operation fails.
     pub gone: bool,
-    /// No operation ends.
+    /// No operation completes.
     pub hangs: bool,
 }
 
-/// What survives a crash. Cloning shares it.
+/// The state that survives a crash. Clones share it.
 #[derive(Clone)]
 pub struct Medium {
     inner: Rc<Inner>,
@@ -54,7 +54,7 @@ struct Inner {
 struct State {
     chunks: BTreeMap<ChunkId, Stored>,
     fences: BTreeMap<GroupId, Epoch>,
-    /// What slots that are free now held.
+    /// The old contents of freed slots.
     leftovers: Vec<Vec<u8>>,
     next_append: u64,
 }
@@ -62,15 +62,15 @@ struct State {
 struct Stored {
     epoch: Epoch,
     bytes: Vec<u8>,
-    /// Where the next append begins; `None` after a restart: nothing is appended any more.
+    /// Offset of the next append; `None` after a restart, when the chunk accepts no appends.
     end: Option<u32>,
-    /// Appends not acknowledged.
+    /// Unacknowledged appends.
     pending: BTreeMap<u64, (u32, Vec<u8>)>,
     sealed: Option<Seal>,
 }
 
 impl Medium {
-    /// An empty medium with `slots` chunks of `chunk_bytes` each.
+    /// Creates an empty medium with `slots` chunks of `chunk_bytes` each.
     #[must_use]
     pub fn new(number: u128, chunk_bytes: u32, align_bytes: u32, slots: u32) -> Self {
         let inner = Inner {
@@ -85,38 +85,38 @@ impl Medium {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Changes what it does to its users.
+    /// Changes the injected faults.
     pub fn set_faults(&self, change: impl FnOnce(&mut Faults)) {
         let mut faults = self.inner.faults.get();
         change(&mut faults);
         self.inner.faults.set(faults);
     }
 
-    /// Whether every operation fails.
+    /// Returns true if every operation fails.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.inner.faults.get().gone
     }
 
-    /// Whether the other is this one.
+    /// Returns true if `other` refers to the same medium.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         Rc::ptr_eq(&self.inner, &other.inner)
     }
 
-    /// Changes how many chunks it holds.
+    /// Sets the number of slots.
     pub fn set_slots(&self, slots: u32) {
         self.inner.slots.set(slots);
     }
 
-    /// How many appends it has completed.
+    /// Returns the number of completed appends.
     #[must_use]
     pub fn appends(&self) -> u64 {
         self.inner.appends.get()
     }
 
-    /// The power fails: of what was not acknowledged each part is kept, dropped or torn, as `draw` says, which gives a
-    /// number below its argument. How many appends were torn.
+    /// Simulates a power failure: each unacknowledged append is persisted, dropped or torn. `draw(n)`
+    /// supplies random numbers below `n`. Returns the number of torn appends.
     pub fn crash(&self, mut draw: impl FnMut(u64) -> u64) -> usize {
         let align = self.inner.align_bytes as usize;
         let mut state = self.inner.state.borrow_mut();
@@ -138,7 +138,7 @@ impl Medium {
         torn
     }
 
-    /// Whether an append of an older epoch is in flight.
+    /// Returns true if an append to `group` with an epoch below `epoch` is in flight.
     fn is_appending(&self, group: GroupId, epoch: Epoch) -> bool {
         let state = self.inner.state.borrow();
         let mut chunks = state.chunks.iter();
@@ -146,25 +146,25 @@ impl Medium {
             .any(|(id, stored)| id.lane.group == group && stored.epoch < epoch && !stored.pending.is_empty())
     }
 
-    /// The bytes of a chunk, and how it was sealed.
+    /// Returns the bytes and the seal of a chunk.
     #[must_use]
     pub fn chunk(&self, id: ChunkId) -> Option<(Vec<u8>, Option<Seal>)> {
         self.inner.state.borrow().chunks.get(&id).map(|stored| (stored.bytes.clone(), stored.sealed))
     }
 
-    /// Changes bytes of a chunk behind everybody's back.
+    /// Silently corrupts a chunk by flipping `bits` in byte `at`.
     pub fn rot(&self, id: ChunkId, at: u32, bits: u8) {
         if let Some(stored) = self.inner.state.borrow_mut().chunks.get_mut(&id) {
             stored.bytes[at as usize] ^= bits;
         }
     }
 
-    /// Forgets all: another device in its place.
+    /// Erases all contents, as if the device had been replaced.
     pub fn erase(&self) {
         *self.inner.state.borrow_mut() = State::default();
     }
 
-    /// All chunks.
+    /// Returns all chunks.
     #[must_use]
     pub fn list(&self) -> Vec<ChunkStat> {
         let state = self.inner.state.borrow();
@@ -174,27 +174,27 @@ impl Medium {
     }
 }
 
-/// The store on a [`Medium`], in one life of a node.
+/// The store on a [`Medium`] for one run of a node.
 #[derive(Clone)]
 pub struct MemoryStore<E> {
     env: E,
     medium: Medium,
 }
 
-/// A chunk of it.
+/// A handle to a chunk of a `MemoryStore`.
 #[derive(Clone)]
 pub struct MemoryChunk<E> {
     store: MemoryStore<E>,
     id: ChunkId,
 }
 
-/// Something that a task does whether or not anybody waits for it.
+/// The result slot of an operation that runs in its own task, whether or not the caller waits.
 struct Going<T> {
     done: RefCell<(Option<T>, Option<Waker>)>,
 }
 
 impl<E: Env> MemoryStore<E> {
-    /// The store on `medium`.
+    /// Creates a store on `medium`.
     #[must_use]
     pub fn new(env: E, medium: Medium) -> Self {
         Self { env, medium }
@@ -204,7 +204,7 @@ impl<E: Env> MemoryStore<E> {
         StoreError::Disk(DiskError::Latched(what.into()))
     }
 
-    /// Takes the time an operation takes.
+    /// Sleeps for the simulated latency of one operation.
     async fn pass_time(&self) {
         let faults = self.medium.inner.faults.get();
         if faults.hangs {
@@ -217,7 +217,7 @@ impl<E: Env> MemoryStore<E> {
         }
     }
 
-    /// Runs `change` after some time, whether or not the future given back is polled on.
+    /// Runs `change` after the simulated latency, even if the returned future is not polled again.
     async fn go<T: 'static>(
         &self,
         change: impl FnOnce(&mut State, &Inner) -> Result<T, StoreError> + 'static,
@@ -349,7 +349,7 @@ impl<E: Env> Chunks for MemoryStore<E> {
 }
 
 impl<E: Env> MemoryChunk<E> {
-    /// Takes an append in: its number.
+    /// Validates and registers an append. Returns its number.
     fn begin(&self, epoch: Epoch, offset: u32, bytes: Vec<u8>) -> Result<u64, StoreError> {
         let inner = &self.store.medium.inner;
         let mut faults = inner.faults.get();
@@ -409,7 +409,7 @@ impl<E: Env> Chunk for MemoryChunk<E> {
             let number = chunk.begin(epoch, offset, bytes)?;
             let id = chunk.id;
             let done = chunk.store.go(move |state, inner| {
-                // Fenced meanwhile: what was begun is neither confirmed nor undone.
+                // A fence raised in the meantime does not affect an append that has already started.
                 let stored = state.chunks.get_mut(&id).ok_or(StoreError::NotFound)?;
                 let (at, bytes) = stored.pending.remove(&number).ok_or(StoreError::NotFound)?;
                 stored.bytes[at as usize..at as usize + bytes.len()].copy_from_slice(&bytes);

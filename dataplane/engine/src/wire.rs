@@ -1,69 +1,70 @@
-//! Little-endian fields in sequence, for structures whose length varies.
+//! Sequential encoding of little-endian fields, for variable-length structures.
 
 /// Appends fields.
 #[derive(Default)]
 pub struct Writer(pub Vec<u8>);
 
 impl Writer {
-    /// One byte.
+    /// Appends 1 byte.
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.0.push(value);
         self
     }
 
-    /// Four bytes.
+    /// Appends a 4-byte integer.
     pub fn u32(&mut self, value: u32) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// Eight bytes.
+    /// Appends an 8-byte integer.
     pub fn u64(&mut self, value: u64) -> &mut Self {
         self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
 
-    /// Bytes as they are.
+    /// Appends raw bytes.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
     }
 }
 
-/// Takes fields off the front; `None` once they are used up.
+/// Reads fields from the front of a slice. Reads return `None` if too few bytes remain.
 #[derive(Clone, Copy)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next `N` bytes.
+    /// Reads the next `N` bytes.
     pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (first, rest) = self.0.split_first_chunk()?;
         self.0 = rest;
         Some(*first)
     }
 
-    /// One byte.
+    /// Reads 1 byte.
     pub fn u8(&mut self) -> Option<u8> {
         self.array().map(u8::from_le_bytes)
     }
 
-    /// Four bytes.
+    /// Reads a 4-byte integer.
     pub fn u32(&mut self) -> Option<u32> {
         self.array().map(u32::from_le_bytes)
     }
 
-    /// Eight bytes.
+    /// Reads an 8-byte integer.
     pub fn u64(&mut self) -> Option<u64> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// A count of things that take at least `each` bytes: never more than the rest can hold.
+    /// Reads a 4-byte count of items of at least `each` bytes. Returns `None` if the remaining input cannot
+    /// hold them.
     pub fn count(&mut self, each: usize) -> Option<usize> {
         let count = self.u32()? as usize;
         (count.checked_mul(each)? <= self.0.len()).then_some(count)
     }
 
-    /// Nothing is left.
+    /// Returns true if no bytes remain.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()

@@ -1,8 +1,8 @@
 //! Groups that were never written. Such a group has no lane and takes no slot: its volumes exist only in the
 //! control state and in memory, and read as zeros.
 //!
-//! The first write *materializes* the group: it creates the lane and its volumes, then has the coordinator commit
-//! that the group has data. No write reaches the lane before that commit.
+//! The first write *materializes* the group: it creates the lane and its volumes, then has the coordinator
+//! commit that the group has data. No write reaches the lane before that commit.
 //!
 //! | Crash | What startup finds ([`Groups::open_unwritten`]) |
 //! |---|---|
@@ -48,12 +48,12 @@ pub struct UnwrittenGroup {
 
 /// The state of a group until the coordinator has committed that it has data.
 pub(super) struct Unwritten {
-    /// A volume leaves this once the lane has it.
+    /// A volume is removed from here once it exists in the lane.
     group: RefCell<UnwrittenGroup>,
     is_materializing: Cell<bool>,
     /// A device failed while the lane was created, and may still hold chunks of that attempt.
     may_have_leftovers: Cell<bool>,
-    /// The number of attempts to materialize that have ended, and the result of the last one.
+    /// The number of completed attempts to materialize, and the result of the last one.
     attempts: RefCell<(u64, Result<(), LaneError>)>,
     attempt_ended: Signal,
 }
@@ -124,9 +124,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.inner.unwritten.borrow_mut().entry(id).or_insert_with(|| Rc::new(unwritten));
     }
 
-    /// Opens a group that the control state records as never written. The devices may hold a lane all the same:
-    /// after a crash during the first write, or if the control state was restored from a backup. That lane is
-    /// used. The caller must make sure that no missing device can hold a part of it.
+    /// Opens a group that the control state records as never written. The devices may still hold a lane,
+    /// after a crash during the first write or if the control state was restored from a backup. That lane is
+    /// used. The caller must ensure that no missing device can hold part of it.
     ///
     /// # Errors
     /// As [`Self::open_copies`], if there is a lane that may hold data and cannot be opened.
@@ -156,16 +156,16 @@ impl<E: Env, D: Disk> Groups<E, D> {
         self.inner.unwritten.borrow().get(&id).cloned()
     }
 
-    /// Waits until the group is not being materialized. If it is still unwritten, returns its state, which the
-    /// caller may change until its next await.
+    /// Waits until the group is not being materialized. If it is still unwritten, returns its state, which
+    /// the caller may change until its next await.
     pub(super) async fn unwritten_at_rest(&self, id: GroupId) -> Option<Rc<Unwritten>> {
         let unwritten = self.unwritten(id)?;
         unwritten.attempt_ended.wait_until(|| !unwritten.is_materializing.get()).await;
         self.unwritten(id)
     }
 
-    /// Sets the size of a volume that exists in memory only to `resize` of its size, in bytes. Returns the
-    /// previous size, or `None` if there is no such volume.
+    /// Resizes a volume that exists only in memory; `resize` maps its old size to the new one, in bytes.
+    /// Returns the previous size, or `None` if there is no such volume.
     pub async fn resize_unwritten(
         &self,
         group: GroupId,
@@ -200,12 +200,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
         Some(UnwrittenDisk(Rc::new(volume)))
     }
 
-    /// Creates the lane of a group that was never written, and commits that the group has data. Does nothing to
-    /// any other group. Concurrent callers share one attempt, which continues if they are dropped.
+    /// Creates the lane of a group that was never written, and commits that the group has data. Does nothing
+    /// to any other group. Concurrent callers share one attempt, which continues if they are dropped.
     ///
     /// # Errors
-    /// [`LaneError::Full`] if there is no space for a lane, or the error of a store or of the coordinator. The
-    /// group's volumes still read as before, and the next call tries again.
+    /// [`LaneError::Full`] if there is no space for a lane, or the error of a store or of the coordinator.
+    /// The group's volumes still read as before, and the next call tries again.
     pub async fn materialize(&self, id: GroupId) -> Result<(), LaneError> {
         let Some(unwritten) = self.unwritten(id) else { return Ok(()) };
         let ended = unwritten.attempts.borrow().0;
@@ -229,7 +229,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         let UnwrittenGroup { replicas, compression, volumes } = unwritten.group.borrow().clone();
         let lane = match self.lane(id) {
             Some(lane) => lane,
-            // Another attempt would use the same chunk names, and the leftovers could shadow its chunks.
+            // Another attempt would use the same chunk IDs, and the leftovers could shadow its chunks.
             None if unwritten.may_have_leftovers.get()
                 && self.coordinator().inventory() == Inventory::Partial =>
             {
@@ -248,7 +248,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             lane.create_volume(volume, size_bytes).await?;
             unwritten.remove(volume);
         }
-        // A commit that fails may be durable all the same, so the lane stays.
+        // A failed commit may still be durable, so keep the lane.
         self.coordinator().commit_written(lane_of(id)).await.map_err(|refused| {
             let why = format!("the control state cannot record the group's first write: {refused}");
             StoreError::Disk(DiskError::Medium(why)).into()
@@ -256,8 +256,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
     }
 
     /// Creates a lane, with fewer replicas while devices are missing. Its slots are reserved first: otherwise
-    /// many first writes at once would use up the compaction reserve, and busy lanes would take each slot that
-    /// they free.
+    /// many concurrent first writes would exhaust the compaction reserve, and busy lanes would take each slot
+    /// that they free.
     async fn create_in_reserved_space(
         &self,
         id: GroupId,
@@ -305,8 +305,8 @@ async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
     false
 }
 
-/// A volume of a group that was never written, as a disk. The first write materializes the group, and the disk
-/// forwards to the lane from then on. Clones refer to the same volume.
+/// A volume of a group that was never written, as a disk. The first write materializes the group, and the
+/// disk forwards to the lane from then on. Clones refer to the same volume.
 pub struct UnwrittenDisk<E: Env, D: Disk>(Rc<UnwrittenVolume<E, D>>);
 
 impl<E: Env, D: Disk> Clone for UnwrittenDisk<E, D> {
@@ -320,7 +320,7 @@ struct UnwrittenVolume<E: Env, D: Disk> {
     group: GroupId,
     id: VolumeId,
     block_bytes: u32,
-    /// The size that was seen last, in bytes: a disk keeps its size while its group is closed.
+    /// The last known size, in bytes. A disk keeps its size while its group is closed.
     size_bytes: Cell<u64>,
 }
 
