@@ -1,4 +1,4 @@
-//! Writes the corpora: `cargo run --example engine_seeds`, in this folder.
+//! Writes the seed corpora. Run `cargo run --example engine_seeds` in this folder.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 mod segments;
 
-/// Changes of a device's bytes.
+/// Patches to a device image, as (page, offset, value).
 type Changes = &'static [(u8, u16, u8)];
 
 fn save(target: &str, name: &str, bytes: &[u8]) {
@@ -27,7 +27,8 @@ fn save(target: &str, name: &str, bytes: &[u8]) {
     }
 }
 
-/// The structure, `which` of `count`, with the checksum to be made, and as it is.
+/// Saves two seeds for structure type `which` of `count`: one whose checksum the target recomputes, and one
+/// it leaves unchanged.
 fn structure(target: &str, name: &str, (which, count): (u8, u8), bytes: &[u8]) {
     save(target, name, &[&[which], bytes].concat());
     let as_it_is = (0x80..=u8::MAX).find(|first| first % count == which).expect("one of them");

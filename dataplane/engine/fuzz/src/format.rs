@@ -6,8 +6,9 @@ use ashlar_engine::store::format::{
 
 use crate::reseal;
 
-/// The first byte says which structure the rest is (modulo 3: superblock, slot header, fence page), and by its highest
-/// bit whether the checksum is left as it is. What can be read is written again the same: a structure has one form.
+/// Fuzzes the store's decoders. The first byte, modulo 3, selects the structure in the remaining bytes:
+/// superblock, slot header or fence page. The checksum is recomputed unless that byte's highest bit is set.
+/// Asserts that a decoded structure re-encodes to the same bytes.
 pub fn store_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
     let resealed = |bytes: &mut [u8]| {

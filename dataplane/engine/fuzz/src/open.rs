@@ -1,7 +1,7 @@
-//! A device that was a good store, changed in any places, and opened.
+//! Opens a valid store image after applying arbitrary corruption.
 //!
-//! What is checked: the store opens or says why not; every slot is a chunk's, free or lost; each chunk can be read as
-//! far as it says that it goes; all free slots can be taken, and no others.
+//! Checks that the store opens or returns an error; that every slot is used, free or lost; that each chunk is
+//! readable up to its stated length; and that exactly the free slots can be allocated.
 
 use std::cell::RefCell;
 
@@ -19,16 +19,16 @@ const PAGE: usize = 4096;
 const SLOTS: u64 = 4;
 const SLOT_BYTES: u64 = 16 << 10;
 
-/// The pages that are looked at when a store is opened: both superblocks, a fence page, and the headers of four slots,
-/// each in two copies.
+/// Number of pages read when the store is opened: 2 copies each of the superblock, 1 fence page and 4 slot
+/// headers.
 const PAGES: u64 = 2 + 2 + 2 * SLOTS;
 
-/// A byte to be changed.
+/// A change to one byte of the image.
 #[derive(Clone, Copy, Debug)]
 pub struct Patch {
-    /// Which page, modulo their number.
+    /// The page index, modulo the number of pages.
     pub page: u8,
-    /// Which byte of it, modulo its length.
+    /// The byte offset in the page, modulo the page size.
     pub at: u16,
     /// Its new value.
     pub value: u8,
@@ -37,7 +37,7 @@ pub struct Patch {
 impl Patch {
     const BYTES: usize = 4;
 
-    /// As it stands in an input.
+    /// Encodes the patch as fuzzer input.
     #[must_use]
     pub fn encode(self) -> [u8; Self::BYTES] {
         let [low, high] = self.at.to_le_bytes();
@@ -68,7 +68,8 @@ fn id(segment: u32) -> ChunkId {
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, shard: 0 }
 }
 
-/// Runs `task` alone with the disk that `image` is, or an empty one; the image afterwards.
+/// Runs `task` in a simulation with one disk, initialized from `image` or else empty. Returns the resulting
+/// image.
 fn run<F: Future<Output = ()> + 'static>(
     image: Option<&DiskImage>,
     task: impl FnOnce(SimEnv, SimDisk) -> F,
@@ -87,7 +88,7 @@ fn run<F: Future<Output = ()> + 'static>(
     sim.image(disk)
 }
 
-/// A store with a sealed chunk, an open one, a free slot that was used, and a fence.
+/// Creates a store with a sealed chunk, an open chunk, a previously used free slot, and a fence.
 async fn make(env: SimEnv, disk: SimDisk) {
     let options = FormatOptions::new(Uuid::from_u128(1), Uuid::from_u128(2));
     let options = FormatOptions { slot_bytes: SLOT_BYTES as u32, fence_entries: 1, ..options };
@@ -108,7 +109,8 @@ thread_local! {
     static IMAGE: RefCell<Option<DiskImage>> = const { RefCell::new(None) };
 }
 
-/// Bytes of four are patches, in their order. A page whose patches are an even number gets a checksum that fits.
+/// Fuzzes opening a store. `data` is a sequence of 4-byte patches, applied in order. A page with an even
+/// number of patches gets its checksum recomputed.
 pub fn store_open(data: &[u8]) {
     let image = IMAGE.with_borrow_mut(|image| image.get_or_insert_with(|| run(None, make)).clone());
     let patches: Vec<Patch> = data.chunks_exact(Patch::BYTES).take(64).map(Patch::decode).collect();

@@ -1,7 +1,7 @@
-//! What segments hold: records of the log, batches of pages and of moved blocks, and checkpoints.
+//! Fuzzes segment contents: log records, batches of pages and relocated blocks, and checkpoints.
 //!
-//! What is checked: each is looked at to its end, printed, and used as a start would, and what can be read is written again
-//! the same.
+//! Each input is scanned to its end, formatted, and processed as in recovery. Every decoded structure must
+//! survive a round trip through its encoder.
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::scan::scan;
@@ -16,18 +16,19 @@ use ashlar_engine::lane::state::{self, State};
 use ashlar_engine::log::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::map::{Address, page};
 
-/// The lane that the segment is of.
+/// The lane that owns the segment.
 pub const LANE: LaneId = LaneId { group: GroupId(1), lane: 2 };
 /// The segment's number.
 pub const SEGMENT: SegmentId = SegmentId(3);
 /// The store's alignment in bytes.
 pub const ALIGN: usize = 512;
 
-/// Nodes of maps have so many entries.
+/// Number of entries per map node.
 const FANOUT: usize = 512;
 
-/// The first byte says of which kind the segment is that the rest is (modulo 4: log, pages, moved blocks, checkpoints), and by
-/// its highest bit whether the checksums of what it begins with are left as they are.
+/// Fuzzes the segment decoders. The first byte, modulo 4, selects the kind of segment in the remaining bytes:
+/// log, pages, relocated blocks or checkpoints. The checksums of the first structure are recomputed unless
+/// that byte's highest bit is set.
 pub fn segment_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
     let kind = SegmentKind::of(which % 4 + 1).expect("there are four");
@@ -62,7 +63,7 @@ fn put(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Has the field at `at` say no more than `max`; gives what it says.
+/// Clamps the field at offset `at` to `max` and returns its value.
 fn bound(bytes: &mut [u8], at: usize, max: usize) -> usize {
     let value = u32_at(bytes, at).min(max);
     put(bytes, at, value as u32);
@@ -82,7 +83,7 @@ fn reseal_batch(bytes: &mut [u8]) {
     let start = lead + bound(bytes, 36, bytes.len() - lead);
     let items = bound(bytes, 12, (bytes.len() - start) / ITEM_BYTES);
     if items == 0 && start >= batch::HEADER_BYTES + 16 {
-        // It says where blocks came from, and ends with a checksum of that.
+        // This is a relocation index, which ends with its own checksum.
         let end = start.next_multiple_of(ALIGN);
         let len = bound(bytes, end - 16, end - batch::HEADER_BYTES);
         let crc = crc32c(&bytes[end - len.max(16)..end - 12]);
@@ -101,7 +102,7 @@ fn reseal_checkpoint(bytes: &mut [u8]) {
     put(bytes, CRC_AT, crc);
 }
 
-/// The first record: a header has one form.
+/// Checks that the header of the first record re-encodes to the same bytes.
 fn log(bytes: &[u8]) {
     let Ok(record) = decode_header(bytes) else { return };
     let mut extents = Vec::new();
@@ -125,7 +126,7 @@ fn same_control(control: &Control) {
     assert_eq!(Control::decode(&control.encode()).as_ref(), Some(control));
 }
 
-/// The first batch. Its reserved fields are not looked at, so that only what it says is the same.
+/// Round-trips the first batch. Compares decoded values, because the decoder ignores reserved fields.
 fn batches(bytes: &[u8]) {
     let Some(header) = batch::peek(bytes) else { return };
     let Some(items) = bytes.get(header.items_at()..).and_then(|rest| batch::decode(bytes, rest)) else {
@@ -147,7 +148,7 @@ fn batches(bytes: &[u8]) {
     }
 }
 
-/// Where blocks came from, as a start takes it over.
+/// Decodes a relocation index as recovery does, and checks its address translation.
 fn moved(tail: &[u8]) {
     let Some(said) = arrivals::decode(tail, SEGMENT) else { return };
     let all: Vec<_> = said.into_iter().map(|(_, runs)| runs).collect();
@@ -160,7 +161,8 @@ fn moved(tail: &[u8]) {
     }
 }
 
-/// The first checkpoint. Older versions are written as the newest, so that only what it says is the same.
+/// Round-trips the first checkpoint. Compares decoded values, because older versions are re-encoded as the
+/// newest.
 fn checkpoint(bytes: &[u8]) {
     let Some(state) = State::decode(bytes) else { return };
     assert_eq!(State::decode(&state.encode()).as_ref(), Some(&state));

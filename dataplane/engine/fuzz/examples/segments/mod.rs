@@ -1,4 +1,4 @@
-//! What segments hold, each below 4 KiB.
+//! Seed inputs with segment contents, each smaller than 4 KiB.
 
 use ashlar_codec::crc32c;
 use ashlar_engine::debug::scan::scan;
@@ -45,7 +45,7 @@ fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Stored bytes of `granules` granules.
+/// Returns block data of `granules` granules.
 fn stored(granules: u8) -> Vec<u8> {
     vec![granules; usize::from(granules) * GRANULE_BYTES]
 }
@@ -54,7 +54,7 @@ fn entry(position: u32) -> Entry {
     Entry::new(Address { segment: SegmentId(2), position }, 64, 0x5EED, 1)
 }
 
-/// A record of `extents`, each with its part of the payload.
+/// Encodes a record from `extents`, each with its part of the payload.
 fn record(sequence: u64, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
     let mut payload = Vec::new();
     for (_, bytes) in extents {
@@ -76,7 +76,7 @@ fn record(sequence: u64, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
     [padded(out), padded(payload)].concat()
 }
 
-/// All kinds of extents but controls.
+/// Encodes records with every kind of extent except control extents.
 fn data() -> Vec<u8> {
     let blocks = [stored(1), stored(3)];
     let sums = blocks
@@ -113,7 +113,7 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
     all.map(extent).into()
 }
 
-/// A batch of items, each with its stored bytes, and what they are.
+/// Encodes a batch from item kinds and their stored bytes. Also returns the items.
 fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
     let (mut payload, mut items) = (Vec::new(), Vec::new());
     for (kind, stored) in all {
@@ -125,7 +125,7 @@ fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
             granules: (stored.len() / GRANULE_BYTES) as u8,
             crc: crc32c(&stored),
             birth: 1,
-            // The later ones came from further ahead, so that no two moved together.
+            // Source addresses descend, so that no two items form a contiguous run.
             address: Address { segment: SegmentId(2), position: 512 - 8 * position },
             position,
         });
@@ -149,7 +149,7 @@ fn pages() -> Vec<u8> {
     items(vec![(ItemKind::Page(0), page(9)), (ItemKind::Page(1), page(1))]).0
 }
 
-/// Blocks that were moved, and what says so at the end of the segment.
+/// Encodes a batch of relocated blocks, and the relocation index that ends the segment.
 fn moved() -> (Vec<u8>, Vec<u8>) {
     let (bytes, items) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
     let mut arrivals = Arrivals::default();
@@ -157,7 +157,7 @@ fn moved() -> (Vec<u8>, Vec<u8>) {
     (bytes, arrivals.encode(LANE, SEGMENT, ALIGN, ALIGN).expect("it is short"))
 }
 
-/// What the log said: a segment that began, data, blocks cleared, a change, and the segment's end.
+/// Encodes a metadata delta: a segment start, data, cleared blocks, a control operation and a seal.
 fn digest() -> Vec<u8> {
     let place = Place { segment: SegmentId(2), granule: 8 };
     let control = Control::Snapshot { number: 2 }.encode();
