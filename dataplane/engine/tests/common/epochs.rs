@@ -1,8 +1,9 @@
-//! One writer for each segment of the log.
+//! Checks that each log segment has a single writer.
 
 use ashlar_engine::log::record::decode_header;
 
-/// The records of a sealed segment carry one epoch: nobody goes on in what another began. `bytes`: all of it.
+/// Checks that all records of a sealed log segment have the same epoch: a writer never appends to a segment
+/// that another writer started. `bytes` is the whole segment.
 pub fn check_epochs(bytes: &[u8]) -> Result<(), String> {
     let (mut at, mut first) = (0, None);
     while at < bytes.len() {

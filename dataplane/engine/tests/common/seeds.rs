@@ -1,22 +1,22 @@
-//! The seeds of a test, and how one of them is run again.
+//! Seed selection for simulation tests, and the command that reproduces a failed seed.
 
 use std::ops::Range;
 
 use ashlar_sim::{Sim, parse_seed};
 
-/// The `usual` seeds, or those that `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` (how many) name.
+/// Returns the `usual` seeds. `ASHLAR_FIRST_SEED` overrides the first seed and `ASHLAR_SEEDS` the count.
 pub fn seeds(usual: Range<u64>) -> Range<u64> {
     let first = number("ASHLAR_FIRST_SEED").unwrap_or(usual.start);
     first..first + number("ASHLAR_SEEDS").unwrap_or(usual.end - usual.start)
 }
 
-/// A number of the environment, in decimal or as a failure names a seed: `0x1f`.
+/// Parses environment variable `name` as decimal, or as hexadecimal (`0x1f`) as failure reports print it.
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number")))
 }
 
-/// Has a failure of `sim` name the command that runs the test at hand again, with this seed alone.
+/// Makes a failure of `sim` print the command that reruns the current test with only the failed seed.
 pub fn repeatable(sim: Sim) -> Sim {
     let thread = std::thread::current();
     let test = thread.name().expect("each test has a thread of its name");

@@ -1,5 +1,5 @@
-//! What an administrator does while hosts write: snapshots, clones, restores, changes of size. What is under way when the
-//! node crashes is found done or not done, never half.
+//! Administrative operations concurrent with host writes: snapshots, clones, restores and resizes. An
+//! operation that is in flight at a crash must be atomic.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -17,55 +17,55 @@ fn any_compression(env: &SimEnv) -> Compression {
     Compression::ALL[env.random_below(Compression::ALL.len() as u64) as usize]
 }
 
-/// What a snapshot must hold for ever: the bytes of each volume.
+/// The expected contents of each volume in a snapshot. They must never change.
 pub struct Kept {
     pub number: u32,
     pub volumes: Vec<(u32, Vec<u8>)>,
-    /// Whether these are all.
+    /// True if `volumes` covers every volume in the snapshot.
     pub whole: bool,
 }
 
-/// What was under way when the node crashed.
+/// The administrative operation that was in flight when the node crashed.
 pub enum Pending {
     None,
     Forget(u32),
     Restore(u32),
-    /// A volume of smaller size for a while.
+    /// The volume is temporarily shrunk.
     Shrink(u32),
 }
 
-/// A volume that is written by copies from others alone.
+/// A volume that is written only by copies from other volumes.
 pub struct Mirror {
     pub number: u32,
     pub bytes: Vec<u8>,
-    /// What was being copied to it: from which byte, and what.
+    /// The copy in flight: its destination offset in bytes, and its data.
     pub pending: Option<(usize, Vec<u8>)>,
 }
 
-/// What is known of the lane.
+/// The test's model of the lane.
 pub struct Books {
     pub hosts: Vec<Host>,
     pub kept: Vec<Kept>,
     pub next_id: u128,
     pub pending: Pending,
     pub may_fill: bool,
-    /// Devices fail, and what is asked with them.
+    /// True if devices may fail, and administrative operations with them.
     pub may_fail: bool,
     pub snapshots_max: usize,
-    /// Whether volumes change their sizes.
+    /// True if volumes are resized.
     pub resizes: bool,
-    /// If there are copies: where those between volumes go.
+    /// The destination of copies between volumes. `None` disables all copy operations.
     pub mirror: Option<Mirror>,
 }
 
-/// The administrator.
+/// Issues administrative operations and checks their results against the model.
 #[derive(Clone)]
 pub struct Admin {
     pub world: World,
     pub books: Rc<RefCell<Books>>,
 }
 
-/// The bytes of volumes, by number.
+/// Volume contents by volume number.
 type Contents = Vec<(u32, Vec<u8>)>;
 
 impl Admin {
@@ -87,7 +87,8 @@ impl Admin {
         VolumeId(uuid::Uuid::from_u128(books.next_id))
     }
 
-    /// The result, unless it is an error; a full disk may be none.
+    /// Unwraps `result`. An error yields `None` and fails the test, unless `may_fill` or `may_fail` allows
+    /// it.
     fn good<T>(&self, what: &str, result: Result<T, LaneError>) -> Option<T> {
         match result {
             Ok(good) => Some(good),
@@ -103,7 +104,7 @@ impl Admin {
         }
     }
 
-    /// Something, at random.
+    /// Performs one random administrative operation.
     pub async fn act(&self, lane: &SimLane, env: &SimEnv) {
         let acts = if self.books.borrow().mirror.is_some() { 20 } else { 16 };
         match env.random_below(acts) {
@@ -122,7 +123,7 @@ impl Admin {
         }
     }
 
-    /// A snapshot while hosts write. What it holds was there at one moment between its begin and its end.
+    /// Takes a snapshot while hosts write. Its contents must match one instant during the call.
     pub async fn snapshot(&self, lane: &SimLane) {
         if self.books.borrow().kept.len() >= self.books.borrow().snapshots_max {
             return;
@@ -134,7 +135,7 @@ impl Admin {
             self.mark("a snapshot was cut while hosts wrote");
         }
         let made = lane.snapshot().await;
-        // Nothing is submitted from now on until its contents are read: they are held against this moment.
+        // Pause new I/O until the snapshot has been read, because it is checked against the current ledgers.
         hosts.iter().for_each(|host| host.held.set(true));
         if let Some(number) = self.good("snapshot", made) {
             let mut volumes = Vec::new();
@@ -155,7 +156,7 @@ impl Admin {
         hosts.iter().for_each(Host::release);
     }
 
-    /// What snapshot `number` holds of a volume, read through a clone. `None` where there is no space for that.
+    /// Reads the host's volume in snapshot `number` through a clone. Returns `None` if space runs out.
     async fn bytes_in(&self, lane: &SimLane, number: u32, host: &Host) -> Option<Vec<u8>> {
         let made = lane.clone_volume(self.fresh_id(), number, host.number).await;
         let clone = self.good("clone", made)?;
@@ -164,7 +165,7 @@ impl Admin {
         bytes
     }
 
-    /// Compares what a snapshot holds with what it held.
+    /// Checks that a random snapshot still has its original contents.
     pub async fn compare(&self, lane: &SimLane, env: &SimEnv) {
         let Some((number, volumes)) = self.any_snapshot(env) else { return };
         let hosts = self.hosts();
@@ -191,13 +192,13 @@ impl Admin {
         Some((kept.number, kept.volumes.clone()))
     }
 
-    /// Deletes a snapshot.
+    /// Deletes a random snapshot.
     pub async fn forget(&self, lane: &SimLane, env: &SimEnv) {
         let Some((number, _)) = self.any_snapshot(env) else { return };
         self.forget_one(lane, number).await;
     }
 
-    /// Deletes the first snapshot.
+    /// Deletes the oldest snapshot.
     pub async fn forget_first(&self, lane: &SimLane) {
         let first = self.books.borrow().kept.first().map(|kept| kept.number);
         if let Some(number) = first {
@@ -213,7 +214,7 @@ impl Admin {
                 if self.good("delete of a snapshot", result).is_some() {
                     self.books.borrow_mut().kept.retain(|kept| kept.number != number);
                 } else if self.books.borrow().may_fail {
-                    // It may have happened all the same.
+                    // The deletion may have taken effect despite the error.
                     return;
                 }
             }
@@ -221,7 +222,7 @@ impl Admin {
         self.books.borrow_mut().pending = Pending::None;
     }
 
-    /// A clone that hosts write to.
+    /// Creates a clone and adds a host that writes to it.
     async fn clone_host(&self, lane: &SimLane, env: &SimEnv) {
         let Some((number, volumes)) = self.any_snapshot(env) else { return };
         if self.hosts().len() > 3 || volumes.is_empty() {
@@ -245,7 +246,7 @@ impl Admin {
         self.mark("hosts wrote to a clone");
     }
 
-    /// Deletes a clone that hosts wrote to.
+    /// Deletes a random clone that has a host.
     async fn drop_host(&self, lane: &SimLane, env: &SimEnv) {
         let clones: Vec<_> = self.hosts().into_iter().skip(2).collect();
         if clones.is_empty() {
@@ -260,7 +261,7 @@ impl Admin {
         host.release();
     }
 
-    /// Goes back to the latest snapshot, all of whose volumes are known.
+    /// Restores the latest snapshot among those whose volume contents are all known.
     async fn restore(&self, lane: &SimLane) {
         let hosts = self.hosts();
         let latest = {
@@ -274,7 +275,7 @@ impl Admin {
         }
         self.books.borrow_mut().pending = Pending::Restore(number);
         match lane.restore(number).await {
-            // A clone hangs on it, or an unfinished snapshot is in the way.
+            // A clone depends on it, or an unfinished snapshot blocks the restore.
             Err(LaneError::InUse(_)) => {}
             result => {
                 if self.good("restore", result).is_some() {
@@ -292,21 +293,21 @@ impl Admin {
         hosts.iter().for_each(Host::release);
     }
 
-    /// Makes a volume smaller and larger again: what was beyond the end in between is zero.
+    /// Shrinks a volume and grows it back. The truncated range must then read as zeros.
     async fn resize(&self, lane: &SimLane, env: &SimEnv) {
         let hosts = self.hosts();
         let host = &hosts[env.random_below(hosts.len() as u64) as usize];
         let before = host.tolerance.get();
         host.tolerance.set(Tolerance { range: true, ..before });
         let left = env.random_below(host.blocks);
-        // Twice zero, and what is written in between is lost or not.
+        // Model this as two zeroing writes. Writes between the two resizes may or may not survive.
         let begin = || host.ledger.borrow_mut().begin_zeroes(left, host.blocks - left, true);
         let tickets = [begin(), begin()];
         self.books.borrow_mut().pending = Pending::Shrink(host.number);
         let small = lane.resize_volume(host.number, left * u64::from(host.block)).await;
         let small = self.good("resize", small).is_some();
         let large = self.grow_back(lane, env, host).await;
-        // Operations that met the smaller size may still be under way.
+        // Operations that saw the smaller size may still be in flight.
         host.hold().await;
         let end = if small && large { WriteEnd::Done } else { WriteEnd::Fenced };
         for ticket in tickets {
@@ -322,13 +323,13 @@ impl Admin {
         host.release();
     }
 
-    /// Nothing begins on a volume, and what was dropped on its way has happened or never will: then all that it holds. The
-    /// caller releases it.
+    /// Quiesces a random volume, including cancelled operations, and returns its host and contents. The
+    /// caller must release the host.
     async fn still(&self, lane: &SimLane, env: &SimEnv) -> Option<(Host, Vec<u8>)> {
         let hosts = self.hosts();
         let host = hosts[env.random_below(hosts.len() as u64) as usize].clone();
         host.hold().await;
-        // A change that is logged comes after all that was logged before.
+        // Acts as a barrier: a logged change is ordered after everything logged before it.
         let settled = lane.set_compression(any_compression(env)).await;
         let bytes = match self.good("compression", settled) {
             Some(()) => host.bytes_of(lane, host.number).await,
@@ -340,13 +341,13 @@ impl Admin {
         Some((host, bytes?))
     }
 
-    /// Copies a part of a volume to another place of it, while others are written.
+    /// Copies a range within one volume while the other volumes are written.
     async fn copy_within(&self, lane: &SimLane, env: &SimEnv) {
         let Some((host, bytes)) = self.still(lane, env).await else { return };
         let count = 1 + env.random_below(host.blocks / 2);
         let from = env.random_below(host.blocks - count + 1);
         let to = env.random_below(host.blocks - count + 1);
-        // Half of the copies lie as their sources do within blocks, so that they can refer to them.
+        // Give half of the copies the same offset within a block as their source, so they can share blocks.
         let per = u64::from(4096 / host.block);
         let to = if env.random_below(2) == 0 { to / per * per + from % per } else { to };
         if to + count <= host.blocks && (from + count <= to || to + count <= from) {
@@ -356,7 +357,7 @@ impl Admin {
         host.release();
     }
 
-    /// Copies a part of a volume to one that nothing else changes.
+    /// Copies a range of a volume to the mirror, which has no other writers.
     async fn copy_across(&self, lane: &SimLane, env: &SimEnv) {
         let Some((host, bytes)) = self.still(lane, env).await else { return };
         let sectors = (bytes.len() / 512) as u64;
@@ -384,11 +385,11 @@ impl Admin {
         }
     }
 
-    /// Holds what the mirror has against what it may have, sector by sector: after a copy that failed or a crash that is the
-    /// old or the new.
+    /// Checks the mirror sector by sector. After a failed copy or a crash, each sector may hold either the
+    /// old or the new data.
     async fn mirror_settles(&self, lane: &SimLane, copied: bool) {
         let (number, before, pending) = {
-            // A crash may come before all of it has been read: what was pending stays so until then.
+            // Leave the copy pending until the whole mirror has been read, because a crash may come first.
             let books = self.books.borrow();
             let Some(mirror) = &books.mirror else { return };
             (mirror.number, mirror.bytes.clone(), mirror.pending.clone())
@@ -413,7 +414,7 @@ impl Admin {
         }
     }
 
-    /// The mirror is what a snapshot held.
+    /// Sets the mirror's expected contents to its contents in a snapshot.
     fn mirror_is(&self, volumes: &Contents) {
         if let Some(mirror) = &mut self.books.borrow_mut().mirror
             && let Some((_, bytes)) = volumes.iter().find(|(volume, _)| *volume == mirror.number)
@@ -422,7 +423,7 @@ impl Admin {
         }
     }
 
-    /// Gives a volume its size again; a full disk may take some time for that.
+    /// Grows a volume back to its original size, retrying while the disk is full. Returns true on success.
     async fn grow_back(&self, lane: &SimLane, env: &SimEnv, host: &Host) -> bool {
         for _ in 0..100 {
             let grown = lane.resize_volume(host.number, host.size_bytes()).await;
@@ -434,7 +435,7 @@ impl Admin {
         false
     }
 
-    /// After a crash: what was under way has happened or has not.
+    /// Updates the model after a crash, according to whether the in-flight operation took effect.
     pub async fn reconcile(&self, lane: &SimLane) {
         let pending = std::mem::replace(&mut self.books.borrow_mut().pending, Pending::None);
         for host in self.hosts() {
@@ -499,7 +500,7 @@ impl Admin {
         ended.expect("it was not refused");
     }
 
-    /// Deletes snapshots of which a crash did not let us know.
+    /// Deletes snapshots that the model lacks because a crash interrupted the call that created them.
     async fn snapshots_unknown(&self, lane: &SimLane) {
         for there in lane.report().snapshots {
             let known = self.books.borrow().kept.iter().any(|kept| kept.number == there.number);
@@ -515,7 +516,8 @@ impl Admin {
         }
     }
 
-    /// A restore was under way: all volumes are what they were in the snapshot, or none is.
+    /// Resolves a restore that was in flight at a crash: either all volumes match the snapshot, or none was
+    /// restored.
     async fn restored(&self, lane: &SimLane, number: u32) {
         let hosts = self.hosts();
         let volumes = {
@@ -531,7 +533,7 @@ impl Admin {
             }
         }
         if !all {
-            // Then the ledgers must be right.
+            // The restore did not happen, so the existing ledgers must still hold.
             return;
         }
         self.mark("a crash hit a restore after it had happened");
@@ -542,7 +544,7 @@ impl Admin {
         }
     }
 
-    /// The mirror may be what it was in a snapshot.
+    /// Updates the mirror's expected contents if it was restored from the snapshot.
     async fn mirror_was_restored(&self, lane: &SimLane, volumes: &Contents) {
         let number = self.books.borrow().mirror.as_ref().map(|mirror| mirror.number);
         let Some(number) = number else { return };

@@ -1,6 +1,6 @@
-//! What a start would come to at this moment: another simulation begins with disks that hold what these do. So a lane is held against
-//! itself as recovery finds it, and what only shows when nobody is at work is seen to: replicas are alike, space adds up, and nothing is
-//! left over once the lane is closed.
+//! Runs recovery on a copy of the current disks in a second simulation, so that the live lane can be compared
+//! with the recovered one. Also checks invariants that hold only when the lane is idle: replicas match, space
+//! accounting adds up, and nothing leaks after the lane is closed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,16 +22,16 @@ use super::disk::TestDisk;
 use super::epochs::check_epochs;
 use super::world::{LANE, SimLane, World};
 
-/// Longer than a lane that nobody writes to has anything to do.
+/// Long enough for a lane without writers to finish all background work.
 const IDLE: Duration = Duration::from_secs(20);
 
-/// The names of versions, and a sum over what the map of each says.
+/// The name of each volume version, and a checksum of its map.
 pub type Sums = Vec<(String, u64)>;
 
-/// Starts a node on copies of the disks, and looks at all of it.
+/// Starts a node on copies of the disks, checks it, and returns the checksums of its maps.
 ///
 /// # Errors
-/// What is not as it should be.
+/// Returns a description of the first check that failed.
 pub fn start(world: &World) -> Result<Sums, String> {
     let sim = Sim::new(1, Profile::calm()).reproduce_by("as the run around this one");
     let control = sim.control();
@@ -59,7 +59,7 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
         make_whole(env, &lane).await?;
     }
     env.sleep_until(env.now().plus(IDLE)).await;
-    // What had the name of a chunk that was still written then goes now.
+    // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
     pool.delete_shadowed(LANE.group).await;
     replicas_are_alike(world)?;
     space_adds_up(&lane, &pool, is_whole).await?;
@@ -92,20 +92,20 @@ struct Sealed {
 }
 
 impl Sealed {
-    /// Whether everything in it has its checksum.
+    /// Returns true if all checksums in the chunk are valid.
     fn is_sound(&self) -> bool {
         scan(self.id, true, self.align_bytes, &self.bytes).flaws.is_empty()
     }
 
-    /// Whether the other is the same, but for what lies between records and batches: that has no checksum, so a replica that was made
-    /// again has of it what was read.
+    /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
+    /// records and batches has no checksum, so a rebuilt replica holds whatever was read there.
     fn is_like(&self, other: &Self) -> bool {
         let is_equal = self.bytes == other.bytes || (self.is_sound() && other.is_sound());
         self.seal.length == other.seal.length && is_equal
     }
 }
 
-/// The sealed chunks on a disk.
+/// Returns the sealed chunks on a disk.
 fn sealed(image: &DiskImage) -> Vec<Sealed> {
     let superblock: [u8; SUPERBLOCK_BYTES] =
         image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
@@ -125,7 +125,8 @@ fn sealed(image: &DiskImage) -> Vec<Sealed> {
     chunks
 }
 
-/// Replicas of a sealed segment are alike, and no more than there should be. One of the log has one writer.
+/// Checks that the replicas of each sealed segment match and do not exceed the replica count, and that each
+/// log segment has a single writer.
 fn replicas_are_alike(world: &World) -> Result<(), String> {
     let mut segments: BTreeMap<SegmentId, Sealed> = BTreeMap::new();
     for at in (0..world.disks.len()).filter(|at| !world.absent.borrow().contains(at)) {
@@ -155,7 +156,8 @@ fn replicas_are_alike(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Every slot is free or has a chunk; what lives in segments fits into them; and what versions hold alone is no more than that.
+/// Checks the space accounting: every slot is accounted for, live data fits into its segments, and the data
+/// exclusive to each version does not exceed the live data.
 async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: bool) -> Result<(), String> {
     let mut chunks = 0;
     for store in pool.stores() {

@@ -1,4 +1,4 @@
-//! Changes of volumes and snapshots that are asked for at the same moment: each has looked before the others are logged.
+//! Concurrent volume and snapshot changes: each passes validation before the others are logged.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -24,7 +24,7 @@ fn clone(lane: &SimLane, of: SnapshotNumber) -> Change<'_> {
     Box::pin(async move { lane.clone_volume(id(2), of, 1).await.map(drop) })
 }
 
-/// A lane with volume 1, of which a snapshot is saved.
+/// Creates a lane with volume 1 and a checkpointed snapshot of it.
 async fn lane_with_snapshot(world: &World) -> (SimLane, SnapshotNumber) {
     let lane = world.create(&world.format().await).await;
     lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -54,7 +54,8 @@ fn a_snapshot_is_deleted_once() {
     });
 }
 
-/// Clones from a snapshot that is deleted so much `later`. Whether the clone was made.
+/// Clones a snapshot, and deletes the snapshot after the delay `later`. Returns true if the clone was
+/// created.
 fn clone_beside_delete(later: Duration) -> bool {
     let made = Rc::new(Cell::new(false));
     let shown = Rc::clone(&made);
@@ -83,7 +84,7 @@ fn clone_beside_delete(later: Duration) -> bool {
 
 #[test]
 fn a_clone_keeps_its_snapshot_or_is_not_made() {
-    // From when the clone is asked for until it is there.
+    // The delays span the clone operation from request to completion.
     let made: Vec<_> = (0..50).map(|nth| clone_beside_delete(Duration::from_micros(40 * nth))).collect();
     assert!(made.contains(&true) && made.contains(&false), "{made:?}");
 }
@@ -96,7 +97,7 @@ fn a_volume_is_made_once() {
         let done = join([create, clone(&lane, number)]).await;
         assert_eq!(done, [Ok(()), Err(LaneError::Exists)]);
         assert_eq!(lane.report().volumes.len(), 2);
-        // Its number is not given out again.
+        // The rejected volume's number is not reused.
         assert_eq!(lane.create_volume(id(3), 4096).await, Ok(4));
     });
 }

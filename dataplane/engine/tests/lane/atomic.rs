@@ -1,4 +1,5 @@
-//! Writes as long as hosts are told that they are atomic, on a store as a node has it: a crash leaves each as a whole, or nothing of it.
+//! Writes of the advertised atomic write size, with a production store configuration. After a crash, each
+//! write must be present completely or not at all.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ const MIB: u64 = 1 << 20;
 const WRITERS: u32 = 2;
 const CRASHES: u32 = 2;
 
-/// Nothing but the longest writes, wherever they fit.
+/// Issues maximum-size atomic writes at random offsets, forever.
 async fn write(env: SimEnv, host: Host, lane: SimLane, writer: u32) {
     let atomic_bytes = lane.disk(host.number, host.block).info().atomic_write_bytes;
     assert!(atomic_bytes >= 512 << 10, "{atomic_bytes} bytes");
@@ -54,7 +55,8 @@ async fn live(world: World, env: SimEnv, hosts: Vec<Host>) {
     }
 }
 
-/// One seed; how many blocks of writes under way at a crash were held against others of the same write.
+/// Runs one seed. Returns the number of blocks checked for atomicity in writes that were in flight at a
+/// crash.
 fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::calm().pool;

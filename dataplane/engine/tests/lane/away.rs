@@ -1,5 +1,5 @@
-//! Lanes on other reactors than the disks: all that holds for a lane beside them holds for these, and several share a pool
-//! through crashes and faults of its devices.
+//! Lanes on a different reactor than their disks. They must give the same guarantees as local lanes, also
+//! when several share a pool through crashes and device faults.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use super::seeds::{repeatable, seeds};
 use super::world::{SimLane, World, on_reactor, tiny};
 use super::{random, replicas, thick};
 
-/// Where the lanes of a run are: one beside the disks, three on two other reactors.
+/// The reactor of each lane: one is local to the disks, and three are on two other reactors.
 const PLACES: [u16; 4] = [0, 1, 2, 1];
 const WRITERS: u32 = 2;
 const ROUNDS: u32 = 4;
@@ -29,7 +29,7 @@ const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Go
 
 type SimPool = Pool<SimEnv, TestDisk>;
 
-/// A lane, its host, and the node as both see it.
+/// A lane, its host, and their view of the node.
 struct Seat {
     world: World,
     id: LaneId,
@@ -71,7 +71,7 @@ impl Seat {
         }
     }
 
-    /// Writers; `busy` says how many are still at work.
+    /// Spawns the writers. `busy` counts those still running.
     fn work(&self, busy: &Rc<Cell<u32>>) {
         for writer in 0..WRITERS {
             busy.set(busy.get() + 1);
@@ -145,7 +145,7 @@ async fn live(world: World, env: SimEnv) {
     }
 }
 
-/// All writers end: nobody waits for ever.
+/// Waits for all writers to finish, and fails the test if any hangs.
 async fn rest(env: &SimEnv, seats: &[Seat], busy: &Cell<u32>) {
     let end = env.now().plus(Duration::from_secs(600));
     while busy.get() > 0 {
@@ -156,7 +156,7 @@ async fn rest(env: &SimEnv, seats: &[Seat], busy: &Cell<u32>) {
     }
 }
 
-/// A group is deleted from where it is, and nothing of it is left.
+/// Deletes a group from its own reactor and checks that none of its chunks remain.
 async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
     seat.lane().abandon().await;
     let reach = seat.pool(pool);
@@ -165,7 +165,7 @@ async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
     if let Err(error) = reach.discard(id).await {
         world.control.fail("away", format!("discard: {error}"));
     }
-    // A segment that was being made goes when it is there.
+    // A segment that was being created is deleted once its creation completes.
     let end = env.now().plus(Duration::from_secs(2));
     while !pool.list(Some(id.group)).is_empty() {
         if env.now() > end {
@@ -226,7 +226,7 @@ fn copies_away_from_their_devices() {
     assert_eq!(marks.missing(&["a device was away", "copies were made again"]), [""; 0]);
 }
 
-/// Of it a write was refused for want of space while the log was asking for some, again and again.
+/// Regression seed: a write failed for lack of space while the log repeatedly requested space.
 const ASKED_IN_VAIN: u64 = 0x7536;
 
 #[test]

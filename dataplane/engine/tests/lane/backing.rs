@@ -21,7 +21,7 @@ const PIECE_BYTES: usize = 8 << 10;
 const DEVICE_BYTES: u64 = 16 << 20;
 const FILE_SYSTEM_BYTES: u64 = 6 << 20;
 
-/// A lane with one volume that is written from its start, piece by piece.
+/// A lane with one volume that is written sequentially in pieces of `PIECE_BYTES`.
 struct Bench {
     world: World,
     pool: Pool<SimEnv, TestDisk>,
@@ -53,7 +53,7 @@ fn run<F: Future<Output = ()> + 'static>(
 }
 
 impl Bench {
-    /// Writes `count` more pieces, or fewer and returns the error.
+    /// Writes `count` more pieces. Stops at the first error and returns it.
     async fn write(&mut self, count: u64) -> Result<(), DiskError> {
         for _ in 0..count {
             let (piece, disk) = (self.written.end, self.lane.disk(self.volume, 4096));
@@ -151,7 +151,7 @@ fn without_preallocation_the_lane_is_reopened_when_there_is_space() {
             let replicas = 1 + seed as usize % 2;
             run(seed, allocator, replicas, move |mut bench, env| async move {
                 bench.write(20 + env.random_below(40)).await.unwrap();
-                // Lets the segments that are created in the background be ready.
+                // Let background segment creation finish.
                 env.sleep_until(env.now().plus(Duration::from_millis(100))).await;
                 bench.set_full(replicas, true);
                 assert_eq!(bench.write(1000).await, Err(DiskError::NoSpace));
@@ -193,7 +193,7 @@ fn a_replica_that_ran_out_of_space_in_a_write_is_rebuilt() {
                 env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
             }
             assert_eq!(bench.lane.copies().segments_short, 0);
-            // The device that was full has everything.
+            // The device that was full must now hold all data.
             bench.world.absent.borrow_mut().insert(1);
             bench.restart().await.unwrap();
             bench.verify().await;

@@ -1,4 +1,4 @@
-//! Who waits for a buffer never waits for ever.
+//! Buffer exhaustion must not deadlock: every wait for a buffer ends.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -15,7 +15,7 @@ use super::rules::{filled, id, read, write};
 use super::seeds::repeatable;
 use super::world::{SimLane, World, tiny};
 
-/// A lane with as few buffers as there can be, and as large as those of a node.
+/// Runs `body` on a lane with the minimum number of buffers, of production size.
 fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {
     let sim = repeatable(Sim::new(7, Profile::calm()));
     let control = sim.control();
@@ -30,7 +30,7 @@ fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Runs `act` so many times at once, each with its number, until all have ended.
+/// Runs `count` concurrent instances of `act`, passing each its index, and waits for all of them.
 async fn together<F: Future<Output = ()> + 'static>(env: &SimEnv, count: u64, act: impl Fn(u64) -> F) {
     let left = Rc::new(Cell::new(count));
     for at in 0..count {
@@ -85,7 +85,8 @@ fn a_checkpoint_may_be_larger_than_all_buffers_together() {
     });
 }
 
-/// Copies of parts of blocks hold buffers while they wait for a snapshot, which waits for copies of whole blocks.
+/// Partial-block copies hold buffers while they wait for a snapshot, which in turn waits for full-block
+/// copies.
 #[test]
 fn a_snapshot_beside_copies_of_all_kinds_ends() {
     run(tiny(7), async |env, lane| {

@@ -19,7 +19,7 @@ use super::world::{SimLane, World, tiny};
 const SLOT_BYTES: u64 = 256 << 10;
 const WRITE_BYTES: u64 = 60 << 10;
 
-/// Runs `body` on a node whose devices have so many slots.
+/// Runs `body` on a node with one device per entry of `slots`, which gives its slot count.
 fn run<F>(seed: u64, config: LaneConfig, slots: &[u64], replicas: usize, body: impl FnOnce(World) -> F)
 where
     F: Future<Output = ()> + 'static,
@@ -75,7 +75,7 @@ fn thin_volumes_fill_what_the_replica_count_allows() {
             let written_bytes: u64 = join(open.iter().map(fill)).await.into_iter().sum();
             let used_bytes: u64 = open.iter().map(|lane| lane.report().physical_bytes).sum();
             assert!(used_bytes * 10 >= possible_bytes * 9, "{slots:?}: {used_bytes} of {possible_bytes}");
-            // With segments this small, headers and padding take up to a quarter.
+            // With segments this small, headers and padding take up to 25 %.
             let stored_bytes = written_bytes * replicas as u64;
             assert!(stored_bytes * 3 >= possible_bytes * 2, "{slots:?}: {stored_bytes} of {possible_bytes}");
             assert!(capacity().free_bytes * 20 < possible_bytes, "{slots:?}: {:?}", capacity());
@@ -117,7 +117,7 @@ fn capacity_leaves_out_space_that_has_no_partner_device() {
     });
 }
 
-/// Three segments are open at most times, on all three devices.
+/// Most of the time three segments are open, spread over all three devices.
 #[test]
 fn any_device_can_fail_while_the_log_moves() {
     const BYTES: usize = 20 << 10;

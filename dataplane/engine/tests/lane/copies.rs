@@ -1,4 +1,4 @@
-//! Copies within a lane: they refer to what their sources hold, and nobody can tell.
+//! Copies within a lane share blocks with their source. The sharing must be invisible to hosts.
 
 use ashlar_engine::lane::LaneError;
 use ashlar_env::disk::Disk;
@@ -38,11 +38,11 @@ fn a_copy_takes_no_space_and_outlives_its_source() {
         lane.copy(from, &[range(0, 64 * KIB)], to, 128 * KIB).await.unwrap();
         lane.copy(to, &[range(128 * KIB, 32 * KIB)], to, 512 * KIB).await.unwrap();
         sound(&lane).await;
-        // Pages of the target's map came, no data.
+        // The copy added map pages for the destination, but no data.
         assert!(lane.report().live_bytes < before + 16 * KIB, "{} {before}", lane.report().live_bytes);
         assert_eq!(lane.activity().references, 2);
 
-        // The source goes: first its blocks, then the volume itself.
+        // Remove the source: overwrite its blocks, then delete the volume.
         write(&lane, from, 0, 32 << 10, 9).await;
         lane.delete_volume(from).await.unwrap();
         sound(&lane).await;
@@ -51,7 +51,7 @@ fn a_copy_takes_no_space_and_outlives_its_source() {
         sound(&lane).await;
         assert_eq!(read(&lane, to, 512 * KIB, 32 << 10).await, &filled(32 << 10, 1)[..]);
 
-        // The last copy goes, and the space with it.
+        // Discarding the last copy frees the space.
         lane.disk(to, 512).discard(range(0, 1 << 20)).await.unwrap();
         sound(&lane).await;
         assert!(lane.report().live_bytes < 8 * KIB, "{}", lane.report().live_bytes);
@@ -82,7 +82,7 @@ fn snapshots_and_clones_hold_copies_like_anything_else() {
         write(&lane, volume, 0, 32 << 10, 1).await;
         lane.copy(volume, &[range(0, 32 * KIB)], volume, 64 * KIB).await.unwrap();
         let first = lane.snapshot().await.unwrap();
-        // What the snapshot holds as written and as a copy is copied back over what is new.
+        // Copy the snapshot's data, both written and shared blocks, back over the new data.
         write(&lane, volume, 0, 32 << 10, 2).await;
         let clone = lane.clone_volume(id(2), first, volume).await.unwrap();
         lane.copy(clone, &[range(64 * KIB, 16 * KIB)], volume, 0).await.unwrap();
@@ -128,14 +128,14 @@ fn edges_and_shifted_ranges_are_copied_as_data() {
             assert_eq!(read(&lane, volume, at, len as usize).await, copied(start as usize, len as usize));
             assert_eq!(read(&lane, volume, at - 512, 512).await, outside);
         }
-        // Several sources, one after the other.
+        // Multiple source ranges are concatenated.
         let sources = [range(4096, 8192), range(0, 512), range(20 * KIB, 4096)];
         lane.copy(volume, &sources, volume, 600 * KIB).await.unwrap();
         let mut expected = copied(4096, 8192);
         expected.extend(copied(0, 512));
         expected.extend(copied(20 << 10, 4096));
         assert_eq!(read(&lane, volume, 600 * KIB, expected.len()).await, expected);
-        // Beyond the end, and onto itself.
+        // Out-of-range and overlapping copies are rejected.
         for (start, at) in [(1016 * KIB, 0), (0, 1016 * KIB), (0, 8 * KIB), (8 * KIB, 0)] {
             let refused = lane.copy(volume, &[range(start, 16 * KIB)], volume, at).await;
             assert!(matches!(refused, Err(LaneError::OutOfRange)), "{refused:?}");
@@ -157,7 +157,7 @@ fn beyond_the_bound_data_are_copied() {
         write(&lane, volume, 512 * KIB, 64 << 10, 2).await;
         lane.copy(volume, &[range(512 * KIB, 64 * KIB)], volume, 640 * KIB).await.unwrap();
         let activity = lane.activity();
-        // The first copy takes 16 places; those after it the same, if there is room for as many again.
+        // The first copy shares 16 blocks. Later copies would need room for 16 more, so they copy the data.
         assert_eq!((activity.references, activity.unreferenced), (1, 5));
         for at in 0..6 {
             assert_eq!(read(&lane, volume, at * 64 * KIB, 64 << 10).await, &filled(64 << 10, 1)[..]);

@@ -1,5 +1,5 @@
-//! A fixed script, crashed at every operation of the disk, and failed at every one: what was acknowledged is there, and
-//! everything else is as before or as after.
+//! Runs a fixed script with a crash or an I/O error injected at each disk operation. Acknowledged writes must
+//! survive, and all other data must be in either its old or its new state.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,10 +16,10 @@ use super::random::Story;
 use super::seeds::repeatable;
 use super::world::{SimLane, World, tiny};
 
-/// The script has more operations than this.
+/// A lower bound on the number of disk operations in the script.
 const OPERATIONS_MIN: u64 = 60;
 
-/// How disks are divided, in bytes.
+/// Disk layout: the slot count, then sizes and offsets in bytes.
 const SLOTS: u64 = 64;
 const SLOT_BYTES: u64 = 32 << 10;
 const SLOTS_START: u64 = 64 << 10;
@@ -32,7 +32,7 @@ async fn write(host: &Host, lane: &SimLane, writer: u32, first: u64, count: u64)
     }
 }
 
-/// Everything once: write, snapshot, overwrite, unmap, checkpoint, compaction, delete of a snapshot.
+/// Exercises each operation: write, snapshot, overwrite, unmap, checkpoint, compaction and snapshot deletion.
 async fn script(admin: Admin, lane: SimLane, done: Rc<Cell<bool>>) {
     let hosts = admin.hosts();
     for first in [0, 8, 16, 24] {
@@ -43,7 +43,7 @@ async fn script(admin: Admin, lane: SimLane, done: Rc<Cell<bool>>) {
     write(&hosts[0], &lane, 1, 4, 12).await;
     hosts[0].clear(&lane, 20, 6, true).await;
     write(&hosts[1], &lane, 1, 0, 12).await;
-    // Two checkpoints, with compaction of what is old: the configuration calls it due all the time.
+    // Two checkpoints, which also compact old segments: with this configuration compaction is always due.
     let _ = lane.roll().await;
     write(&hosts[0], &lane, 2, 0, 24).await;
     admin.snapshot(&lane).await;
@@ -64,12 +64,13 @@ struct Outcome {
     let_go: bool,
 }
 
-/// The script until the blow, if it comes, and what is found afterwards.
+/// Runs the script on one disk until the injected fault, if any, and checks the recovered state.
 fn run(blow: Option<(u64, Blow)>) -> Outcome {
     run_on(1, blow, None)
 }
 
-/// The same with a copy on each of so many disks, of which one gives nothing back after a crash that was written to its chunks.
+/// Runs the script with one replica on each of `disks` disks. After a crash, the chunk data on disk
+/// `unreadable` cannot be read.
 fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) -> Outcome {
     let sim = repeatable(Sim::new(11, Profile::calm()));
     let control = sim.control();
@@ -109,7 +110,7 @@ fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) ->
     outcome.expect("the goal was reached")
 }
 
-/// Makes all sectors of the slots of a disk unreadable, but for their headers.
+/// Makes every slot of a disk unreadable, except for the slot headers.
 fn spoil(world: &World, disk: usize) {
     for slot in 0..SLOTS {
         let start = SLOTS_START + slot * SLOT_BYTES + HEADERS_BYTES;
@@ -152,7 +153,7 @@ async fn live(story: Story, env: SimEnv, blow: Option<(u64, Blow)>, unreadable: 
         let Some(lane) = story.open().await else { break };
         admin.reconcile(&lane).await;
         story.audit(&lane, &env).await;
-        // It goes on.
+        // The recovered lane accepts new writes.
         for host in admin.hosts() {
             write(&host, &lane, 5, 1, 9).await;
         }
@@ -161,7 +162,8 @@ async fn live(story: Story, env: SimEnv, blow: Option<(u64, Blow)>, unreadable: 
     Outcome { issued, compacted: activity.moved > 0, let_go: activity.departed > 0 }
 }
 
-/// One in nine operations is tried, other ones in each of the tests; all of them with `ASHLAR_EVERY=1`.
+/// Returns the operations at which to inject a fault: every ninth, offset by `phase` so that tests differ, or
+/// all of them with `ASHLAR_EVERY=1`.
 fn tried(whole: u64, phase: u64) -> impl Iterator<Item = u64> {
     let every = std::env::var("ASHLAR_EVERY").ok().and_then(|value| value.parse().ok());
     let stride: u64 = every.unwrap_or(9);

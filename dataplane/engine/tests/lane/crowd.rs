@@ -1,4 +1,4 @@
-//! Several lanes that share the space of a pool: as long as one of them can make some, no write of any is refused.
+//! Several lanes share the space of a pool. No write may fail as long as any lane can reclaim space.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -20,10 +20,10 @@ const SLOT_BYTES: u64 = 256 << 10;
 /// A lane with one volume.
 #[derive(Clone, Copy)]
 struct Part {
-    /// The volume's blocks of 4 KiB.
+    /// Volume size in 4 KiB blocks.
     blocks: u64,
     writers: u64,
-    /// How much is written once it is full, in percent of it.
+    /// Amount overwritten after the initial fill, in percent of the volume size.
     percent: u64,
 }
 
@@ -34,7 +34,7 @@ impl Part {
         }
     }
 
-    /// Writes blocks at random; `left` says how many writers have not ended.
+    /// Spawns writers that overwrite random blocks. `left` counts those still running.
     fn overwrite(self, world: &World, lane: &SimLane, left: &Rc<Cell<u64>>) {
         for with in 0..self.writers {
             left.set(left.get() + 1);
@@ -49,7 +49,8 @@ impl Part {
     }
 }
 
-/// Runs `body` with a lane for each of `parts`, on a device that holds `percent` of their volumes.
+/// Runs `body` with one lane per entry of `parts`, on a device sized at `percent` % of their total volume
+/// size.
 fn run<F>(
     seed: u64,
     parts: &[Part],
@@ -86,7 +87,7 @@ fn run<F>(
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Volumes that take five eighths of a device are overwritten at the same time.
+/// Concurrently overwrites volumes that together fill 62.5 % of a device.
 fn share(seed: u64, parts: Vec<Part>) {
     run(seed, &parts.clone(), 160, |world, env, lanes| async move {
         for (lane, part) in lanes.iter().zip(&parts) {
@@ -102,7 +103,7 @@ fn share(seed: u64, parts: Vec<Part>) {
     });
 }
 
-/// One has little garbage when the other has taken all that was free.
+/// The quiet lane has little garbage by the time the busy lane has taken all free space.
 fn busy_and_quiet(seed: u64) {
     let quiet = Part { blocks: 2400, writers: 1, percent: 30 };
     share(seed, vec![quiet, Part { blocks: 2048, writers: 64, percent: 400 }]);
@@ -123,7 +124,7 @@ fn so_do_five_busy_ones() {
     share(7, vec![Part { blocks: 1600, writers: 16, percent: 200 }; 5]);
 }
 
-/// It has no reason of its own to give it back.
+/// The idle lane has no need of its own to reclaim the space.
 #[test]
 fn what_was_unmapped_of_an_idle_lane_is_there_for_others() {
     let part = Part { blocks: 4096, writers: 8, percent: 50 };

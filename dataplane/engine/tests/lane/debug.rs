@@ -1,5 +1,5 @@
-//! Verifying and printing stores: a whole one is found whole and stays as it is to the byte, and whatever byte of it is
-//! changed is named.
+//! Tests of the store check and dump tools. A healthy store passes and is not modified, and corruption of any
+//! byte is reported.
 
 mod forged;
 mod printed;
@@ -34,7 +34,7 @@ const fn volume() -> VolumeId {
     VolumeId(Uuid::from_u128(5))
 }
 
-/// A disk, and what it takes to look at it.
+/// A simulated disk and the handles needed to inspect it.
 #[derive(Clone)]
 struct World {
     control: Control,
@@ -60,7 +60,7 @@ impl World {
         self.control.image(self.disk).hash()
     }
 
-    /// Groups on the disk, which is formatted.
+    /// Formats the disk and returns a `Groups` that uses it.
     async fn format(&self, config: LaneConfig) -> Groups<SimEnv, SimDisk> {
         let options = FormatOptions {
             slot_bytes: SLOT_BYTES,
@@ -73,7 +73,7 @@ impl World {
         groups
     }
 
-    /// A store with a volume, of which a snapshot was cut, on it.
+    /// Creates a store with one volume and one snapshot. `closed` selects a clean shutdown.
     async fn fill(&self, closed: bool) {
         let groups = self.format(LaneConfig::default()).await;
         groups.create_volume(GROUP, volume(), 4 << 20, Compression::None).await.unwrap();
@@ -103,7 +103,8 @@ impl World {
         buf.freeze()
     }
 
-    /// Overwrites every other block of those that [`Self::fill`] wrote last, and has what is left between them compacted.
+    /// Overwrites every other block of those that [`Self::fill`] wrote last, then compacts the remaining
+    /// ones.
     async fn thin_out(&self, groups: &Groups<SimEnv, SimDisk>) {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         for block in (20..60).step_by(2) {
@@ -112,7 +113,7 @@ impl World {
         groups.lane(GROUP).unwrap().make_space().await.unwrap();
     }
 
-    /// Overwrites blocks 64 to 191 with several times what the device holds, and reads them.
+    /// Overwrites blocks 64 to 191 with several times the device capacity, then verifies them.
     async fn wear(&self, groups: &Groups<SimEnv, SimDisk>) {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         let data = |round, block| self.block((round + block) as u8 & 0x7F);
@@ -138,7 +139,7 @@ impl World {
         dump(&self.open(), what).await.unwrap()
     }
 
-    /// Changes a byte behind everybody's back.
+    /// Flips a bit in the byte at device offset `at`, bypassing the store.
     async fn flip(&self, at: u64) {
         let (disk, start) = (self.open(), at / 512 * 512);
         let mut sector = disk.read(start, self.env.buffers().alloc(512).await).await.unwrap();
@@ -146,7 +147,7 @@ impl World {
         disk.write(start, sector.freeze(), Durability::Fua).await.unwrap();
     }
 
-    /// What is found when the byte at `at` is changed.
+    /// Returns the corruption that a check reports while the byte at `at` is flipped.
     async fn with_flipped(&self, at: u64) -> Vec<Found> {
         self.flip(at).await;
         let report = self.check().await;
@@ -154,7 +155,7 @@ impl World {
         report.damages
     }
 
-    /// Where on the device block `block` lies that was filled with `with`.
+    /// Returns the device offset, in bytes, of the block filled with pattern `with`.
     fn find(&self, with: u8) -> u64 {
         let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
         let mut places = (0..SIZE_BYTES - 4096).step_by(64);
@@ -165,7 +166,7 @@ impl World {
         places.find(is_it).expect("it was written")
     }
 
-    /// Where the chunk of `segment` begins on the device.
+    /// Returns the device offset, in bytes, of the data of `segment`.
     async fn data_start(&self, segment: u32) -> u64 {
         let slots = self.dump(What::Slots).await;
         let name = format!("{:016x}/0/{segment} ", GROUP.0);
@@ -176,7 +177,7 @@ impl World {
         line.split_whitespace().last().unwrap().parse().unwrap()
     }
 
-    /// A segment of a kind.
+    /// Returns the number of a segment of the given kind.
     async fn segment(&self, kind: &str) -> u32 {
         let slots = self.dump(What::Slots).await;
         let line = slots.lines().find(|line| line.contains(&format!("({kind})"))).expect("there is one");
@@ -200,7 +201,7 @@ fn a_whole_store_is_sound_and_is_not_changed() {
             assert_eq!(world.hash(), before, "verifying writes nothing");
             let [group] = &report.groups[..] else { panic!("{report:?}") };
             assert!(group.opened && (group.volumes, group.snapshots) == (1, 1), "{group:?}");
-            // 40 blocks of the snapshot, and 40 that were written after it.
+            // 40 blocks in the snapshot, and 40 written after it.
             assert_eq!(group.blocks, 80);
             assert_eq!(group.replayed == 0, closed, "{group:?}");
             assert!(report.devices[0].whole > 2, "{:?}", report.devices);
@@ -221,7 +222,7 @@ fn a_damaged_block_is_named_with_its_volume() {
         assert_eq!(start + u64::from(found.byte.unwrap()), at, "{found:?}");
         assert_eq!(found.device.as_deref(), Some("disk"), "{found:?}");
 
-        // What only the snapshot holds.
+        // A block that only the snapshot references.
         let found = world.with_flipped(world.find(25)).await;
         let [found] = &found[..] else { panic!("{found:?}") };
         assert_eq!((found.block, found.snapshot), (Some(25), Some(1)), "{found:?}");
@@ -259,7 +260,7 @@ fn whichever_structure_is_damaged_is_named() {
         let log = world.data_start(1).await;
         let found = world.with_flipped(log - 4096 + 33).await;
         assert!(texts(&found)[0].starts_with("one header of slot"), "{found:?}");
-        // A record's header: what follows it is found again.
+        // Corrupt a record header. The scan resynchronizes on the records after it.
         let found = world.with_flipped(log + 20).await;
         assert!(
             found.iter().any(|found| (found.segment, found.byte) == (Some(1), Some(0))),
@@ -275,7 +276,7 @@ fn whichever_structure_is_damaged_is_named() {
     });
 }
 
-/// In a sealed segment of the log every byte is under a checksum, or padding that must be zero.
+/// Every byte of a sealed log segment is either checksummed or padding that must be zero.
 #[test]
 fn any_byte_of_a_sealed_log_segment_is_found_and_segment_and_place_are_named() {
     run(|world| async move {
@@ -288,7 +289,7 @@ fn any_byte_of_a_sealed_log_segment_is_found_and_segment_and_place_are_named() {
         let length: u64 = words[at + 1].parse().unwrap();
         let start = world.data_start(segment).await;
         for n in 0..40 {
-            // Spread over the segment, and over the bytes of sectors.
+            // Spread the offsets over the segment and over the positions within a sector.
             let byte = (n * 7919 * 61) % length;
             let found = world.with_flipped(start + byte).await;
             assert!(!found.is_empty(), "byte {byte} of {length}");

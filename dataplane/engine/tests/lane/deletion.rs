@@ -13,7 +13,7 @@ use super::rules::{filled, id, read, write};
 use super::seeds::{repeatable, seeds};
 use super::world::{SimLane, World, tiny};
 
-/// Runs `body` on a separate node, against a lane's world with one device of 4 MiB.
+/// Runs `body` on a separate node, against a `World` with one 4 MiB device.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, body: impl FnOnce(World, SimEnv) -> F) {
     let sim = repeatable(Sim::new(seed, Profile::calm()));
     let control = sim.control();

@@ -1,5 +1,5 @@
-//! A disk of the simulator that does what a test says: it crashes its node at a chosen operation, fails, hangs, becomes
-//! slow, gives other bytes than were written, or is not there any more.
+//! A simulated disk with fault injection. It can crash its node at a chosen operation, fail, hang, slow down,
+//! return corrupt data, or disappear.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -13,42 +13,43 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
 
-/// What all disks of a node have in common: operations that change them are counted, and one may be the node's last.
+/// Fault injection state shared by all disks of a node. Counts mutating operations, so that a fault can
+/// target one of them.
 #[derive(Default)]
 pub struct Fate {
-    /// Writes and flushes issued, from 1.
+    /// Number of writes and flushes issued. The first operation is number 1.
     pub issued: Cell<u64>,
-    /// The one that crashes the node, or fails.
+    /// The number of the operation to inject a fault at, and the fault.
     pub blow: Cell<Option<(u64, Blow)>>,
-    /// The rest of the poll in which the node crashed.
+    /// True for the remainder of the poll in which the node crashed.
     pub is_dead: Cell<bool>,
 }
 
-/// What happens at an operation.
+/// A fault injected at one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blow {
-    /// The node crashes while it is under way.
+    /// The node crashes while the operation is in flight.
     Crash(Crash),
-    /// It fails, though it may have been done.
+    /// The operation returns an error. It still takes effect if `done` is true.
     Fail { done: bool },
 }
 
-/// What is wrong with a disk.
+/// The active faults and read counters of one disk.
 #[derive(Default)]
 pub struct Trouble {
     /// Every write and flush fails.
     pub failing: Cell<bool>,
     /// Every operation fails.
     pub gone: Cell<bool>,
-    /// No operation ends before this is taken back.
+    /// No operation completes until this is cleared.
     pub hangs: Cell<bool>,
-    /// Every operation takes so much longer.
+    /// Latency added to every operation.
     pub slow: Cell<Duration>,
-    /// One read in so many comes back with a byte turned over; 0 for none.
+    /// One in this many reads returns a corrupt byte; 0 disables corruption.
     pub rot: Cell<u64>,
-    /// How many did.
+    /// Number of reads that returned corrupt data.
     pub rotten: Cell<u64>,
-    /// Reads that were begun.
+    /// Number of reads started.
     pub reads: Cell<u64>,
 }
 
@@ -62,7 +63,7 @@ pub struct TestDisk {
     pub trouble: Rc<Trouble>,
 }
 
-/// How often somebody looks whether a disk still hangs.
+/// Interval at which a hung operation polls whether the disk still hangs.
 const LOOK: Duration = Duration::from_millis(1);
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -81,7 +82,7 @@ fn failure(trouble: &Trouble) -> DiskError {
 }
 
 impl TestDisk {
-    /// Runs an operation that changes the disk.
+    /// Runs a mutating operation, subject to the injected faults.
     fn change<F: Future<Output = Result<(), DiskError>> + 'static>(
         &self,
         operation: impl FnOnce() -> F,
@@ -143,7 +144,7 @@ impl Disk for TestDisk {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        // It may read the memory until the end.
+        // The disk may read the buffer until the write completes.
         let held = data.clone();
         let write = self.change(|| self.disk.write(start, data, durability));
         async move {

@@ -1,7 +1,9 @@
-//! Disks that err at random, one of them at a time, and nodes that stand still for long. A sector cannot be read any more, a read gives what
-//! lies elsewhere, a write or a flush fails, an answer takes seconds; the node pauses, or its clock jumps. With one copy hosts get errors and
-//! never wrong data; with more they notice nothing, also where the disk is away at the next start or another one in its place. All is there
-//! when the disk is well again.
+//! Random errors on one disk at a time, combined with long node pauses.
+//!
+//! Faults include unreadable sectors, misdirected reads, failed writes and flushes, latencies of seconds,
+//! node pauses and clock jumps. With one replica, hosts see errors but never wrong data. With more replicas
+//! they see no errors, even if that disk or another one is missing at the next startup. All data is present
+//! once the disk is healthy again.
 
 use std::time::Duration;
 
@@ -13,10 +15,11 @@ use super::faults::{seeds, work};
 use super::life::{self, Kind, Life, ROUNDS};
 use super::replicas::{keep, make_whole};
 
-/// As nodes have it: left behind for less, a device would be missed when another one fails.
+/// The production threshold. With a lower one, a slow device would be dropped and then be lacking when
+/// another device fails.
 const SLOW_DEVICE: Duration = Duration::from_secs(2);
 
-/// What disks of `seed` do when they err.
+/// Returns the disk faults for `seed`.
 fn draw(seed: u64) -> DiskFaults {
     let mut rng = Prng::split(seed, "errors", 1);
     let disk = Profile::swarm_with_disk_errors(seed).disk;
@@ -42,7 +45,7 @@ impl Life {
         world.control.heal_disk(world.disks[disk]);
     }
 
-    /// The node stands still for longer than anybody is waited for, or its clock says so, or neither.
+    /// Randomly pauses the node or advances its clock, possibly beyond all timeouts, or does neither.
     async fn disturb(&self) {
         let world = &self.story.world;
         let time = Duration::from_millis(self.env.random_below(60_000));
@@ -85,12 +88,12 @@ impl Life {
         }
     }
 
-    /// A start while the disk errs: whatever comes of it, nothing is lost.
+    /// Attempts a startup while the disk returns errors. No data may be lost, whatever the outcome.
     async fn start_in_vain(&self) {
         let world = &self.story.world;
         let pool = world.open_pool().await;
         if pool.stores().len() < world.disks.len() {
-            // With one copy nothing is opened then.
+            // With one replica, the lane is not opened if a store is missing.
             return self.mark("a start failed");
         }
         match world.open_on(&pool).await {
@@ -151,7 +154,7 @@ impl Life {
     }
 }
 
-/// One seed, with this many copies on so many disks.
+/// Runs one seed with `copies` replicas on `disks` disks.
 fn run(seed: u64, disks: usize, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
     let kind = Kind { name: "errors", disks, copies, patience: SLOW_DEVICE };
     life::run(
@@ -165,23 +168,26 @@ fn run(seed: u64, disks: usize, copies: usize, marks: &mut Marks) -> Result<u64,
     )
 }
 
-/// Seeds that failed once.
+/// Regression seeds.
 ///
-/// * 0, 4, 18, 26, 36, 42, 44: the node stood still while a disk erred, and took that for the silence of the other one.
-/// * 148, 187: the same, where the clock jumped as well.
-/// * 17, 33, 39: the disk kept a new segment waiting, which then had its only replica there, and could not be read.
+/// * 0, 4, 18, 26, 36, 42, 44: the node paused while one disk returned errors, and mistook the pause for a
+///   timeout of the other disk.
+/// * 148, 187: as above, combined with a clock jump.
+/// * 17, 33, 39: the faulty disk delayed a new segment, which ended up with its only replica on that disk and
+///   was unreadable.
 const FAILED_ONCE: [u64; 10] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187];
 
-/// The same with one copy, where a start took an end for the log's that was none, and cut off what had been acknowledged:
+/// Regression seeds with one replica, in which recovery misidentified the end of the log and truncated
+/// acknowledged writes.
 ///
-/// * 101, 437: the device gave something else in place of the last records, once.
-/// * 254, 515: the last record could not be read.
-/// * 138, 516: the device gave something else in place of the newest checkpoint, once.
+/// * 101, 437: one read of the last records returned wrong data.
+/// * 254, 515: the last record was unreadable.
+/// * 138, 516: one read of the newest checkpoint returned wrong data.
 ///
-/// * 905: the device gave something else in place of what tells where moved blocks are, once.
+/// * 905: one read of the relocation index returned wrong data.
 const FAILED_ONCE_ALONE: [u64; 7] = [101, 138, 254, 437, 515, 516, 905];
 
-/// All seeds; how many errors hosts saw.
+/// Runs all seeds. Returns the number of errors that hosts saw.
 fn all(disks: usize, copies: usize, wanted: &[&str]) -> u64 {
     let seeds = seeds();
     let again = match copies {

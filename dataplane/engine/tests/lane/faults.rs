@@ -1,5 +1,5 @@
-//! Devices that fail under a lane with one copy: hosts get errors, never wrong data; nothing waits for ever; and what was
-//! acknowledged is there when the device is well again.
+//! Device faults under a lane with one replica. Hosts see errors but never wrong data, nothing hangs forever,
+//! and all acknowledged writes are present once the device is healthy again.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,18 +22,18 @@ use super::world::{SimLane, World, tiny};
 const WRITERS: u32 = 2;
 const STEPS: u32 = 14;
 
-/// What befalls the device.
+/// A device fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Every write fails from some time on.
+    /// Every write fails.
     Failing,
-    /// Every operation does.
+    /// Every operation fails.
     Gone,
-    /// Nothing ends for a while.
+    /// Operations temporarily do not complete.
     Hangs,
-    /// Everything takes long for a while.
+    /// Operations temporarily have high latency.
     Slow,
-    /// Reads give other bytes.
+    /// Reads return corrupt data.
     Rot,
 }
 
@@ -56,13 +56,13 @@ impl Fault {
         trouble.rot.set(0);
     }
 
-    /// Whether hosts may see errors.
+    /// Returns true if the fault can cause host-visible errors.
     pub fn shows(self) -> bool {
         !matches!(self, Self::Hangs | Self::Slow)
     }
 }
 
-/// Writers on every volume; the counter says how many are still at work.
+/// Spawns writers on every volume. Returns a counter of those still running.
 pub fn work(story: &Story, lane: &SimLane) -> Rc<Cell<u32>> {
     let busy = Rc::new(Cell::new(0));
     for host in story.admin.hosts() {
@@ -100,7 +100,7 @@ async fn live(story: Story, env: SimEnv, fault: Fault) {
         }
         story.rest(&env, &lane, &busy).await;
         if fault == Fault::Gone {
-            // Not that it failed: it may come back.
+            // The error must not report a failed device, because the device may return.
             let write = lane.disk(hosts[0].number, 512).write(0, Buf::zeroes(512), Durability::Cached).await;
             assert!(matches!(write, Err(DiskError::Gone | DiskError::NoSpace)), "{write:?}");
         }
@@ -122,7 +122,7 @@ async fn live(story: Story, env: SimEnv, fault: Fault) {
     }
 }
 
-/// One seed; how many errors hosts saw, and how many reads gave other bytes.
+/// Runs one seed. Returns the number of errors that hosts saw and the number of corrupt reads.
 fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64, u64), Failure> {
     let mut rng = Prng::split(seed, "faults", 0);
     let mut profile = Profile::swarm(seed);
@@ -203,7 +203,7 @@ fn reads_that_return_rot() {
     assert!(errors > 0 && rotten > errors, "{errors} errors of {rotten} rotten reads");
 }
 
-/// Within how many seeds reads without a look at checksums are found.
+/// The planted bug that skips checksum verification must be detected within this many seeds.
 const SKIPPED_CHECKSUMS_SEEDS: u64 = 5;
 
 #[test]

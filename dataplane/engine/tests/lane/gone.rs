@@ -1,5 +1,5 @@
-//! Devices that go for good, one after the other, with time in between to make the copies again that each took with it: the
-//! group is whole on those that are left. One that has missed something and comes back alone is refused.
+//! Devices fail permanently one after another, with time to rebuild replicas in between. The group must stay
+//! complete on the remaining devices. It must not open from a stale device alone.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -22,7 +22,7 @@ use super::world::{LANE, SimLane, World, take_all_slots, tiny};
 
 const BLOCKS: u64 = 100;
 
-/// A lane with two copies on a node with so many devices, and somebody beside it.
+/// Runs `body` on a separate node, against a `World` with two replicas on `devices` devices.
 pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(World, SimEnv) -> F) {
     let sim = repeatable(Sim::new(3, Profile::calm()));
     let control = sim.control();
@@ -33,20 +33,20 @@ pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(W
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// The node starts anew without these devices.
+/// Restarts the node without the given devices and opens the lane.
 async fn restart(world: &World, without: &[usize]) -> Result<SimLane, LaneError> {
     world.restart(Crash::Power);
     *world.absent.borrow_mut() = without.iter().copied().collect::<BTreeSet<_>>();
     world.open().await.map(|(lane, _)| lane)
 }
 
-/// The device takes no more writes. Its store has noticed, the lane has not.
+/// Makes all writes to the device fail. On return its store has detected the failure, but the lane has not.
 pub async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
     world.troubles[device].failing.set(true);
     assert!(pool.stores()[device].fence(GroupId(0x99), Epoch(1)).await.is_err());
 }
 
-/// Makes all copies, as a node does as long as there are any to make.
+/// Rebuilds replicas until none is missing, as a node does.
 pub async fn make_whole(env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.unwrap();
@@ -113,7 +113,7 @@ fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
         let lane = world.create(&AnyPool::Here(pool.clone()).enter(LANE, Some(2)).await).await;
         let volume = fill(&lane).await;
         fail(&world, &pool, 1).await;
-        // It writes nothing to the log.
+        // Closing writes nothing to the log.
         lane.close().await.unwrap();
         drop((lane, pool));
         world.troubles[1].failing.set(false);
@@ -168,7 +168,8 @@ fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
     });
 }
 
-/// Of the segment of the log that was being written one copy may be shorter then, and only the reserve has a slot for another.
+/// After the power failure one replica of the open log segment may be shorter, and only the reserve has a
+/// slot for its replacement.
 #[test]
 fn a_full_group_is_opened_after_power_failed_while_it_gave_space_back() {
     const PIECE: u64 = 16 << 10;
@@ -214,7 +215,7 @@ fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
         let lane = world.create(&AnyPool::Here(pool.clone()).enter(LANE, Some(2)).await).await;
         let volume = fill(&lane).await;
         let mut taken = take_all_slots(&pool).await;
-        // What is on the first device alone when the power fails.
+        // This write reaches only the first device before the power fails.
         world.troubles[1].slow.set(Duration::from_secs(1));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
             write(&lane, volume, 0, 4096, 0).await;
@@ -223,7 +224,7 @@ fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
         world.troubles[1].slow.set(Duration::ZERO);
         world.restart(Crash::Power);
         let pool = world.open_pool().await;
-        // One on each device, for the log to go on.
+        // Free one slot on each device, so that the log can continue.
         for id in taken.split_off(taken.len() - 2) {
             pool.delete(id, Epoch(1)).await.unwrap();
         }

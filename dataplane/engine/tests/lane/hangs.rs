@@ -1,5 +1,5 @@
-//! A device that hangs for long: its commands neither end nor fail until the kernel gives up, minutes later. A group that has
-//! copies goes on without it meanwhile.
+//! A device hangs: its commands neither complete nor fail until the kernel times them out, minutes later. A
+//! replicated group must continue without the device in the meantime.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use super::gone::run;
 use super::rules::{filled, id, read, write};
 use super::world::SimLane;
 
-/// When the kernel gives up.
+/// Time until the kernel aborts the hung commands.
 const HANGS: Duration = Duration::from_secs(600);
 
-/// How long a group may wait in all for a device that hangs, until it is known.
+/// The maximum total time that a group may wait before it detects a hung device.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const BLOCKS: u64 = 1000;
@@ -29,7 +29,7 @@ fn hang(env: &SimEnv, trouble: &Rc<Trouble>) {
     });
 }
 
-/// A volume, and what its blocks hold.
+/// A volume and the expected pattern of each block.
 struct Volume {
     number: u32,
     holds: Vec<u8>,
@@ -64,13 +64,13 @@ impl Volume {
     }
 }
 
-/// What is overwritten has to be compacted and deleted for there to be room, over and over.
+/// To free space, overwritten segments must be compacted and deleted repeatedly.
 #[test]
 fn writers_have_room_though_a_device_hangs() {
     for (device, reactor) in [(0, 0), (1, 0), (1, 1)] {
         run(2, move |world, env| async move {
             let mut world = world.on(reactor);
-            // Compaction is the first to read, so nobody knows of the device before.
+            // Make compaction the first reader, so that the hang is not detected earlier.
             world.config.leaves_max = 1000;
             let lane = world.create(&world.format().await).await;
             let mut volume = Volume::create(&lane).await;
@@ -84,7 +84,7 @@ fn writers_have_room_though_a_device_hangs() {
     }
 }
 
-/// Copies wait until the device answers, and nobody waits for them.
+/// The rebuild is deferred until the device responds, and does not block its caller.
 #[test]
 fn to_make_copies_ends_though_the_device_begins_to_hang() {
     run(2, |world, env| async move {
@@ -96,7 +96,7 @@ fn to_make_copies_ends_though_the_device_begins_to_hang() {
         trouble.hangs.set(false);
         env.sleep_until(env.now().plus(Duration::from_secs(10))).await;
         let begun = env.now();
-        // After the first copy.
+        // Hang after the first replica has been rebuilt.
         let _ = lane.rebuild(|_, _| trouble.hangs.set(true)).await;
         let took = env.now().since(begun);
         assert!(took < PATIENCE, "{took:?}");
@@ -109,7 +109,7 @@ fn to_make_copies_ends_though_the_device_begins_to_hang() {
     });
 }
 
-/// Makes copies, as a node does now and then.
+/// Runs periodic rebuilds, as a node does.
 async fn make_copies(env: &SimEnv, lane: &SimLane) {
     for _ in 0..10 {
         env.sleep_until(env.now().plus(Duration::from_secs(10))).await;
@@ -117,14 +117,14 @@ async fn make_copies(env: &SimEnv, lane: &SimLane) {
     }
 }
 
-/// What the one that fails had is made again from all others but the one that hangs.
+/// The failed device's replicas are rebuilt from all other devices except the hung one.
 #[test]
 fn copies_are_made_though_another_device_hangs() {
     run(4, |world, env| async move {
         let lane = world.create(&world.format().await).await;
         let mut volume = Volume::create(&lane).await;
         hang(&env, &world.troubles[0]);
-        // What was written alone on one of them has another replica before that one fails.
+        // Let segments that were written with a single replica get a second one before their device fails.
         for _ in 0..3 {
             volume.overwrite(&lane, &env, BLOCKS / 4).await;
             env.sleep_until(env.now().plus(Duration::from_secs(10))).await;
@@ -160,7 +160,7 @@ fn a_start_goes_on_without_a_device_that_hangs() {
             assert!(took < PATIENCE, "{took:?}");
             volume.check(&lane).await;
             drop(lane);
-            // It is taken back by the next start.
+            // The next startup uses the device again.
             world.troubles[device].hangs.set(false);
             world.restart(Crash::Power);
             let (lane, _) = world.open().await.unwrap();

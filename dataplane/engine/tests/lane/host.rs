@@ -1,4 +1,4 @@
-//! A host of one volume, with a ledger of all it did.
+//! A simulated host that issues I/O to one volume and records every operation in a ledger.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -20,14 +20,14 @@ use ashlar_sim::check::stamp::{Corruption, value_of};
 
 use super::world::World;
 
-/// Errors that are none of a run.
+/// The errors that do not fail the test.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tolerance {
     /// The disk may be full.
     pub full: bool,
-    /// The volume may be smaller for a while.
+    /// The volume may be temporarily shrunk.
     pub range: bool,
-    /// Devices fail.
+    /// Devices may fail.
     pub faults: bool,
 }
 
@@ -41,7 +41,7 @@ impl Tolerance {
     }
 }
 
-/// A volume, and what is known of it.
+/// A volume and the model of its contents.
 #[derive(Clone)]
 pub struct Host {
     pub world: World,
@@ -50,24 +50,24 @@ pub struct Host {
     pub blocks: u64,
     pub ledger: Rc<RefCell<Ledger>>,
     pub tolerance: Rc<Cell<Tolerance>>,
-    /// Nothing begins while this is set.
+    /// No new operation starts while this is set.
     pub held: Rc<Cell<bool>>,
-    /// Operations under way.
+    /// Number of operations in flight.
     pub active: Rc<Cell<u32>>,
-    /// The longest operation in bytes.
+    /// Maximum operation size in bytes.
     pub longest: u64,
-    /// One in so many operations is dropped on its way; 0 for none.
+    /// One in this many operations is cancelled in flight; 0 disables cancellation.
     pub drops: u64,
-    /// Errors that were forgiven.
+    /// Number of tolerated errors.
     pub errors: Rc<Cell<u64>>,
     pub first_writer: Rc<Cell<u32>>,
-    /// The volume that the first bytes of this one were written to.
+    /// The volume to which this volume's initial data was originally written.
     pub origin: u32,
-    /// The volume is deleted.
+    /// True once the volume has been deleted.
     pub gone: Rc<Cell<bool>>,
 }
 
-/// Writers that a host has at most.
+/// Maximum number of writers per host.
 const WRITERS_MAX: u32 = 16;
 
 impl Host {
@@ -91,7 +91,7 @@ impl Host {
         }
     }
 
-    /// The host of volume `number`, which is like this one.
+    /// Returns a host for volume `number` with the same geometry and error tolerance.
     pub fn another(&self, number: u32) -> Self {
         let tolerance = Rc::new(Cell::new(self.tolerance.get()));
         Self {
@@ -109,7 +109,7 @@ impl Host {
         ByteRange { start: first * u64::from(self.block), len: count * u64::from(self.block) }
     }
 
-    /// One operation of `writer`, at random.
+    /// Performs one random operation as `writer`.
     pub async fn step(&self, lane: &Lane<SimEnv, impl Chunks>, writer: u32) {
         let env = self.world.env();
         while self.held.get() {
@@ -128,7 +128,7 @@ impl Host {
             9 => {
                 let hole = first + env.random_below(count);
                 let end = hole + 1 + env.random_below(first + count - hole);
-                // Not all of it: that is another command.
+                // The hole must not cover the whole write, because that is a different command.
                 let end = if end - hole == count { hole } else { end };
                 self.write(lane, writer, first, count, hole..end).await;
             }
@@ -138,7 +138,7 @@ impl Host {
         self.active.set(self.active.get() - 1);
     }
 
-    /// Waits until nothing is under way; nothing begins before [`Self::release`].
+    /// Waits until no operation is in flight, and blocks new ones until [`Self::release`].
     pub async fn hold(&self) {
         let env = self.world.env();
         self.held.set(true);
@@ -147,7 +147,7 @@ impl Host {
         }
     }
 
-    /// Ends [`Self::hold`].
+    /// Resumes I/O after [`Self::hold`].
     pub fn release(&self) {
         self.held.set(false);
     }
@@ -156,7 +156,7 @@ impl Host {
         let range = self.range(first, count);
         let pool = self.world.env().buffers().clone();
         let mut done = 0;
-        // Pools of the simulator may be tiny, but have a buffer of each size.
+        // Simulated buffer pools may be tiny, but have at least one buffer of each size.
         while done < range.len {
             let len = (range.len - done).min(16 << 10);
             let (first, count) = ((range.start + done) / u64::from(self.block), len / u64::from(self.block));
@@ -185,7 +185,7 @@ impl Host {
         }
     }
 
-    /// Writes `count` blocks from `first` on, with zeros in those of `holes`.
+    /// Writes `count` blocks starting at `first`. The blocks in `holes` are filled with zeros.
     pub async fn write(
         &self,
         lane: &Lane<SimEnv, impl Chunks>,
@@ -215,7 +215,7 @@ impl Host {
         self.end(ticket, result);
     }
 
-    /// Drops some futures before they are ready: what was begun may happen or not.
+    /// Runs `operation`, but sometimes drops it early and returns `None`. It may then still take effect.
     async fn perhaps_dropped<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
         let env = self.world.env();
         if self.drops == 0 || env.random_below(self.drops) > 0 {
@@ -238,7 +238,8 @@ impl Host {
                 WriteEnd::Unknown
             }
             Some(Ok(())) => WriteEnd::Done,
-            // A long write may have been done in part; a device may have what it called failed.
+            // A large write may be partly applied, and a device may persist a write that it reported as
+            // failed.
             Some(Err(error)) => {
                 self.erred("write", &error);
                 if error == DiskError::NoSpace {
@@ -254,7 +255,7 @@ impl Host {
         }
     }
 
-    /// Reads all of it.
+    /// Reads the whole volume and checks it against the ledger.
     pub async fn read_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
         let step = (16 << 10) / u64::from(self.block);
         for first in (0..self.blocks).step_by(step as usize) {
@@ -266,7 +267,7 @@ impl Host {
         self.blocks * u64::from(self.block)
     }
 
-    /// The bytes of volume `number` of this one's size, which nobody writes.
+    /// Returns the contents of volume `number`, which must have this volume's size and no writers.
     pub async fn bytes_of(&self, lane: &Lane<SimEnv, impl Chunks>, number: u32) -> Option<Vec<u8>> {
         let (pool, disk) = (self.world.env().buffers().clone(), lane.disk(number, 512));
         let size = self.size_bytes();
@@ -285,8 +286,8 @@ impl Host {
         Some(bytes)
     }
 
-    /// The blocks of `bytes` that are not zero: where each is, where it was written to first, and its value. A copy keeps the
-    /// stamp of what it was copied from.
+    /// Returns the position, originally written position and value of each nonzero block in `bytes`. A copied
+    /// block keeps the stamp of its source.
     fn stamps(&self, origin: u32, bytes: &[u8]) -> Vec<(u64, u64, Value)> {
         let sectors = u64::from(self.block / 512);
         let mut stamps = Vec::new();
@@ -305,7 +306,7 @@ impl Host {
         stamps
     }
 
-    /// From now on the volume holds `bytes`, which hosts of volume `origin` wrote.
+    /// Resets the ledger to the contents `bytes`, which were written by hosts of volume `origin`.
     pub fn begin_with(&self, origin: u32, bytes: &[u8]) {
         let mut ledger = Ledger::new(u64::from(origin), self.block, false).with_atomic_writes();
         for (unit, from, value) in self.stamps(origin, bytes) {
@@ -313,12 +314,13 @@ impl Host {
             ledger.end_write(ticket, WriteEnd::Done).expect("it was not refused");
         }
         *self.ledger.borrow_mut() = ledger;
-        // Numbers of writes begin anew, so they need new writers.
+        // Write sequence numbers restart, so new writer ids are needed.
         self.world.next_writer.set(self.world.next_writer.get() + WRITERS_MAX);
         self.first_writer.set(self.world.next_writer.get());
     }
 
-    /// Copies `count` blocks from `from` to `to`; nobody writes to the volume meanwhile, and `bytes` are all that it holds.
+    /// Copies `count` blocks from `from` to `to`. The volume must have no concurrent writers, and `bytes`
+    /// must be its full contents.
     pub async fn copy(&self, lane: &Lane<SimEnv, impl Chunks>, bytes: &[u8], from: u64, to: u64, count: u64) {
         let mut values: Vec<_> = (from..from + count).map(|unit| (unit, Value::ZERO)).collect();
         for (unit, stamped, value) in self.stamps(self.origin, bytes) {

@@ -1,4 +1,4 @@
-//! Seeds that once failed, each with what it showed.
+//! Regression seeds, each with the bug that it exposed.
 
 use super::random::{Acts, Tally, run};
 

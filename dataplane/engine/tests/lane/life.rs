@@ -1,4 +1,4 @@
-//! The life of a lane on disks that do not do what they should: how it begins, what it goes through each time, and all its seeds.
+//! Shared harness for lanes on faulty disks: setup, the steps of each round, and the loop over seeds.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -15,13 +15,13 @@ use super::random::Story;
 use super::seeds::repeatable;
 use super::world::{SimLane, World, tiny};
 
-/// How often the lane is opened again.
+/// Number of times the lane is reopened.
 pub const ROUNDS: u32 = 4;
 
 pub struct Life {
     pub story: Story,
     pub env: SimEnv,
-    /// Of the disk that misbehaves.
+    /// The faults of the faulty disk.
     pub faults: DiskFaults,
 }
 
@@ -30,7 +30,7 @@ impl Life {
         self.story.world.control.marks().hit(what);
     }
 
-    /// Whether hosts may see errors of disks.
+    /// Sets whether hosts may see disk errors.
     pub fn tolerate(&self, faults: bool) {
         for host in self.story.admin.hosts() {
             host.tolerance.set(Tolerance { full: true, faults, ..Tolerance::default() });
@@ -63,18 +63,18 @@ impl Life {
     }
 }
 
-/// What lives differ in.
+/// Parameters of a scenario.
 #[derive(Clone, Copy, Debug)]
 pub struct Kind {
-    /// What is drawn from a seed differs by it.
+    /// Scenario name. Selects the random stream derived from the seed.
     pub name: &'static str,
     pub disks: usize,
     pub copies: usize,
-    /// When a device counts as slow, and as silent.
+    /// The threshold at which a device counts as slow and as unresponsive.
     pub patience: Duration,
 }
 
-/// Lives once; how many errors hosts saw. `draw`: what the disk that misbehaves does.
+/// Runs one seed and returns the number of errors that hosts saw. `draw` chooses the faulty disk's faults.
 pub fn run<F: Future<Output = ()> + 'static>(
     seed: u64,
     kind: Kind,
@@ -127,7 +127,8 @@ pub fn run<F: Future<Output = ()> + 'static>(
     Ok(errors.iter().map(|errors| errors.get()).sum())
 }
 
-/// Runs all `seeds`; how many errors hosts saw, and what was reached. With `ASHLAR_KEEP_GOING` those that fail are only named.
+/// Runs all `seeds`. Returns the number of errors that hosts saw, and the coverage marks. With
+/// `ASHLAR_KEEP_GOING`, failing seeds are printed instead of causing a panic.
 pub fn all(
     seeds: impl Iterator<Item = u64>,
     run: impl Fn(u64, &mut Marks) -> Result<u64, Failure>,

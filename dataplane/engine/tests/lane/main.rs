@@ -1,5 +1,5 @@
-//! A lane on a chunk store on the simulator's disk: volumes are linearizable registers, through crashes; snapshots stay
-//! what they were; and at every rest the lane's own verification finds nothing.
+//! Tests of a lane on a chunk store on simulated disks. Volumes are linearizable registers across crashes,
+//! snapshots are immutable, and the lane's own check passes whenever it is idle.
 
 mod acts;
 mod anew;

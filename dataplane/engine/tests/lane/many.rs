@@ -1,5 +1,5 @@
-//! Many snapshots. A thousand cost reads nothing: the map of a volume leads to a block in as many steps as without them. And what
-//! checkpoints say of them may be longer than a segment.
+//! Many snapshots. 1000 snapshots add no read cost, because a map lookup takes the same number of steps as
+//! without them. Their checkpoint metadata may exceed one segment.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,8 +14,8 @@ use super::world::{SimLane, World, tiny};
 const BLOCKS: u64 = 256;
 const SNAPSHOTS: u64 = 1000;
 
-/// How many reads of the device it takes to read each block once, right after a start with next to no memory for maps. As many
-/// writes came before, with a snapshot after every `nth`.
+/// Returns the number of device reads needed to read each block once, right after startup with a minimal map
+/// cache. The preceding writes are always the same, with a snapshot after every `nth`.
 fn device_reads(nth: u64) -> u64 {
     let sim = repeatable(Sim::new(3, Profile::calm()));
     let control = sim.control();
@@ -61,7 +61,8 @@ fn a_thousand_snapshots_cost_reads_nothing() {
 const VOLUMES: u32 = 16;
 const CUTS: u32 = 100;
 
-/// Whether the lane is sound and its volumes and snapshots are as they should be: snapshot N came after block N of a volume was written.
+/// Asserts that the lane is healthy and has the expected volumes and snapshots. Snapshot N was taken after
+/// block N of one volume was written.
 async fn has_cuts(lane: &SimLane, cuts: std::ops::Range<u32>) {
     assert!(lane.check().await.unwrap().is_sound());
     let report = lane.report();
@@ -93,7 +94,7 @@ fn volumes_and_snapshots_may_take_more_than_a_segment() {
         }
         lane.settle(CUTS).await.unwrap();
         has_cuts(&lane, 1..CUTS + 1).await;
-        // By a checkpoint that amends the last whole one, if one came.
+        // Recovery uses an incremental checkpoint, if one followed the last full checkpoint.
         world.restart(Crash::Power);
         let (lane, _) = world.open().await.unwrap();
         has_cuts(&lane, 1..CUTS + 1).await;

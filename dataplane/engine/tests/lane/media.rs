@@ -1,5 +1,6 @@
-//! Media that forget, mislay and garble what they said was written, and lose what they had. With one copy what is read is right
-//! or an error, and a start finds the lane or refuses. With two copies, one of them true, nobody notices.
+//! Media that lose, misdirect or corrupt acknowledged writes, or lose existing data. With one replica, reads
+//! return correct data or an error, and recovery either opens the lane or refuses to. With two replicas, one
+//! of them on a healthy disk, hosts see no errors.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +17,7 @@ use super::rules::{filled, id, write};
 use super::seeds::repeatable;
 use super::world::{SimLane, World, tiny};
 
-/// Some of all faults that a device does not admit, and sectors that become unreadable.
+/// Chooses a random mix of silent device faults and latent sector errors.
 fn draw(rng: &mut Prng, disk: DiskFaults) -> DiskFaults {
     let mut rate = |most: u64| if rng.below(2) == 0 { Rate::NEVER } else { Rate(rng.below(most) as u32) };
     DiskFaults {
@@ -29,14 +30,15 @@ fn draw(rng: &mut Prng, disk: DiskFaults) -> DiskFaults {
 }
 
 impl Life {
-    /// Whether the first disk misbehaves from now on.
+    /// Enables or disables the faults of the first disk.
     fn misbehave(&self, does: bool) {
         let world = &self.story.world;
         world.control.set_disk_faults(world.disks[0], does.then_some(self.faults));
     }
 
-    /// The last records of a log have none behind them to say that they were acknowledged: without one, a lost write looks like
-    /// a crash, whoever looks. So some follow that are not lost. Whether the lane still takes them.
+    /// Appends a few records that are not lost. Only a later record proves that a record was acknowledged, so
+    /// a lost write at the log's tail is indistinguishable from a crash. Returns true if the lane accepts
+    /// them.
     async fn seal_by_others(&self, lane: &SimLane) -> bool {
         for _ in 0..3 {
             if lane.set_compression(Compression::None).await.is_err() {
@@ -75,7 +77,7 @@ impl Life {
                     self.mark("a lane was refused");
                     control.heal_disk(disk);
                     self.restart();
-                    // Nothing was changed.
+                    // The failed startup must not have modified anything.
                     let Some(lane) = self.story.open().await else { return };
                     lane
                 }
@@ -86,7 +88,8 @@ impl Life {
         control.heal_disk(disk);
         self.restart();
         let Some(lane) = self.story.open().await else { return };
-        // What an earlier start could not find stays an error: where compaction had put blocks is written with these alone.
+        // Blocks that an earlier startup could not locate stay unreadable, because their relocation is
+        // recorded only with the blocks themselves.
         self.read_all(&lane).await;
     }
 
@@ -115,27 +118,28 @@ impl Life {
     }
 }
 
-/// One seed, with this many copies on as many disks.
+/// Runs one seed with `copies` replicas on the same number of disks.
 fn run(seed: u64, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
-    // A true device that is left behind for being slow leaves the other alone.
+    // Use a long timeout: dropping the healthy device for being slow would leave only the faulty one.
     let kind = Kind { name: "media", disks: copies, copies, patience: Duration::from_secs(1000) };
     life::run(seed, kind, marks, draw, move |life| async move {
         if copies == 1 { life.on_a_false_medium().await } else { life.beside_a_true_one().await }
     })
 }
 
-/// Seeds that failed once.
+/// Regression seeds.
 ///
-/// * 110, 243: an unreadable sector anywhere in the next mebibyte was taken for the end of the log, and what had been acknowledged
-///   behind it was gone.
-/// * 147: a start had to make both replicas of the log's last segment again, since each lacked a record that the other had, and found
-///   no device for the first: it kept off the one that the new segment's other replica had gone to.
-/// * 1000006: a crash came while a segment of moved blocks was deleted, in which nothing was live any more. Its replica on the true disk
-///   was gone, the other could not be read, and the start gave up.
-/// * 722: a disk whose fences cannot be read takes no writes, and so no seal of a segment of pages; the start gave up, though the
-///   other disk took it.
-/// * 813: a start read a record that had never been acknowledged, and that the false disk alone had; then it could not be read again,
-///   and nobody tried without it.
+/// * 110, 243: an unreadable sector anywhere in the next 1 MiB was mistaken for the end of the log, and the
+///   acknowledged writes after it were lost.
+/// * 147: recovery had to rebuild both replicas of the last log segment, because each lacked a record that
+///   the other had. It found no device for the first, because it avoided the device that held the new
+///   segment's other replica.
+/// * 1000006: a crash interrupted the deletion of a relocation target without live data. Its replica on the
+///   healthy disk was gone, the other was unreadable, and recovery failed.
+/// * 722: a disk with unreadable fences accepts no writes, so a map segment could not be sealed on it.
+///   Recovery failed although the other disk accepted the seal.
+/// * 813: recovery read an unacknowledged record that only the faulty disk had. A second read of it failed,
+///   and recovery did not retry without the record.
 const FAILED_ONCE: [u64; 6] = [110, 243, 147, 1_000_006, 722, 813];
 
 fn all(copies: usize) -> u64 {
@@ -152,8 +156,8 @@ fn a_true_medium_makes_up_for_a_false_one() {
     assert_eq!(all(2), 0);
 }
 
-/// Overwrites two blocks at a time, so that each was another before; then the power fails, and sector `bad` of the disk becomes
-/// unreadable. How a start goes, and which sectors hold anything.
+/// Overwrites blocks in pairs, so that each has an older version, then cuts the power and makes sector `bad`
+/// unreadable. Returns the outcome of recovery and the sectors that hold data.
 fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
     let sim = repeatable(Sim::new(4, Profile::calm()));
     let control = sim.control();
@@ -171,7 +175,7 @@ fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
             }
         }
         for _ in 0..3 {
-            // The last record has none behind it that says that it was acknowledged.
+            // Append records, because only a later record proves that a write was acknowledged.
             lane.set_compression(Compression::None).await.unwrap();
         }
         drop(lane);

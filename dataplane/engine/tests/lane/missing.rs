@@ -26,7 +26,7 @@ const OUTAGES: u32 = 4;
 /// No device is slow in these runs, so none is dropped from a segment for its latency.
 const NO_TIMEOUT: Duration = Duration::from_secs(1000);
 
-/// The devices whose bits are set in `mask`.
+/// Returns the devices whose bits are set in `mask`.
 fn subset(mask: u64) -> BTreeSet<usize> {
     (0..u64::BITS as usize).filter(|device| mask >> device & 1 == 1).collect()
 }
@@ -278,7 +278,7 @@ fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
     });
 }
 
-/// The wrong disk is pulled for a replacement. Its chunks must not be taken for obsolete when it returns.
+/// The wrong disk is pulled for a replacement. Its chunks must not be treated as obsolete when it returns.
 #[test]
 fn a_replica_on_a_failed_device_is_no_substitute_for_a_removed_one() {
     gone::run(2, |world, _| async move {

@@ -1,7 +1,9 @@
-//! A lane on one of three nodes, with a copy of each segment on every one of them: a chunk store on a disk of its own, reached over the
-//! simulated network. Any node crashes, is cut off or stands still, or its disk errs, one at a time: hosts notice nothing but time. When the
-//! node of the lane crashes itself, all that was acknowledged is found again, by any node, also while one of them is away. So it is when
-//! another node takes the lane over from one that lives on, and that one writes nothing any more.
+//! A lane on one of three nodes, with a replica of each segment on every node. Each node has a chunk store on
+//! its own disk, reached over the simulated network.
+//!
+//! One node at a time crashes, is partitioned, pauses or has disk errors, and hosts see only added latency.
+//! If the lane's own node crashes, any node recovers all acknowledged writes, even with one node offline. The
+//! same holds if another node takes the lane over from a live owner, which can then no longer write.
 
 mod far;
 
@@ -34,18 +36,18 @@ const ROUNDS: u32 = 5;
 const WRITERS: u32 = 3;
 const STEPS: u64 = 12;
 
-/// The longest trouble: longer than a node is waited for.
+/// Maximum duration of a fault. Exceeds the timeout for a node.
 const TROUBLE: Duration = Duration::from_secs(5);
 
-/// Shorter than that: nobody is left behind.
+/// A duration below that timeout, so that no replica is dropped.
 const SHORT: Duration = Duration::from_secs(1);
 
 struct Cluster {
     env: SimEnv,
-    /// Its node is the lane's.
+    /// `world.node` is the node that owns the lane.
     world: World,
     nodes: [NodeId; 3],
-    /// Which of them is the lane's.
+    /// Index in `nodes` of the lane's owner.
     home: usize,
     hosts: Vec<Host>,
     wire: Rc<Wire>,
@@ -80,7 +82,7 @@ impl Cluster {
         }
     }
 
-    /// Has a node serve its store, which lives anew.
+    /// Starts the store server on a freshly started node.
     fn start(&self, at: usize) {
         let (wire, disk) = (Rc::clone(&self.wire), self.world.disks[at]);
         self.world.control.spawn_on(self.nodes[at], 0, |env| serve(env, wire, disk));
@@ -96,7 +98,7 @@ impl Cluster {
         self.start(at);
     }
 
-    /// The stores as the lane's node reaches them, once all are there but `away`.
+    /// Connects the lane's node to all stores, and waits until all except `away` are up.
     async fn stores(&self, away: Option<usize>) -> Vec<Far> {
         let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
         let stores = self.nodes.map(|node| Far::new(&env, &self.wire, node, info));
@@ -108,8 +110,9 @@ impl Cluster {
 
     async fn open(&self, away: Option<usize>) -> Result<FarLane, LaneError> {
         let stores = self.stores(away).await;
-        // Who had the lane may live on. So that nothing changes while it is read, its epoch is over before: for the coordinator, and for the
-        // stores that can be reached. Opening a lane fences them later, since nothing may be written where it is damaged.
+        // The previous owner may still be alive. End its epoch at the coordinator and at all reachable stores
+        // first, so that the lane cannot change while it is read. Opening a lane fences the stores only
+        // later, because it must not write to a corrupt lane.
         let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.group)));
         let next = Epoch(chunks.map(|stat| stat.epoch.0).max().unwrap_or(0) + 1);
         self.world.decisions.take(LANE, next);
@@ -120,7 +123,7 @@ impl Cluster {
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
     }
 
-    /// Writers of all volumes; how many are still at work.
+    /// Spawns writers on every volume. Returns a counter of those still running.
     fn work(&self, lane: &FarLane) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(0));
         for host in &self.hosts {
@@ -148,7 +151,7 @@ impl Cluster {
         }
     }
 
-    /// One of the others has a bad time.
+    /// Injects a random fault on node `at`, which does not own the lane.
     async fn trouble(&self, at: usize) {
         let control = &self.world.control;
         match self.env.random_below(5) {
@@ -175,7 +178,8 @@ impl Cluster {
                 self.pause(TROUBLE).await;
                 control.set_disk_faults(self.world.disks[at], None);
                 control.heal_disk(self.world.disks[at]);
-                // One that has failed is used again once it was opened anew. Nobody asks it for anything before, so the others must hear of it.
+                // A failed store is usable only after it is reopened. It gets no requests until then, so the
+                // other nodes must be notified.
                 control.crash(self.nodes[at], Crash::Process);
                 self.restart(at);
             }
@@ -193,7 +197,7 @@ impl Cluster {
         }
     }
 
-    /// Has all copies made that are missing: every node is there.
+    /// Rebuilds all missing replicas. All nodes must be up.
     async fn make_whole(&self, lane: &FarLane) {
         for _ in 0..50 {
             if lane.copies().segments_short == 0 {
@@ -207,20 +211,20 @@ impl Cluster {
         self.fail(format!("not all copies were made: {:?}", lane.copies()));
     }
 
-    /// Any node but `but`.
+    /// Returns a random node other than `but`.
     fn any_but(&self, but: Option<usize>) -> usize {
         let nodes: Vec<_> = (0..3).filter(|at| Some(*at) != but).collect();
         nodes[self.env.random_below(nodes.len() as u64) as usize]
     }
 
-    /// Cuts a node off from both others, or ends that.
+    /// Partitions a node from the other two, or heals the partition.
     fn cut_off(&self, at: usize, is_cut: bool) {
         for by in [1, 2] {
             self.world.control.set_partition(self.nodes[at], self.nodes[(at + by) % 3], is_cut);
         }
     }
 
-    /// From now on the lane is another node's.
+    /// Makes node `home` the owner of the lane.
     fn settle(&mut self, home: usize) {
         self.home = home;
         self.world.node = self.nodes[home];
@@ -229,7 +233,7 @@ impl Cluster {
         }
     }
 
-    /// What was under way has happened by now or never will.
+    /// Tells the ledgers that each operation in flight has either taken effect by now or never will.
     fn begin_anew(&self) {
         for host in &self.hosts {
             host.ledger.borrow_mut().power_failed();
@@ -237,7 +241,8 @@ impl Cluster {
         }
     }
 
-    /// The node of the lane crashes, and another one or the same opens it while one may be away: nothing that is needed is only there.
+    /// Crashes the lane's node and reopens the lane on a random node. Node `away` is offline meanwhile, and
+    /// must not hold the only replica of any needed data.
     async fn move_on(&mut self, away: Option<usize>) -> Option<FarLane> {
         if self.env.random_below(2) == 0 {
             self.mark("a node was cut off before it crashed");
@@ -264,8 +269,8 @@ impl Cluster {
         Some(lane)
     }
 
-    /// Another node opens the lane while its owner lives on and hosts write by it. All that it has acknowledged is there, and from then
-    /// on it is refused.
+    /// Opens the lane on another node while the old owner is alive and serving writes. All writes that the
+    /// old owner acknowledged must be present, and its later writes must be rejected.
     async fn take_over(&mut self, old: FarLane) -> Option<FarLane> {
         let before = self.home;
         self.tolerate(true);
@@ -305,14 +310,15 @@ impl Cluster {
         Some(lane)
     }
 
-    /// Whether hosts may be told that something failed.
+    /// Sets whether hosts may see I/O errors.
     fn tolerate(&self, faults: bool) {
         for host in &self.hosts {
             host.tolerance.set(Tolerance { full: true, faults, ..Tolerance::default() });
         }
     }
 
-    /// Node `at`, whose lane is another's by now, goes on writing: all of that is refused, or hosts would find it.
+    /// Keeps writing through the former owner, node `at`. Every write must be rejected, or hosts would read
+    /// it.
     fn write_as_before(&self, old: &FarLane, at: usize) -> Rc<Cell<u32>> {
         let (busy, left) = (Rc::new(Cell::new(1)), old.clone());
         let (ends, control) = (Rc::clone(&busy), self.world.control.clone());
@@ -353,7 +359,7 @@ impl Cluster {
                 self.take_over(lane).await
             } else {
                 drop(lane);
-                // What was acknowledged is on all three: any of them may be away.
+                // Acknowledged writes are on all three nodes, so any one may be offline.
                 let away = (self.env.random_below(2) == 0).then(|| self.any_but(None));
                 self.move_on(away).await
             };
@@ -364,18 +370,18 @@ impl Cluster {
     }
 }
 
-/// What a disk does while it errs.
+/// Returns the error rates of a faulty disk.
 fn errors() -> DiskFaults {
     let often = Rate::percent(2);
     DiskFaults { latent_read_error: often, write_error: often, flush_error: often, ..Profile::calm().disk }
 }
 
-/// One seed.
+/// Runs one seed.
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let mut rng = Prng::split(seed, "nodes", 0);
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::calm().pool;
-    // Troubles of the network come one at a time, too.
+    // Network faults are also injected one at a time.
     profile.net = Profile::calm().net;
     profile.net.delay_mean = Duration::from_micros(rng.below(1000));
     let sim = repeatable(Sim::new(seed, profile));
@@ -403,7 +409,7 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     Ok(0)
 }
 
-/// What the seeds must have met.
+/// Coverage marks that the seeds must reach.
 const WANTED: [&str; 11] = [
     "a disk erred",
     "a lane was opened without a node",

@@ -1,4 +1,4 @@
-//! The tests are tested, too: each bug that can be planted in a lane or below it is found within a few seeds.
+//! Tests of the tests: each bug planted in or below a lane must be detected within a few seeds.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use ashlar_sim::Planted as Below;
 
 use super::random::{Acts, Course, Tally, run};
 
-/// The bugs, and among which seeds each is found.
+/// The planted bugs, each with the seed range that must detect it.
 const BUGS: [(&str, Planted, Range<u64>); 5] = [
     ("chunks deleted before the checkpoint", Planted { delete_early: true, ..NONE }, 0..20),
     ("snapshots forgotten by compaction", Planted { forget_snapshots: true, ..NONE }, 0..20),
@@ -25,7 +25,7 @@ const NONE: Planted = Planted {
     position_ahead: false,
 };
 
-/// Whether a bug is found with one of `seeds`, and says with which.
+/// Returns true if one of `seeds` detects the bug, and prints that seed.
 fn is_found(what: &str, seeds: &Range<u64>, planted: Planted, below: Below) -> bool {
     let course = Course { planted: below, ..Acts::All.into() };
     let fails = |seed| run(seed, course, |config| config.planted = planted, &mut Tally::default()).is_err();
@@ -41,7 +41,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// What a device acknowledges and has not done, and among which seeds that is found.
+/// Device bugs that falsely acknowledge durability, each with the seed range that must detect it.
 const UNDONE: [(&str, Below, Range<u64>); 2] = [
     ("a write that is said to be durable and is not", Below { fua_stays_cached: true, ..SOUND }, 0..20),
     ("a flush that does nothing", Below { flush_does_nothing: true, ..SOUND }, 0..100),

@@ -1,5 +1,4 @@
-//! Random work on several volumes, with snapshots, clones, restores, changes of size and crashes in the middle of all of
-//! it.
+//! Random I/O on several volumes, with concurrent snapshots, clones, restores, resizes and crashes.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -19,7 +18,7 @@ use super::world::{SimLane, World, tiny};
 const WRITERS: u32 = 3;
 const ROUNDS: u32 = 5;
 
-/// A lane, who uses it, and how much.
+/// A workload: the environment, the hosts and administrator, and the number of steps per writer.
 pub struct Story {
     pub world: World,
     pub admin: Admin,
@@ -27,7 +26,7 @@ pub struct Story {
 }
 
 impl Story {
-    /// Writers on every volume, and the administrator; the counter says how many are still at work.
+    /// Spawns writers on every volume, and the administrator. Returns a counter of the tasks still running.
     pub fn work(&self, lane: &SimLane) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(1));
         let steps = self.steps;
@@ -58,7 +57,7 @@ impl Story {
         busy
     }
 
-    /// Verifies the lane beside all others, again and again.
+    /// Verifies the lane repeatedly, concurrently with the workload.
     fn verify(&self, lane: &SimLane, busy: &Rc<Cell<u32>>) {
         let (admin, lane, busy) = (self.admin.clone(), lane.clone(), Rc::clone(busy));
         let marks = self.world.control.clone();
@@ -98,12 +97,12 @@ impl Story {
         self.admin.fail(what);
     }
 
-    /// Nobody writes: everything is as the ledgers, the snapshots and the lane itself say.
+    /// Checks an idle lane against the ledgers and the expected snapshot contents, and runs its own checks.
     pub async fn audit(&self, lane: &SimLane, env: &SimEnv) {
         for host in self.admin.hosts() {
             host.read_all(lane).await;
         }
-        // Before the checkpoint that a check makes: so there is something to be replayed.
+        // Do this before `check` writes a checkpoint, so that recovery has log records to replay.
         let anew = self.start_anew();
         match lane.check().await {
             Ok(report) if report.is_sound() => {}
@@ -124,7 +123,8 @@ impl Story {
         self.admin.compare(lane, env).await;
     }
 
-    /// What a start would find now. `None` where writes that were dropped may still happen.
+    /// Returns the map checksums that recovery would produce now, or `None` if cancelled writes may still
+    /// take effect.
     fn start_anew(&self) -> Option<Sums> {
         if self.admin.hosts().iter().any(|host| host.drops > 0) {
             return None;
@@ -132,11 +132,11 @@ impl Story {
         anew::start(&self.world).map_err(|wrong| self.fail(format!("a start at this moment: {wrong}"))).ok()
     }
 
-    /// A lane that was closed leaves no task behind, and neither do its stores.
+    /// Checks that a closed lane and its stores leave no tasks running.
     async fn nothing_runs(&self, env: &SimEnv) {
         let World { control, node, reactor, .. } = &self.world;
         let end = env.now().plus(Duration::from_secs(10));
-        // Elsewhere than beside the disks the node's own tasks carry messages for ever.
+        // If the lane is on a different reactor than the disks, the node's messaging tasks never exit.
         while *reactor == 0 && control.task_count(*node) > 0 {
             if env.now() > end {
                 return self.fail(format!("{} tasks are left over", control.task_count(*node)));
@@ -145,7 +145,7 @@ impl Story {
         }
     }
 
-    /// Once all hosts are idle no operation has anything left.
+    /// Checks that operations hold no buffers or other resources once all hosts are idle.
     async fn nothing_is_held(&self, lane: &SimLane, env: &SimEnv) {
         let end = env.now().plus(Duration::from_secs(10));
         let buffers: usize = Profile::calm().pool.limits.iter().sum();
@@ -161,7 +161,7 @@ impl Story {
         }
     }
 
-    /// A crash in the middle of work, and what is left.
+    /// Crashes the node during the workload and returns the recovered lane.
     async fn crash(&self, env: &SimEnv) -> Option<SimLane> {
         let power = env.random_below(2) == 0;
         let how = if power { Crash::Power } else { Crash::Process };
@@ -231,39 +231,39 @@ impl Story {
         self.note(&lane);
         drop(lane);
         self.nothing_runs(&env).await;
-        // The process ends: the store before must not be at work, trimming slots, beside the one that is opened.
+        // Restart the process, so that the old store does not trim slots concurrently with the new one.
         self.world.restart(Crash::Process);
         let Some(lane) = self.open().await else { return };
         self.audit(&lane, &env).await;
     }
 }
 
-/// What a run found beside its failure.
+/// Statistics and coverage marks accumulated over runs.
 #[derive(Default)]
 pub struct Tally {
-    /// Reads that were held against a ledger.
+    /// Number of reads checked against a ledger.
     pub checked: u64,
-    /// Blocks of writes under way at a crash that were held against others of the same write.
+    /// Number of blocks checked for atomicity in writes that were in flight at a crash.
     pub wholes: u64,
     pub marks: Marks,
 }
 
-/// What there is beside what there always was.
+/// Selects the operations that a run adds to the original workload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Acts {
-    /// Nothing: seeds that failed before there was more go on meaning what they meant.
+    /// No additions, so that older regression seeds still reproduce the same runs.
     Few,
-    /// Copies, changes of size beside writers, and writes of parts of blocks that are dropped on their way.
+    /// Adds copies, resizes concurrent with writes, and partial-block writes that are cancelled in flight.
     All,
 }
 
-/// What a run is like.
+/// Options for a run.
 #[derive(Clone, Copy)]
 pub struct Course {
     pub acts: Acts,
-    /// Whether somebody verifies the lane beside its writers.
+    /// True if the lane is verified concurrently with its writers.
     pub verifies: bool,
-    /// What is wrong with the disks.
+    /// Bugs planted in the disks.
     pub planted: Planted,
 }
 
@@ -273,7 +273,7 @@ impl From<Acts> for Course {
     }
 }
 
-/// One seed; what the run says of itself.
+/// Runs one seed and returns the simulator's report.
 pub fn run(
     seed: u64,
     course: impl Into<Course>,
@@ -283,7 +283,7 @@ pub fn run(
     let Course { acts, verifies, planted } = course.into();
     let mut rng = Prng::split(seed, "lane", 0);
     let mut profile = Profile::swarm(seed);
-    // Buffers are held by several hosts at once here.
+    // Several hosts hold buffers at once in this test.
     profile.pool = Profile::calm().pool;
     let sim = repeatable(Sim::with_bugs(seed, profile, planted));
     let slots = [40, 56, 96, 128, 200][rng.below(5) as usize];
@@ -338,10 +338,10 @@ pub fn run(
     Ok(report)
 }
 
-/// Seeds that failed once.
+/// Regression seeds.
 const FAILED_ONCE: &[u64] = &[7, 47, 58, 67, 73, 94, 182, 220, 229, 1947];
 
-/// What the seeds must have met.
+/// Coverage marks that the seeds must reach.
 const WANTED: &[&str] = &[
     "a crash hit a snapshot after it had been cut",
     "a snapshot was cut while hosts wrote",
@@ -364,7 +364,7 @@ const WANTED: &[&str] = &[
     "volumes were restored",
 ];
 
-/// What more seeds must have met.
+/// Additional coverage marks that a larger number of seeds must reach.
 const WANTED_OF_MANY: &[&str] = &[
     "blocks were copied as data: too many had copies",
     "compaction moved what copies alone held",
@@ -375,7 +375,7 @@ const WANTED_OF_MANY: &[&str] = &[
 fn volumes_are_registers_and_snapshots_stay() {
     let seeds = seeds(0..40);
     let count = seeds.end - seeds.start;
-    // One that is run again may be one of them.
+    // A single seed that is being reproduced may be a regression seed.
     let again = FAILED_ONCE.iter().filter(|seed| count > 1 || seeds.contains(seed));
     let mut tally = Tally::default();
     let keep_going = std::env::var("ASHLAR_KEEP_GOING").is_ok();

@@ -1,6 +1,6 @@
-//! Groups with copies on two and three devices, one of which fails, hangs, is slow, gives other bytes or goes away: nobody
-//! notices, through crashes. What a device missed is made again when it comes back, and what it still has of old times
-//! is not believed.
+//! Replicated groups on two and three devices, one of which fails, hangs, slows down, returns corrupt data or
+//! disappears. Hosts see no errors, even across crashes. When a device returns, the replicas that it missed
+//! are rebuilt and its stale data is ignored.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use super::world::{SimLane, World, tiny};
 const ROUNDS: u32 = 4;
 const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Rot];
 
-/// Makes missing copies now and then, until told to end, as a node does.
+/// Periodically rebuilds missing replicas, as a node does, until the returned flag is set.
 pub fn keep(story: &Story, lane: &SimLane) -> Rc<Cell<bool>> {
     let over = Rc::new(Cell::new(false));
     let (lane, end, control) = (lane.clone(), Rc::clone(&over), story.world.control.clone());
@@ -38,7 +38,7 @@ pub fn keep(story: &Story, lane: &SimLane) -> Rc<Cell<bool>> {
     over
 }
 
-/// All copies are made, and there are as many as there should be.
+/// Rebuilds replicas, and fails the test if any segment still lacks one.
 pub async fn make_whole(story: &Story, env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         if let Err(error) = lane.rebuild(|_, _| {}).await {
@@ -53,14 +53,14 @@ pub async fn make_whole(story: &Story, env: &SimEnv, lane: &SimLane) {
 }
 
 struct Run {
-    /// Slow devices are waited for.
+    /// True if the lane waits for slow devices instead of dropping them.
     patient: bool,
     story: Story,
     env: SimEnv,
 }
 
 impl Run {
-    /// A new life of the node; `how` it ended before.
+    /// Crashes the node in the manner `how`, restarts it and reopens the lane.
     async fn reopen(&self, how: Crash) -> Option<SimLane> {
         let admin = &self.story.admin;
         self.story.world.troubles.iter().for_each(|trouble| Fault::end(trouble));
@@ -77,14 +77,14 @@ impl Run {
         if self.env.random_below(2) == 0 { Crash::Power } else { Crash::Process }
     }
 
-    /// Work, with a fault of one device in the middle of it, or a crash. The lane, and whether it is to be opened anew.
+    /// Runs a workload with a device fault or a crash in the middle. Returns the reopened lane.
     async fn round(&self, lane: SimLane) -> Option<SimLane> {
         let (env, story) = (&self.env, &self.story);
         let busy = story.work(&lane);
         let over = keep(story, &lane);
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(40_000)))).await;
         let device = env.random_below(story.world.disks.len() as u64) as usize;
-        // Where slow devices are left behind, what is new may be on a single one: that one is spared.
+        // If slow devices are dropped, new data may have a single replica, so inject only hangs and delays.
         let faults = if self.patient { &FAULTS[..] } else { &FAULTS[..2] };
         let fault = faults[env.random_below(faults.len() as u64) as usize];
         let faulty = env.random_below(4) > 0;
@@ -98,7 +98,7 @@ impl Run {
         }
         if env.random_below(2) == 0 {
             story.rest(env, &lane, &busy).await;
-            // With the device as it is, everything can be read.
+            // All data must be readable while the fault persists.
             if fault != Fault::Rot {
                 story.audit(&lane, env).await;
             }
@@ -137,7 +137,7 @@ impl Run {
             let Some(next) = self.round(lane).await else { return };
             lane = next;
         }
-        // Any device may go now: nothing that is needed is only there.
+        // No needed data has only one replica now, so any device may be removed.
         drop(lane);
         let device = self.env.random_below(world.disks.len() as u64) as usize;
         world.absent.borrow_mut().insert(device);
@@ -146,7 +146,7 @@ impl Run {
     }
 }
 
-/// One seed.
+/// Runs one seed.
 pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Result<(), Failure> {
     let mut rng = Prng::split(seed, "replicas", 0);
     let mut profile = Profile::swarm(seed);
@@ -192,9 +192,12 @@ pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Resul
     Ok(())
 }
 
-/// Seeds that failed once. 5001, 5117: copies were taken for whole while the last checkpoint needed segments, with fewer, that
-/// compaction had emptied. 5031: a shard whose device had failed took the device of the other. 31: the log went on with a copy less each
-/// time that it was to have all.
+/// Regression seeds.
+///
+/// * 5001, 5117: replication was considered complete while the last checkpoint still needed under-replicated
+///   segments that compaction had emptied.
+/// * 5031: a replica whose device had failed was placed on the device of the other replica.
+/// * 31: the log continued with one replica missing each time it should have returned to full replication.
 const FAILED_ONCE: [u64; 4] = [31, 5001, 5031, 5117];
 
 fn all(devices: usize, copies: usize) {
@@ -223,7 +226,7 @@ fn three_copies_on_three_devices() {
     all(3, 3);
 }
 
-/// No operation of the device ends any more, and none fails: whoever reads waits once, and not for that device again.
+/// The device's operations neither complete nor fail. Reads wait for it once and then avoid it.
 #[test]
 fn a_device_that_hangs_for_good_is_left_out_of_reads() {
     const BLOCKS: u64 = 400;
@@ -250,7 +253,7 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
                 let took = env.now().since(begun);
                 assert!(took < Duration::from_secs(10), "{took:?}");
                 trouble.hangs.set(false);
-                // What was being written when it began to hang is on the other one alone.
+                // Segments that were open when the hang began have a replica only on the other device.
                 while lane.copies().segments_short > 0 {
                     lane.rebuild(|_, _| {}).await.unwrap();
                     env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
@@ -261,7 +264,7 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
     }
 }
 
-/// The segment is ended, and the damaged copy made again from the other.
+/// The open segment is sealed, and the corrupt replica is rebuilt from the other one.
 #[test]
 fn what_rots_while_it_is_still_written_is_mended() {
     let sim = repeatable(Sim::new(3, Profile::calm()));

@@ -1,4 +1,4 @@
-//! The rules of volumes and snapshots, without faults.
+//! Volume and snapshot semantics, without faults.
 
 use std::future::Future;
 
@@ -25,7 +25,7 @@ pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// The same from another node, so that this one can crash.
+/// Runs `body` on a separate node, so that it survives crashes of the lane's node.
 pub fn run_beside<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
     let sim = repeatable(Sim::new(7, Profile::calm()));
     let control = sim.control();
@@ -74,7 +74,7 @@ fn what_is_written_is_read_across_blocks_and_leaves() {
     });
 }
 
-/// 16 blocks, of which `with_data` are not zero.
+/// Returns 16 blocks, of which only those listed in `with_data` are nonzero.
 fn sparse(with_data: &[usize]) -> Buf {
     let mut buf = pool().try_alloc(16 * 4096).unwrap();
     buf.fill(0);
@@ -90,7 +90,7 @@ fn zeros_among_data_take_no_space() {
             (Compression::None, &[5], 1),
             (Compression::None, &[0, 5, 6, 15], 4),
             (Compression::None, &[0, 1, 2, 3, 8, 9, 10, 12, 13, 14, 15], 11),
-            // They are not worth it.
+            // In these patterns, omitting the zero blocks is not worth the overhead.
             (Compression::None, &[0, 4, 8, 12], 16),
             (Compression::None, &[3, 7, 11, 15], 16),
             (Compression::Lz4, &[0, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15], 14),
@@ -303,7 +303,7 @@ fn a_rotten_description_of_pages_keeps_nothing_from_being_read() {
         drop(lane);
         world.control.crash(world.node, Crash::Process);
         world.control.restart(world.node);
-        // The head of the last batch of pages, in the segment that was open.
+        // Corrupt the header of the last batch of map pages, in the segment that was open.
         let disk = world.disks[0];
         let image = world.control.image(disk);
         let bytes = image.read(0, 8 << 20);

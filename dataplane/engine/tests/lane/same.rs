@@ -1,10 +1,10 @@
-//! A seed means one run. What a failure names could not be shown again otherwise.
+//! A seed fully determines a run. Otherwise failures could not be reproduced.
 
 use super::random::{Acts, Tally, run};
 use super::seeds::seeds;
 use super::world::on_reactor;
 
-/// All that a run says of itself: its steps, its events, what its disks hold at the end.
+/// Compares the complete reports of two runs: steps, events and final disk contents.
 #[test]
 fn a_seed_does_the_same_each_time() {
     for seed in seeds(0..4) {

@@ -1,5 +1,5 @@
-//! Several lanes on one store: each finds what is its own after crashes, one takes no space for ever that another gave
-//! back, and what is deleted of one leaves the others alone.
+//! Several lanes share one store. Each recovers its own data after crashes, space freed by one lane is not
+//! lost to the others, and deleting one lane does not affect the others.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,12 +18,12 @@ use super::world::{SimLane, World, tiny};
 
 const LANES: u16 = 3;
 
-/// Two of one group, and one of another.
+/// Returns the id of lane `at`. Two lanes belong to one group, and the third to another.
 fn lane_id(at: u16) -> LaneId {
     LaneId { group: GroupId(0x70 + u64::from(at / 2)), lane: at % 2 }
 }
 
-/// Until it is done, or for so long.
+/// Runs writers on all lanes, and waits until they finish or `time` has passed.
 async fn work(world: &World, env: &SimEnv, pairs: &[(SimLane, Host)], time: Duration) {
     let busy = Rc::new(Cell::new(0));
     for (lane, host) in pairs {
@@ -86,7 +86,7 @@ async fn live(world: World, env: SimEnv) {
         audit(&world, &pairs).await;
         last = stores;
     }
-    // The second of the first group goes; the first of it and the other group stay.
+    // Delete the second lane of the first group. Its first lane and the other group must remain.
     let (gone, _) = pairs.remove(1);
     gone.abandon().await;
     drop(gone);

@@ -1,4 +1,5 @@
-//! Space: what is told of volumes and snapshots is what comes back, and maps keep to their memory.
+//! Space accounting and memory bounds. Deleting a volume or snapshot frees the space reported for it, and
+//! maps stay within their memory limit.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -20,14 +21,14 @@ use super::world::{SimLane, World, take_all_slots, tiny};
 
 const KIB: u64 = 1 << 10;
 
-/// What lives in the lane once nothing is half let go of, in bytes.
+/// Returns the lane's live bytes after pending reclamation has finished.
 async fn live(lane: &SimLane) -> u64 {
     let report = lane.check().await.unwrap();
     assert!(report.is_sound(), "{report:?}");
     lane.report().live_bytes
 }
 
-/// Holds what came back against what was to: pages of maps come and go beside it.
+/// Asserts that the freed bytes match the expectation within 6 KiB, which allows for changes in map pages.
 fn about(got: u64, expected: u64) {
     assert!(got.abs_diff(expected) <= 6 * KIB, "{got} is not about {expected}");
 }
@@ -46,7 +47,8 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
         write(&lane, other, 0, 32 << 10, 3).await;
         let clone = lane.clone_volume(id(3), snapshot, volume).await.unwrap();
         write(&lane, clone, 32 * KIB, 8 << 10, 4).await;
-        // Copies hold what the other volume holds: neither alone, but for what only the copies hold.
+        // Blocks copied between volumes are exclusive to neither, unless only the copies still reference
+        // them.
         lane.copy(other, &[ByteRange { start: 0, len: 16 * KIB }], volume, 512 * KIB).await.unwrap();
         lane.copy(volume, &[ByteRange { start: 0, len: 8 * KIB }], volume, 640 * KIB).await.unwrap();
         live(&lane).await;
@@ -54,7 +56,8 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
         assert_eq!(lane.exclusive_bytes_of(other).await.unwrap(), 16 * KIB);
         assert_eq!(lane.exclusive_bytes_of(clone).await.unwrap(), 8 * KIB);
         assert_eq!(lane.exclusive_bytes(snapshot).await.unwrap(), 16 * KIB);
-        // All of it: three that are held once, the copied 16 KiB, and what the snapshot shares with volume and clone.
+        // The total: the exclusive data, the copied 16 KiB, and the data that the snapshot shares with the
+        // volume and the clone.
         let all = live(&lane).await;
         let held = (16 + 16 + 8 + 16 + 16 + 48) * KIB;
         assert!((held..held + 16 * KIB).contains(&all), "{all}");
@@ -64,7 +67,7 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
             lane.delete_volume(gone).await.unwrap();
             about(before - live(&lane).await, alone);
         }
-        // With the other volume gone the copies are all that holds what it wrote first.
+        // With the other volume deleted, only the copies reference its first blocks.
         assert_eq!(lane.exclusive_bytes_of(volume).await.unwrap(), 32 * KIB);
         let before = live(&lane).await;
         lane.delete_snapshot(snapshot).await.unwrap();
@@ -77,19 +80,20 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
     });
 }
 
-/// Compaction gains less than a segment at a time there, and the streams that it begins take more at first.
+/// At this utilization a compaction round gains less than one segment, and its new streams initially take
+/// more than that.
 #[test]
 fn a_volume_of_four_fifths_of_the_device_is_overwritten_without_a_refusal() {
     overwrite(256 << 10, 125);
 }
 
-/// Not all segments are looked at each time.
+/// With this many slots, compaction does not examine every segment in each round.
 #[test]
 fn so_it_is_on_a_device_of_many_slots() {
     overwrite(64 << 10, 150);
 }
 
-/// Overwrites a volume on a device that is so much larger, in percent of it.
+/// Overwrites a volume on a device whose size is `percent` % of the volume size.
 fn overwrite(slot_bytes: u32, percent: u64) {
     const BLOCKS: u64 = 25_600;
     const WRITERS: u64 = 16;
@@ -131,7 +135,7 @@ fn overwrite(slot_bytes: u32, percent: u64) {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Each segment of the log gets a block that is never overwritten, so that something of each is left to be moved.
+/// Each log segment gets one block that is never overwritten, so every segment has data to relocate.
 #[test]
 fn the_segment_table_does_not_grow_with_what_is_overwritten() {
     const HOT: u64 = 64;
@@ -170,7 +174,8 @@ fn the_segment_table_does_not_grow_with_what_is_overwritten() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A terabyte's segments take more than a checkpoint's own segment has room for; so do a thousand tiny ones.
+/// The segment table of 1 TB does not fit into one checkpoint segment. Neither does that of 1000 tiny
+/// segments.
 #[test]
 fn a_segment_table_may_be_longer_than_a_segment() {
     const WRITES: u64 = 1500;
@@ -187,7 +192,7 @@ fn a_segment_table_may_be_longer_than_a_segment() {
         for nth in 0..WRITES {
             write(&lane, volume, nth * BYTES as u64, BYTES, nth as u8).await;
         }
-        // A whole checkpoint, one that amends it, and what the log has behind them.
+        // Recover from a full checkpoint, an incremental checkpoint, and the log after them.
         for round in 0..3 {
             let known = lane.report().known_segments as u32;
             assert!(known * 22 > world.slot_bytes, "{known} segments fit");
@@ -209,10 +214,10 @@ fn a_segment_table_may_be_longer_than_a_segment() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Leaves of a volume whose map does not fit memory.
+/// Number of leaves in a volume whose map does not fit into memory.
 const LEAVES: u64 = 600;
 
-/// For volumes whose maps do not fit memory.
+/// Returns a configuration for volumes whose maps do not fit into memory.
 fn large(leaves_max: usize) -> LaneConfig {
     LaneConfig {
         shape: Shape::DEFAULT,
@@ -237,7 +242,7 @@ fn run_on<F: Future<Output = ()> + 'static>(
     run_with(Profile::calm(), &[size_bytes], slot_bytes, config, body);
 }
 
-/// The same on several disks, with a copy on each.
+/// Runs `body` on a node with one disk per entry of `disks_bytes`, and one replica on each.
 fn run_with<F: Future<Output = ()> + 'static>(
     profile: Profile,
     disks_bytes: &[u64],
@@ -264,7 +269,8 @@ fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
         let size = 10_u64 << 40;
         let volume = lane.create_volume(id(1), size).await.unwrap();
         let env = world.env();
-        // Leaves that are not saved cannot be given back: what is logged between two checkpoints bounds them.
+        // Dirty leaves cannot be evicted. Their number is bounded by the bytes logged between two
+        // checkpoints.
         let unsaved_max = (config.checkpoint_bytes_max / 4096) as usize;
         let (mut starts, mut most) = (Vec::new(), 0);
         for round in 0..1200 {
@@ -276,12 +282,12 @@ fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
                 most = most.max(memory.leaves);
                 let leaves_bound = config.leaves_max * 5 / 4 + unsaved_max;
                 assert!(memory.leaves <= leaves_bound, "{memory:?}");
-                // 8 KiB a leaf, and what leads to them: never more than a node for each GiB.
+                // Each leaf takes 8 KiB. There is at most one inner node per GiB.
                 assert!(memory.inner <= (size >> 30) as usize + 21, "{memory:?}");
                 assert!(memory.bytes <= memory.leaves * (8 << 10) + memory.inner * (16 << 10), "{memory:?}");
             }
         }
-        // More leaves than may stay have been written, and all can be read.
+        // More leaves were written than the cache may hold, and all are readable.
         assert!(most < starts.len() / 2, "{most}");
         for (start, with) in starts.into_iter().step_by(40) {
             assert_eq!(read(&lane, volume, start, 4096).await, &filled(4096, with)[..]);
@@ -292,7 +298,7 @@ fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
     });
 }
 
-/// Each snapshot keeps what leads to the leaves as it was, until that is saved.
+/// Each snapshot keeps the old inner nodes in memory until they are checkpointed.
 #[test]
 fn snapshots_do_not_fill_the_memory_with_maps() {
     let config = LaneConfig { digest_bytes_max: 1 << 20, ..large(80) };
@@ -312,7 +318,7 @@ fn snapshots_do_not_fill_the_memory_with_maps() {
     });
 }
 
-/// A lane with a volume of `LEAVES` leaves that have 8 KiB each, all saved.
+/// Creates a lane with a checkpointed volume of `LEAVES` leaves, each mapping 8 KiB.
 async fn spread(world: &World) -> (SimLane, u32) {
     let lane = world.create(&world.format().await).await;
     let volume = lane.create_volume(id(1), LEAVES << 21).await.unwrap();
@@ -323,8 +329,8 @@ async fn spread(world: &World) -> (SimLane, u32) {
     (lane, volume)
 }
 
-/// Each change is in a leaf of its own, and there are many more of these than fit memory: they wait as changes, also where somebody
-/// reads beside them, and are not saved one by one.
+/// Each write changes a different leaf, and far more leaves change than fit into memory. The changes must
+/// stay buffered, even when neighbouring blocks are read, instead of being saved leaf by leaf.
 #[test]
 fn changes_all_over_a_large_volume_wait_together() {
     let config = LaneConfig { digest_bytes_max: 1 << 20, ..large(32) };
@@ -333,7 +339,7 @@ fn changes_all_over_a_large_volume_wait_together() {
         let before = lane.activity();
         for leaf in 0..LEAVES {
             write(&lane, volume, leaf << 21, 4096, 2).await;
-            // What it was, and what it is, of one that has changed.
+            // Read the changed block and an unchanged block of a modified leaf.
             let other = world.env().random_below(leaf + 1);
             assert_eq!(read(&lane, volume, other << 21, 4096).await, &filled(4096, 2)[..]);
             assert_eq!(read(&lane, volume, (other << 21) + 4096, 4096).await, &filled(8192, 1)[4096..]);
@@ -356,8 +362,8 @@ fn changes_all_over_a_large_volume_wait_together() {
     });
 }
 
-/// A host gives up a large volume whose maps are not in memory: that takes some bytes for each leaf, not for each block, and so it
-/// does after a crash.
+/// Discarding a large volume whose map is not cached costs a few bytes of memory per leaf rather than per
+/// block, also during crash recovery.
 #[test]
 fn clearing_a_large_volume_takes_little_memory() {
     let config = large(16);
@@ -368,7 +374,7 @@ fn clearing_a_large_volume_takes_little_memory() {
         assert_eq!(full, LEAVES * 8192);
         let disk = lane.disk(volume, 4096);
         for leaf in 0..LEAVES / 2 {
-            // Half of each, as file systems do with what was deleted.
+            // Discard half of each leaf, as file systems do for deleted files.
             disk.discard(ByteRange { start: leaf << 21, len: 1 << 20 }).await.unwrap();
         }
         disk.discard(ByteRange { start: size / 2, len: size / 2 }).await.unwrap();
@@ -389,14 +395,14 @@ fn clearing_a_large_volume_takes_little_memory() {
     });
 }
 
-/// Where data takes little, maps take a large part of the device, and to save all that has changed of them at once more than is kept
-/// for checkpoints.
+/// With highly compressible data, maps take a large share of the device. Saving all their changes at once
+/// needs more space than is reserved for checkpoints.
 #[test]
 fn a_full_device_whose_maps_have_changed_all_over_takes_writes_again() {
     change_maps_of_full_devices(&[13 << 20]);
 }
 
-/// What is free on the larger one is of no use.
+/// The free space on the larger device cannot be used.
 #[test]
 fn so_do_two_devices_of_different_sizes() {
     change_maps_of_full_devices(&[13 << 20, 52 << 20]);
@@ -443,7 +449,7 @@ fn change_maps_of_full_devices(disks_bytes: &[u64]) {
     });
 }
 
-/// Somebody else has taken all slots, the reserve included.
+/// Another group has taken all slots, including the reserve.
 #[test]
 fn whoever_waits_for_a_snapshot_to_be_saved_is_told_that_there_is_no_space() {
     let config = LaneConfig {
@@ -456,7 +462,7 @@ fn whoever_waits_for_a_snapshot_to_be_saved_is_told_that_there_is_no_space() {
         let stores = world.format().await;
         let lane = world.create(&stores).await;
         let volume = lane.create_volume(id(1), 64 << 20).await.unwrap();
-        // A block of each leaf: more pages than a slot holds.
+        // Write one block per leaf, which dirties more pages than a slot holds.
         for block in (0..8000).step_by(8) {
             write(&lane, volume, block * 4096, 4096, 1).await;
         }

@@ -1,4 +1,4 @@
-//! Thick volumes: writing to them never fails for want of space, whatever neighbours, snapshots and crashes do.
+//! Writes to thick volumes never fail for lack of space, regardless of other volumes, snapshots and crashes.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 /// The lane of another group in the same pool.
 const NEIGHBOUR: LaneId = LaneId { group: GroupId(0x77), lane: 0 };
 
-/// A disk of 128 slots of 128 KiB, of which two are beyond its end.
+/// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
     let sim = repeatable(Sim::new(7, Profile::calm()));
     let control = sim.control();
@@ -36,7 +36,7 @@ fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Writes to a volume until that fails; how much it took, in bytes.
+/// Writes a volume until space runs out or the volume ends. Returns the bytes written.
 async fn fill(lane: &SimLane, volume: u32, size_bytes: u64) -> u64 {
     let disk = lane.disk(volume, 4096);
     for start in (0..size_bytes).step_by(8 << 10) {
@@ -49,13 +49,13 @@ async fn fill(lane: &SimLane, volume: u32, size_bytes: u64) -> u64 {
     size_bytes
 }
 
-/// Writes all of a volume in a mixed order; one piece in seven is unmapped first.
+/// Overwrites a whole volume in permuted order. One piece in seven is discarded first.
 async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, size_bytes: u64, with: u8) {
     let disk = lane.disk(volume, 4096);
     let pieces = size_bytes / (8 * KIB);
     let first = env.random_below(pieces);
     for at in 0..pieces {
-        // Seven and the number of pieces, a power of two, have no common divisor.
+        // This visits every piece, because 7 is coprime to the number of pieces, a power of two.
         let start = ((first + at * 7) % pieces) * 8 * KIB;
         if at % 7 == 0 {
             disk.discard(ByteRange { start, len: 8 * KIB }).await.unwrap();
@@ -67,7 +67,7 @@ async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, size_bytes: u64, w
     }
 }
 
-/// What a thick volume has space for beside what it alone holds is all the rest of it.
+/// Asserts that the reservation of each thick volume covers everything except its exclusive data.
 async fn books_are_right(lane: &SimLane) {
     let report = lane.check().await.unwrap();
     assert!(report.is_sound(), "{report:?}");
@@ -107,7 +107,7 @@ fn snapshots_that_are_asked_for_at_once_have_numbers_of_their_own() {
         assert_eq!(lane.report().snapshots.len(), 16);
         drop(lane);
         world.restart(Crash::Process);
-        // They were cut in the order of their numbers, or it would be refused.
+        // Recovery would fail unless the snapshots were taken in the order of their numbers.
         let (lane, _) = world.open().await.unwrap();
         assert_eq!(lane.report().snapshots.len(), 16);
     });
@@ -128,21 +128,21 @@ fn a_thick_volume_is_written_and_overwritten_beside_neighbours_that_take_all_the
         assert!(fill(&lane, beside, 16 * MIB).await < 2 * MIB);
         for round in 0..3 {
             overwrite(&env, &lane, thick, size, round).await;
-            // Whatever came back meanwhile is not the neighbours'.
+            // Space that was freed meanwhile must not go to the other volumes.
             fill(&other, thin, 64 * MIB).await;
             fill(&lane, beside, 16 * MIB).await;
         }
         books_are_right(&lane).await;
         let volumes = lane.report().volumes;
         assert!(volumes[0].thick && volumes[0].reserved_bytes == 0, "{volumes:?}");
-        // It keeps what it has reserved when it is emptied.
+        // The volume keeps its reservation when it is discarded.
         lane.disk(thick, 4096).discard(ByteRange { start: 0, len: size }).await.unwrap();
         books_are_right(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, size);
         fill(&other, thin, 64 * MIB).await;
         overwrite(&env, &lane, thick, size, 9).await;
 
-        // And through a crash.
+        // The reservation also survives a crash.
         drop((lane, other, stores));
         world.restart(Crash::Power);
         let stores = world.stores().await;
@@ -168,7 +168,7 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
         };
         let (bytes, largest) = refused(lane.create_thick_volume(id(1), 15 * MIB).await.map(|_| ()));
         assert!(bytes == 15 * MIB && (8 * MIB..15 * MIB).contains(&largest), "{largest} of {bytes} bytes");
-        // That fits, and no more.
+        // The reported maximum fits, and a larger size does not.
         let most = lane.create_thick_volume(id(1), largest).await.unwrap();
         assert_eq!(refused(lane.resize_volume(most, largest + MIB).await).0, MIB);
         lane.delete_volume(most).await.unwrap();
@@ -185,7 +185,8 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
         let thin = lane.create_volume(id(2), 16 * MIB).await.unwrap();
         fill(&lane, thin, 16 * MIB).await;
         overwrite(&world.env(), &lane, thick, 4 * MIB, 2).await;
-        // All of it would have to be kept twice. What is not known yet to have been overwritten is reserved as it is.
+        // A snapshot would need the whole volume's space twice. Blocks not yet known to be overwritten are
+        // already reserved.
         let (bytes, _) = refused(lane.snapshot().await.map(|_| ()));
         assert!((3 * MIB..=4 * MIB).contains(&bytes), "{bytes}");
         overwrite(&world.env(), &lane, thick, 4 * MIB, 3).await;
@@ -196,7 +197,7 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
         lane.delete_volume(thin).await.unwrap();
         books_are_right(&lane).await;
         let second = lane.snapshot().await.unwrap();
-        // Back to the snapshot: all of it is the snapshot's as well.
+        // After the restore, the volume shares all its blocks with the snapshot.
         overwrite(&world.env(), &lane, thick, 4 * MIB, 4).await;
         lane.restore(second).await.unwrap();
         books_are_right(&lane).await;
@@ -210,8 +211,9 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
     });
 }
 
-/// Deletes the first of two snapshots and makes another at once, while somebody writes. `overwritten`: since the second one, so that the
-/// third has no space before the first is gone.
+/// Deletes the first of two snapshots and immediately takes a third, concurrently with a write. If
+/// `overwritten`, the volume was overwritten after the second snapshot, so the third fits only once the first
+/// is reclaimed.
 fn rotate(overwritten: bool) {
     run(move |world| async move {
         let lane = world.create(&world.format().await).await;
@@ -219,7 +221,7 @@ fn rotate(overwritten: bool) {
         else {
             panic!("there is no space for that");
         };
-        // It fits three times, and not four.
+        // The volume fits into the pool three times, but not four.
         let size = bytes_max * 2 / 7 / (8 * KIB) * (8 * KIB);
         let thick = lane.create_thick_volume(id(1), size).await.unwrap();
         fill(&lane, thick, size).await;
@@ -268,7 +270,7 @@ fn compression_is_not_counted_on() {
         let lane = world.create(&stores).await;
         lane.set_compression(Compression::Lz4).await.unwrap();
         let thick = lane.create_thick_volume(id(1), 4 * MIB).await.unwrap();
-        // Compressible at first.
+        // Start with compressed data.
         overwrite(&world.env(), &lane, thick, 4 * MIB, 1).await;
         let other = world.create_lane(&stores, NEIGHBOUR).await;
         let thin = other.create_volume(id(3), 64 * MIB).await.unwrap();
@@ -279,7 +281,7 @@ fn compression_is_not_counted_on() {
     });
 }
 
-/// A neighbour that writes all the time.
+/// Issues I/O to a neighbouring group until `stop` is set.
 async fn push(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
     let env = world.env();
     for writer in (0..3).cycle() {
@@ -291,8 +293,8 @@ async fn push(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
     }
 }
 
-/// Random work on a thick and a thin volume of one group with snapshots, clones, restores and crashes, beside another group
-/// that fills the pool.
+/// Runs random I/O, snapshots, clones, restores and crashes on a thick and a thin volume of one group, while
+/// another group fills the pool.
 async fn live(story: Story, neighbour: Host, env: SimEnv) {
     let world = story.world.clone();
     let stores = world.format().await;
@@ -386,7 +388,7 @@ pub fn random(seed: u64, marks: &mut Marks) {
 #[test]
 fn thick_volumes_never_fail_at_random() {
     let (seeds, mut marks) = (seeds(0..4), Marks::default());
-    // A snapshot was cut while it was counted what thick volumes alone held.
+    // Regression seed: a snapshot was taken while the exclusive bytes of thick volumes were being counted.
     let failed_once = [45];
     for seed in failed_once.into_iter().chain(seeds.clone().take(200)) {
         println!("seed {seed}");

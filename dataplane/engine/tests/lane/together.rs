@@ -1,5 +1,5 @@
-//! What is done to all lanes of a group at one moment, while hosts write, through a crash at every operation of the disk, and
-//! with each of them failing.
+//! Atomic operations on all lanes of a group, concurrent with host writes, with a crash or an I/O error
+//! injected at each disk operation.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,7 +22,7 @@ fn lane_id(at: usize) -> LaneId {
     LaneId { group: GroupId(0x70 + at as u64), lane: 0 }
 }
 
-/// The lanes of a group, each with a volume.
+/// Creates the lanes of a group, each with one volume.
 async fn create(world: &World) -> Vec<SimLane> {
     let stores = world.format().await;
     let mut lanes = Vec::new();
@@ -43,7 +43,7 @@ async fn open(world: &World) -> Vec<SimLane> {
     lanes
 }
 
-/// The first byte of a volume in each lane.
+/// Returns the first byte of a volume in each lane.
 async fn first_bytes(lanes: &[SimLane], volume: impl Fn(&SimLane) -> VolumeNumber) -> Vec<u8> {
     let mut bytes = Vec::new();
     for lane in lanes {
@@ -61,7 +61,8 @@ fn simulate(seed: u64, body: impl AsyncFnOnce(World, SimEnv) + 'static) {
     sim.run().unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
 }
 
-/// Each number is written to the next lane once the one before is durable: a moment of all has numbers without a gap.
+/// Writes increasing numbers to the lanes in turn, each after the previous one is durable. A consistent
+/// snapshot of all lanes therefore has no gaps.
 async fn count(lanes: Vec<SimLane>, ends: Rc<Cell<bool>>) {
     for number in 1..=200_u8 {
         if ends.get() {
@@ -106,11 +107,11 @@ fn a_snapshot_of_all_lanes_is_of_one_moment() {
     }
 }
 
-/// What became of a restore of all lanes from 2 to 1.
+/// The outcome of restoring all lanes from pattern 2 to pattern 1.
 #[derive(Clone, Debug, Default)]
 struct Outcome {
     issued: u64,
-    /// What the one who asked was told, if anything.
+    /// The result returned to the caller, if the call completed.
     told: Option<Result<(), Unrestored>>,
 }
 
@@ -140,7 +141,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
         let told = told.take();
         *shown.borrow_mut() = Outcome { issued: world.fate.issued.get(), told: told.clone() };
         drop(lanes);
-        // The first start is crashed, too, in the middle of what it finishes.
+        // Also crash the first startup, while it completes the restore.
         for again in [true, false] {
             world.restart(if again { Crash::Power } else { Crash::Process });
             let lanes = open(&world).await;
@@ -171,7 +172,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
             if !allowed {
                 world.control.fail("group", format!("{blow:?}, {told:?}: {seen:?}"));
             }
-            // They take writes, and no restore comes again.
+            // The lanes accept writes, and the restore is not repeated.
             for lane in &lanes {
                 write(lane, 1, 0, 512, 3).await;
             }
@@ -208,7 +209,7 @@ fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
     simulate(3, async |world: World, _| {
         let lanes = create(&world).await;
         let number = together::snapshot(&lanes).await.expect("there is space");
-        // One lane has a later one.
+        // One lane has a later snapshot.
         let later = lanes[1].snapshot().await.expect("there is space");
         let refused = together::restore(&lanes, number).await;
         assert!(matches!(refused, Err(Unrestored::Untouched(LaneError::InUse(_)))), "{refused:?}");
@@ -216,7 +217,7 @@ fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
             write(lane, 1, 0, 512, 7).await;
         }
         assert_eq!(first_bytes(&lanes, |_| 1).await, [7; LANES]);
-        // Numbers of snapshots of all are above those of any.
+        // A group snapshot's number exceeds the snapshot numbers of every lane.
         assert!(together::snapshot(&lanes).await.unwrap() > later);
     });
 }

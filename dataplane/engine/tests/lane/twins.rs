@@ -1,4 +1,5 @@
-//! Checkpoints that rot: the twin of the newest is taken, and where both are damaged no older one is, if what that needs is gone.
+//! Corrupt checkpoints. Recovery falls back to the duplicate record of the newest checkpoint. If both records
+//! are corrupt, it must not use an older checkpoint whose segments have been deleted.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ fn raw(world: &World) -> SimDisk {
     world.control.env(world.node, 0).open_disk(world.disks[0])
 }
 
-/// Where checkpoints lie, and where their twins: bytes of the disk, by number.
+/// Returns the disk offsets, in bytes, of each checkpoint and its duplicate, by sequence number.
 async fn checkpoints(world: &World) -> BTreeMap<u64, Vec<u64>> {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
     let mut found = BTreeMap::<u64, Vec<u64>>::new();
@@ -35,12 +36,12 @@ async fn checkpoints(world: &World) -> BTreeMap<u64, Vec<u64>> {
     found
 }
 
-/// Where the newest does.
+/// Returns the disk offsets, in bytes, of the newest checkpoint and its duplicate.
 async fn newest(world: &World) -> Vec<u64> {
     checkpoints(world).await.pop_last().expect("there is a checkpoint").1
 }
 
-/// Turns a bit of each of these places over; doing it again mends them.
+/// Flips a bit at offset `byte` from each of `places`. A second call undoes the corruption.
 async fn damage(world: &World, places: &[u64], byte: usize) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
     for place in places {
@@ -50,7 +51,7 @@ async fn damage(world: &World, places: &[u64], byte: usize) {
     }
 }
 
-/// Makes these checkpoints those of a release that is still to come.
+/// Rewrites the checkpoints at `places` with a future format version.
 async fn make_newer(world: &World, places: &[u64]) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
     for place in places {
@@ -65,7 +66,7 @@ async fn make_newer(world: &World, places: &[u64]) {
     }
 }
 
-/// Some writes, and the checkpoints and compaction that they bring about.
+/// Issues random writes, which trigger checkpoints and compaction.
 async fn work(lane: &SimLane, env: &SimEnv, round: u8, holds: &mut [u8]) {
     use ashlar_env::Rng;
     for _ in 0..30 + env.random_below(60) {
@@ -85,7 +86,8 @@ async fn has_all(lane: &SimLane, holds: &[u8]) {
     }
 }
 
-/// What `places` says of them is damaged, from byte `from` on in another one each time. How often the lane was refused.
+/// Corrupts the checkpoint records that `places` selects, in each round at a different offset of at least
+/// `from` bytes. Returns how often the lane failed to open.
 fn rot(seed: u64, from: usize, places: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u64> + 'static) -> u32 {
     let sim = repeatable(Sim::new(seed, Profile::calm()));
     let control = sim.control();
@@ -126,9 +128,9 @@ fn either_of_two_checkpoints_is_enough() {
     let newest = |mut all: BTreeMap<u64, Vec<u64>>| all.pop_last().expect("there is a checkpoint").1;
     assert_eq!(rot(5, 0, move |all| newest(all)[..1].to_vec()), 0);
     assert_eq!(rot(5, 0, move |all| newest(all)[1..].to_vec()), 0);
-    // With a header that still tells the length.
+    // Corrupt a later byte, so that the header still has the right length.
     assert_eq!(rot(5, 100, move |all| newest(all)[..1].to_vec()), 0);
-    // And those that it needs.
+    // Also corrupt the checkpoints that the newest one depends on.
     assert_eq!(rot(5, 100, |all| all.values().map(|places| places[0]).collect()), 0);
 }
 
@@ -138,7 +140,7 @@ fn no_older_checkpoint_is_taken_where_what_it_needs_is_gone() {
     assert!((5..8).any(|seed| rot(seed, 100, newest) > 0));
 }
 
-/// The chunks that the lane has on the disk.
+/// Lists the lane's chunks on the disk.
 async fn chunks(world: &World) -> String {
     use ashlar_engine::chunks::Chunks;
     let all = world.stores().await[0].list(Some(LANE.group));
@@ -163,7 +165,8 @@ fn a_newer_release_has_the_last_word() {
         world.restart(Crash::Process);
         make_newer(&world, &newest(&world).await).await;
         let before = chunks(&world).await;
-        // The checkpoint before is whole, and what it needs may be there: to go on from it would delete what the newer one has.
+        // The previous checkpoint is intact and its segments may still exist, but recovering from it would
+        // delete the newer checkpoint's data.
         for _ in 0..2 {
             match world.open().await {
                 Err(LaneError::Damaged(why)) => assert!(why.contains("newer version"), "{why}"),

@@ -102,7 +102,7 @@ impl Node {
         groups
     }
 
-    /// Cuts the power, and opens [`GROUP`] as the control state says.
+    /// Cuts the power, and opens [`GROUP`] as written or unwritten according to the control state.
     async fn restart(&self) -> SimGroups {
         self.world.restart(Crash::Power);
         let is_complete = self.world.absent.borrow().is_empty();
@@ -192,7 +192,7 @@ fn only_a_write_takes_slots_and_it_fails_until_the_control_state_records_it() {
 fn a_crash_at_any_operation_of_the_first_write_leaves_a_usable_group() {
     for replicas in [1, 2] {
         let is_acknowledged = Rc::new(Cell::new(false));
-        // Each run crashes a little later, until the write is acknowledged first.
+        // Each run crashes slightly later, until the write is acknowledged before the crash.
         for step in (0..).take_while(|_| !is_acknowledged.get()) {
             let is_acknowledged = Rc::clone(&is_acknowledged);
             run(1, replicas, |node| async move {

@@ -1,9 +1,11 @@
-//! Verifying beside writers, snapshots, compaction and crashes takes nothing that changes for damage.
+//! Verification concurrent with writers, snapshots, compaction and crashes does not mistake changes for
+//! corruption.
 
 use super::random::{Acts, Course, Tally, run};
 use super::seeds::seeds;
 
-/// Compaction chose victims that would have taken more elsewhere, and nothing could be changed any more.
+/// Regression seed: compaction chose victims that would have taken more space after relocation, and no
+/// further change was possible.
 const NOTHING_GAINED: u64 = 0x4e67;
 
 #[test]

@@ -1,4 +1,4 @@
-//! A node with a disk or two, and a lane on them.
+//! The test environment: a simulated node with one or more disks, and lanes on them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -28,14 +28,14 @@ use super::disk::{Fate, TestDisk, Trouble};
 pub type Store = AnyStore<SimEnv, TestDisk>;
 pub type SimLane = Lane<SimEnv, Store>;
 
-/// Reactors of a node. The first has the disks.
+/// Number of reactors per node. Reactor 0 owns the disks.
 pub const REACTORS: u16 = 3;
 
 thread_local! {
     static PLACE: Cell<u16> = const { Cell::new(0) };
 }
 
-/// Runs a test with the lanes of its worlds on another reactor than the disks.
+/// Runs `test` with the lanes of every `World` placed on `reactor`.
 pub fn on_reactor<T>(reactor: u16, test: impl FnOnce() -> T) -> T {
     PLACE.set(reactor);
     let result = test();
@@ -51,7 +51,7 @@ fn device_of(disk: u16) -> Uuid {
 
 pub const LANE: LaneId = LaneId { group: GroupId(0x11), lane: 0 };
 
-/// Takes all slots for somebody else, the reserve included.
+/// Allocates all slots, including the reserve, to another group.
 pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     let other = LaneId { group: GroupId(0x99), lane: 0 };
     let mut taken = Vec::new();
@@ -67,7 +67,7 @@ pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     taken
 }
 
-/// Sizes so small that everything happens often.
+/// Returns a configuration with sizes so small that checkpoints, compaction and eviction happen often.
 pub fn tiny(seed: u64) -> LaneConfig {
     let log = LogConfig {
         window: 1 + (seed % 4) as usize,
@@ -93,7 +93,7 @@ pub fn tiny(seed: u64) -> LaneConfig {
     }
 }
 
-/// A coordinator that takes time, and whose decisions survive crashes.
+/// A coordinator with random latency, whose decisions survive crashes.
 struct Committee {
     env: SimEnv,
     kept: LocalCoordinator,
@@ -146,28 +146,28 @@ pub struct World {
     pub node: NodeId,
     pub disks: Vec<DiskId>,
     pub fate: Rc<Fate>,
-    /// What is wrong with each disk.
+    /// The injected faults of each disk.
     pub troubles: Vec<Rc<Trouble>>,
-    /// Disks that are not found when stores are opened.
+    /// Disks that are missing when the stores are opened.
     pub absent: Rc<RefCell<BTreeSet<usize>>>,
-    /// Disks that took the place of others, and are blank still.
+    /// Replacement disks that have not been formatted yet.
     blank: Rc<RefCell<BTreeSet<usize>>>,
     /// The identity of the device on each disk.
     devices: Rc<RefCell<Vec<Uuid>>>,
-    /// On how many of the disks each segment is.
+    /// Number of replicas of each segment.
     pub copies: usize,
     pub decisions: LocalCoordinator,
     pub config: LaneConfig,
     pub slot_bytes: u32,
-    /// A store that cannot be read is passed over, as a node does.
+    /// If true, an unreadable store is skipped, as on a real node.
     pub may_be_unreadable: bool,
-    /// Whether somebody verifies the lane beside its writers.
+    /// True if the lane is verified concurrently with its writers.
     pub verifies: bool,
-    /// Numbers of writers that were given out.
+    /// Counter for allocating writer ids.
     pub next_writer: Rc<Cell<u32>>,
-    /// Where lanes and hosts are.
+    /// The reactor that runs lanes and hosts.
     pub reactor: u16,
-    /// The pool as each of the other reactors reaches it, if one does.
+    /// The remote pool handle of each reactor other than 0, once the pool is shared.
     remotes: Rc<RefCell<Vec<RemotePool>>>,
 }
 
@@ -200,7 +200,8 @@ impl World {
         }
     }
 
-    /// The same in another simulation: a node that has not started yet, with disks that hold what these do at this moment.
+    /// Copies this world into another simulation: a node that has not started, with the current disk
+    /// contents.
     pub fn copy_to(&self, control: &Control) -> Self {
         let mut copy = Self::with_disks(control, self.config, &[]);
         for (disk, device) in self.disks.iter().zip(&*self.devices.borrow()) {
@@ -218,17 +219,17 @@ impl World {
         copy
     }
 
-    /// The environment of lanes and hosts.
+    /// Returns the environment of the reactor that runs lanes and hosts.
     pub fn env(&self) -> SimEnv {
         self.control.env(self.node, self.reactor)
     }
 
-    /// That of the disks.
+    /// Returns the environment of the reactor that owns the disks.
     fn disk_env(&self) -> SimEnv {
         self.control.env(self.node, 0)
     }
 
-    /// The same node with lanes and hosts on another reactor.
+    /// Returns a view of this node with lanes and hosts on `reactor`.
     pub fn on(&self, reactor: u16) -> Self {
         Self { reactor, ..self.clone() }
     }
@@ -243,7 +244,7 @@ impl World {
         TestDisk { disk: env.open_disk(self.disks[at]), control, node: self.node, env, fate, trouble }
     }
 
-    /// The node crashes, if it has not, and is started again.
+    /// Crashes the node if it is still up, and restarts it.
     pub fn restart(&self, how: Crash) {
         if self.control.is_up(self.node) {
             self.control.crash(self.node, how);
@@ -257,7 +258,7 @@ impl World {
         Rc::new(Committee { env: self.env(), kept: self.decisions.clone() })
     }
 
-    /// The stores of [`LANE`] in a pool, wherever that lane is.
+    /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
     async fn reach(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         self.remotes.borrow_mut().clear();
         if self.reactor == 0 {
@@ -267,7 +268,7 @@ impl World {
         self.enter(LANE).await
     }
 
-    /// Lets the node's other reactors reach the pool.
+    /// Makes the pool accessible from the node's other reactors.
     pub fn share(&self, pool: Pool<SimEnv, TestDisk>) {
         let ends = self.control.mesh::<StoreMessage>(self.node);
         let server = PoolServer::start(&self.disk_env(), &ends[0], pool);
@@ -292,7 +293,7 @@ impl World {
         *self.remotes.borrow_mut() = (1..REACTORS).map(remote).collect();
     }
 
-    /// The pool as lanes reach it that are not where the disks are.
+    /// Returns the pool handle for lanes on a different reactor than the disks.
     pub fn remote(&self) -> AnyPool<SimEnv, TestDisk> {
         let near = Near::default();
         for at in (0..self.disks.len()).filter(|at| !self.absent.borrow().contains(at)) {
@@ -305,12 +306,13 @@ impl World {
         self.remote().enter(lane, Some(self.copies)).await
     }
 
-    /// The stores of a lane that shares the disks with [`LANE`], whose stores these are.
+    /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the
+    /// latter.
     async fn beside(&self, stores: &[Store], lane: LaneId) -> Vec<Store> {
         if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.enter(lane).await }
     }
 
-    /// Formats all disks; the stores of [`LANE`] on them.
+    /// Formats all disks and returns the stores of [`LANE`].
     pub async fn format(&self) -> Vec<Store> {
         self.reach(self.format_pool().await).await
     }
@@ -334,7 +336,7 @@ impl World {
         store.expect("the disk is blank")
     }
 
-    /// Puts a new device in the place of one, for the next start.
+    /// Replaces disk `at` with a blank device, which the next startup formats.
     pub fn replace(&self, at: usize) {
         self.control.replace_disk(self.disks[at]);
         self.blank.borrow_mut().insert(at);
@@ -362,7 +364,7 @@ impl World {
         Lane::open(self.env(), stores, lane, self.config).await.map(|(lane, _)| lane)
     }
 
-    /// The stores of [`LANE`], as a start finds them.
+    /// Opens the disks as at startup and returns the stores of [`LANE`].
     pub async fn stores(&self) -> Vec<Store> {
         self.reach(self.open_pool().await).await
     }
@@ -404,7 +406,7 @@ impl World {
         loop {
             let stores = self.reach(pool.clone()).await;
             match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
-                // A device has failed on the way: the next try does without it, as in [`ashlar_engine::groups`].
+                // A device failed during recovery. Retry without it, as [`ashlar_engine::groups`] does.
                 Err(LaneError::Store(error))
                     if self.may_be_unreadable && self.copies > 1 && error.is_of_device() && tries < 3 =>
                 {
@@ -412,7 +414,7 @@ impl World {
                 }
                 opened => {
                     if opened.is_ok() && self.copies > 1 {
-                        // As well: they would be in the way of copies.
+                        // `Groups` also deletes these chunks, because they would block rebuilds.
                         pool.delete_shadowed(LANE.group).await;
                     }
                     return opened;

@@ -1,8 +1,9 @@
-//! The log under faults: crashes at any moment, a replica that fails, hangs, is slow, rots or is replaced, and writers
-//! that take over from one another while they live.
+//! The log under faults: crashes at any moment; a replica that fails, hangs, slows down, is corrupted or is
+//! replaced; and takeovers from writers that are still alive.
 //!
-//! Whatever was acknowledged is found, in order, once; what was not is found as a prefix or not at all; what one recovery
-//! found the next finds, too; data is where the sink was told; replicas are identical.
+//! Recovery finds every acknowledged operation once and in order, followed by a possibly empty prefix of the
+//! unacknowledged ones. Later recoveries find everything that an earlier one found. Data is at the location
+//! reported to the sink, and replicas are identical.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -28,31 +29,31 @@ const SEGMENT_BYTES: u32 = 64 << 10;
 
 type TestLog = Log<SimEnv, Store, Told>;
 
-/// Where a recovery may start, and what the log had told by then.
+/// A position from which recovery can start, and the operations applied up to it.
 #[derive(Clone)]
 struct Checkpoint {
     position: Position,
     told: Telling,
 }
 
-/// What outlives the writers.
+/// State that outlives the writers.
 #[derive(Clone)]
 struct World {
     control: Control,
     media: Vec<Medium>,
     decisions: LocalCoordinator,
     books: Rc<Books>,
-    /// Where the log began.
+    /// The log's initial position.
     origin: Rc<Cell<Position>>,
     checkpoint: Rc<RefCell<Option<Checkpoint>>>,
     config: LogConfig,
     epoch: Rc<Cell<u64>>,
-    /// The only replica that is ever touched by faults other than crashes.
+    /// The only replica that suffers faults other than crashes.
     victim: usize,
     blocks_max: u64,
-    /// Whether the victim was ever the only one in reach.
+    /// True if the victim was ever the only reachable replica.
     sole: Rc<Cell<bool>>,
-    /// Whether it was ever damaged: together that is more than redundancy is for.
+    /// True if the victim was ever corrupted. Together with `sole`, that would exceed the redundancy.
     rotten: Rc<Cell<bool>>,
 }
 
@@ -66,11 +67,11 @@ impl World {
         SlowCoordinator { env: env.clone(), decisions: self.decisions.clone() }
     }
 
-    /// Opens the log, and again when a store fails on the way.
+    /// Opens the log, retrying if a store fails during recovery.
     async fn open(&self, env: &SimEnv) -> Option<(TestLog, Segments<Store>, u64)> {
         for _ in 0..4 {
             match self.try_open(env).await {
-                // The only replica that has it all may be out of reach: then nobody can go on.
+                // The only complete replica may be unreachable, in which case no writer can continue.
                 Err(_) if self.sole.get() && self.some_gone() => {
                     sometimes!(self.control.marks(), "out of reach");
                     return None;
@@ -89,7 +90,8 @@ impl World {
         None
     }
 
-    /// Opens the log, under a new epoch, as whoever comes next would; `None` where somebody else took over.
+    /// Opens the log under a new epoch, as a new owner would. Returns `None` if another writer took over
+    /// meanwhile.
     async fn try_open(&self, env: &SimEnv) -> Result<Option<(TestLog, Segments<Store>, u64)>, String> {
         self.epoch.set(self.epoch.get() + 1);
         let epoch = Epoch(self.epoch.get());
@@ -109,7 +111,7 @@ impl World {
                 told.clone(),
             );
             let log = made.await.map_err(|error| format!("store: {error}"))?;
-            // It may begin without a store that has failed.
+            // The log may start without a store that has failed.
             self.origin.set(log.position());
             self.books.owner.set(epoch.0);
             return Ok(Some((log, segments, epoch.0)));
@@ -156,7 +158,8 @@ impl World {
         Ok(Some((log, segments, epoch.0)))
     }
 
-    /// Appends until told to stop or the log fails; the number of operations acknowledged.
+    /// Appends `operations` batches, or fewer if the log fails. Returns the number of acknowledged
+    /// operations.
     async fn write(&self, env: SimEnv, log: TestLog, epoch: u64, operations: u64) -> u64 {
         let mut acknowledged = 0;
         for _ in 0..operations {
@@ -200,8 +203,8 @@ impl World {
         acknowledged
     }
 
-    /// One writer: opens the log and appends from several tasks; now and then takes a checkpoint. Sets `over` when all is
-    /// written.
+    /// Runs one writer: opens the log, appends from several tasks and takes occasional checkpoints. Sets
+    /// `over` when all appends have finished.
     async fn live(self, env: SimEnv, operations: u64, over: Rc<Cell<bool>>) {
         let Some((log, segments, epoch)) = self.open(&env).await else { return };
         let running = Rc::new(Cell::new(3));
@@ -236,7 +239,7 @@ impl World {
                     check_data(&segments, &told, SegmentId(1), |shard| self.may_fail(shard)).await,
                 );
                 if self.epoch.get() == epoch {
-                    // Nobody else is mending them.
+                    // No newer writer is repairing the replicas.
                     expect(&self.control, check_replicas(&self.media, &segments, first));
                 }
             }
@@ -252,7 +255,7 @@ impl World {
         self.media.iter().any(Medium::is_gone)
     }
 
-    /// Does something to the victim.
+    /// Injects a random fault into the victim.
     fn harm(&self, env: &SimEnv) {
         if self.media.len() == 1 || self.sole.get() {
             return;
@@ -270,7 +273,7 @@ impl World {
         }
     }
 
-    /// Between two lives the victim gets well, or is replaced, or some of it rots.
+    /// Between two writers, randomly heals, replaces or corrupts the victim.
     fn mend(&self, env: &SimEnv) {
         for medium in &self.media {
             medium.set_faults(|faults| {
@@ -285,7 +288,7 @@ impl World {
         let victim = &self.media[self.victim];
         match env.random_below(6) {
             5 if !self.rotten.get() => {
-                // From now on the victim may be the only one that has it all.
+                // From now on the victim may be the only complete replica.
                 self.sole.set(true);
                 for other in self.media.iter().filter(|medium| !medium.is(victim)) {
                     other.set_faults(|faults| faults.gone = true);
@@ -293,12 +296,13 @@ impl World {
             }
             0 | 1 if self.sole.get() => {}
             0 => {
-                // A checkpoint would let recovery pass over segments that only a scrub brings back.
+                // With a checkpoint, recovery would skip segments that only a scrub restores.
                 *self.checkpoint.borrow_mut() = None;
                 victim.erase();
                 sometimes!(self.control.marks(), "replaced");
             }
-            // While a recovery is half done, what is damaged may be the only copy of what it decided to keep.
+            // During an unfinished recovery, the victim may hold the only replica of records that recovery
+            // decided to keep.
             1 if self.books.owner.get() == self.epoch.get() => {
                 let open: Vec<_> = victim.list().into_iter().filter(|stat| stat.sealed.is_none()).collect();
                 if let Some(stat) = open.first() {
@@ -312,7 +316,7 @@ impl World {
         }
     }
 
-    /// The whole story.
+    /// Runs the whole scenario: successive writers, with faults and crashes.
     async fn chaos(self, env: SimEnv, nodes: [NodeId; 2]) {
         let control = self.control.clone();
         self.mend(&env);
@@ -327,7 +331,7 @@ impl World {
             let time = Duration::from_micros(env.random_below(6000));
             env.sleep_until(env.now().plus(time)).await;
             if env.random_below(3) == 0 && life + 1 < LIVES && self.books.owner.get() > 0 {
-                // The next one takes over while this one lives.
+                // The next writer takes over while this one is still alive.
                 sometimes!(control.marks(), "taken over alive");
                 self.media[self.victim].set_faults(|faults| faults.hangs = false);
                 continue;
@@ -345,7 +349,7 @@ impl World {
         self.end(&env, nodes[0]).await;
     }
 
-    /// At last all is well: everything is done, and nothing is left over.
+    /// Runs a final writer with all replicas reachable. It must make progress and leak nothing.
     async fn end(&self, env: &SimEnv, node: NodeId) {
         for medium in &self.media {
             medium.set_faults(|faults| {
@@ -372,7 +376,7 @@ impl World {
     }
 }
 
-/// Opens the segments that lie before the place where the recovery began, as a lane's checkpoint would tell it to.
+/// Opens the sealed segments before the recovery start position, as a lane would from its checkpoint.
 fn open_sealed(segments: &Segments<Store>) {
     let mut shards: BTreeMap<SegmentId, ShardSet> = BTreeMap::new();
     for (shard, stat) in segments.list() {
@@ -425,7 +429,7 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
     sim.run().map(|report| report.marks)
 }
 
-/// Runs the usual seeds, which meet all of `wanted`, or those that the environment names.
+/// Runs the `usual` seeds, which must reach all `wanted` marks, or the seeds set in the environment.
 fn all_well(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
     let marks = Marks::default();
     let seeds = seeds(usual.clone());
@@ -435,7 +439,7 @@ fn all_well(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
     assert!(seeds != usual || marks.missing(wanted).is_empty(), "{:?}", marks.all());
 }
 
-/// The bug is found within so many seeds.
+/// Asserts that one of `seeds` detects the planted bug.
 fn found(seeds: std::ops::Range<u64>, replicas: usize, planted: Planted) {
     let is_found = seeds.clone().any(|seed| run(seed, replicas, planted).is_err());
     assert!(is_found, "{planted:?} was not found by {seeds:?}");

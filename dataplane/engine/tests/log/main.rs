@@ -1,4 +1,4 @@
-//! The log: by itself, under faults, and on chunk stores.
+//! Tests of the log: without faults, under faults, and on chunk stores.
 
 mod disks;
 #[path = "../common/epochs.rs"]

@@ -1,4 +1,4 @@
-//! The log on stores in memory, without faults: what is appended is applied in order, and found again.
+//! The log on in-memory stores, without faults. Appends are applied in order and recovered.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 use crate::seeds::repeatable;
 use crate::support::LANE;
 
-/// What was applied, and the segments that were opened, in order.
+/// The applied operations and the opened segments, in order.
 #[derive(Clone, Default)]
 struct Seen(Rc<RefCell<Vec<String>>>, Rc<RefCell<Vec<SegmentId>>>);
 
@@ -74,7 +74,7 @@ fn segments(env: &SimEnv, media: &[Medium]) -> Segments<MemoryStore<SimEnv>> {
     Segments::new(LANE, stores.collect())
 }
 
-/// Runs `body` on one node with calm disks.
+/// Runs `body` on one simulated node, without disk faults.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) {
     let sim = repeatable(Sim::new(1, Profile::swarm(1)));
     let node = sim.node("node", 1);
@@ -88,7 +88,7 @@ fn media(count: u128, slots: u32) -> Vec<Medium> {
     media
 }
 
-/// What is begun on the medium from now on takes so many microseconds.
+/// Sets the latency range, in microseconds, of new operations on the medium.
 fn delay(medium: &Medium, micros: Range<u64>) {
     medium.set_faults(|faults| {
         faults.delay_min = Duration::from_micros(micros.start);
@@ -110,7 +110,7 @@ async fn create_with(
     Log::create(env.clone(), segments.clone(), coordinator, Epoch(1), config, seen.clone()).await.unwrap()
 }
 
-/// Has the log leave the second medium behind, which works again then.
+/// Makes the log drop the second medium, then heals that medium.
 async fn leave_second(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
@@ -207,7 +207,7 @@ fn an_operation_that_cannot_be_logged_is_refused_alone() {
     });
 }
 
-/// How much of a chunk is used by records, in bytes from its beginning: where each of them begins.
+/// Returns the byte offset of each record in a chunk, followed by the offset at which the records end.
 fn records(bytes: &[u8]) -> Vec<usize> {
     let mut starts = vec![0];
     while let Ok(record) = decode_header(&bytes[*starts.last().unwrap()..]) {
@@ -216,8 +216,8 @@ fn records(bytes: &[u8]) -> Vec<usize> {
     starts
 }
 
-/// Three records, and at the place of a fourth a copy of the second: a misdirected write. What a
-/// recovery finds.
+/// Simulates a misdirected write: three records, followed by a copy of the second. Returns the operations
+/// that recovery finds.
 async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
     let media = media(1, 8);
     let seen = Seen::default();
@@ -297,7 +297,7 @@ fn a_full_store_refuses_data_alone_and_goes_on_when_there_is_space() {
         };
         assert_eq!(full, LogError::Full);
         assert!(written > 12, "{written}");
-        // What frees space goes on for long.
+        // Operations that free space are still accepted for a long time.
         for n in 0..500 {
             log.append(Op::Unmap { volume: 1, first: n, count: 1 }).await.unwrap();
             log.append(control("checkpoint")).await.unwrap();
@@ -308,7 +308,7 @@ fn a_full_store_refuses_data_alone_and_goes_on_when_there_is_space() {
         for number in 1..position.segment.0 {
             segments.delete(SegmentId(number), Epoch(1)).await.unwrap();
         }
-        // The first that is refused has the log look for space again.
+        // The first rejected append makes the log look for space again.
         let _ = log.append(data(0, 1, 1)).await;
         env.sleep_until(env.now().plus(Duration::from_millis(5))).await;
         for n in 0..20 {
@@ -379,7 +379,7 @@ fn what_fails_on_the_last_medium_is_not_acknowledged_while_another_comes_back() 
         assert!(slow.await.is_err(), "it is nowhere");
         drop(log);
 
-        // The medium is well again after a crash, and all that was acknowledged is found on it.
+        // The medium is healthy again after a crash, and holds all acknowledged operations.
         media[0].set_faults(|faults| faults.failed = false);
         media[0].crash(|_| 2);
         let (found, config) = (Seen::default(), LogConfig::default());

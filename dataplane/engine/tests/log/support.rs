@@ -1,4 +1,4 @@
-//! What tests of the log share: operations that say which they are, and books of what became of them.
+//! Helpers for the log tests: self-identifying operations, and a model of their outcomes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,13 +26,13 @@ pub const LANE: LaneId = LaneId { group: GroupId(0xA5), lane: 3 };
 
 pub type Store = MemoryStore<SimEnv>;
 
-/// A buffer of `len` bytes.
+/// Allocates a buffer of `len` bytes.
 pub fn buffer(len: usize) -> BufMut {
     let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
     pool.try_alloc(len).expect("a size there is")
 }
 
-/// An operation with the number `id`, and of how many bytes its data is at most.
+/// Builds an operation of the given `kind`, tagged with `id`, with at most `blocks_max` blocks of data.
 pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64) -> u64) -> Op {
     match kind {
         0 => Op::Unmap { volume: 1, first: id, count: 1 },
@@ -61,7 +61,7 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
     }
 }
 
-/// The number of an operation.
+/// Returns the id with which an operation was tagged.
 pub fn number(op: &AppliedOp<'_>) -> u64 {
     match op.op {
         Applied::Data { first, .. } | Applied::Zero { first, .. } | Applied::Unmap { first, .. } => first,
@@ -69,7 +69,7 @@ pub fn number(op: &AppliedOp<'_>) -> u64 {
     }
 }
 
-/// What a log has told: operations in order, and where their data are.
+/// A sink that records the applied operations in order, and the locations of their data.
 #[derive(Clone, Default)]
 pub struct Told {
     pub inner: Rc<RefCell<Telling>>,
@@ -111,7 +111,7 @@ impl Sink for Told {
     }
 }
 
-/// A coordinator that takes time, and whose decisions survive crashes.
+/// A coordinator with random latency, whose decisions survive crashes.
 #[derive(Clone)]
 pub struct SlowCoordinator {
     pub env: SimEnv,
@@ -141,15 +141,15 @@ impl Coordinator for SlowCoordinator {
     }
 }
 
-/// What is known over all lives of the lane.
+/// A model of the log across all of its writers.
 #[derive(Default)]
 pub struct Books {
     next_id: Cell<u64>,
-    /// The epoch of the last writer that opened the log completely; 0 where there was none.
+    /// The epoch of the last writer that finished opening the log, or 0 if there was none.
     pub owner: Cell<u64>,
-    /// The log as the last complete recovery found it, or a checkpoint and what was replayed after it.
+    /// The operations that the last complete recovery found, including those covered by its checkpoint.
     pub stable: RefCell<Vec<u64>>,
-    /// What the owner appended, in order.
+    /// The operations that the owner appended, in order.
     pub appended: RefCell<Vec<u64>>,
     pub acknowledged: RefCell<BTreeSet<u64>>,
 }
@@ -160,7 +160,8 @@ impl Books {
         self.next_id.get()
     }
 
-    /// Holds what a recovery found against what must be and may be there.
+    /// Checks the operations that a recovery found against those that must and may be present, and updates
+    /// the model.
     pub fn recovered(&self, epoch: u64, found: &[u64]) -> Result<(), String> {
         let stable = self.stable.borrow();
         let appended = self.appended.borrow();
@@ -185,8 +186,8 @@ impl Books {
     }
 }
 
-/// Reads the data of every operation in `told` from every replica and checks their sums. Only some stores may fail to
-/// give them, if others do.
+/// Reads the data of every operation in `told` from every replica and verifies its checksums. Replicas for
+/// which `may_fail` is true may fail, provided that another replica has the data.
 pub async fn check_data(
     segments: &Segments<Store>,
     told: &Telling,
@@ -216,7 +217,7 @@ async fn check_one(
     place: &Place,
     sums: &[BlockSum],
 ) -> Result<(), String> {
-    // Reads are aligned.
+    // Reads must be aligned.
     let start = place.granule as usize * 64;
     let (low, high) = (start & !4095, (start + stored_bytes(sums)).next_multiple_of(4096));
     let read = segments.read_from(place.segment, replica, low as u32, buffer(high - low)).await;
@@ -232,8 +233,8 @@ async fn check_one(
     Ok(())
 }
 
-/// Replicas of sealed segments that count are byte-identical and sealed alike, and the records of a segment carry one
-/// epoch. How many segments were compared.
+/// Checks that the current replicas of each sealed segment have identical bytes and seals, and that each
+/// segment's records have one epoch. Returns the number of segments compared.
 pub fn check_replicas(
     media: &[Medium],
     segments: &Segments<Store>,
@@ -266,7 +267,7 @@ pub fn check_replicas(
     Ok(compared)
 }
 
-/// Ends the run with `what`, where it is an error.
+/// Unwraps `what`, or fails the simulation with its error message.
 pub fn expect<T>(control: &Control, what: Result<T, String>) -> Option<T> {
     what.map_err(|message| control.fail("log", message)).ok()
 }

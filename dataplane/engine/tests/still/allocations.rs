@@ -1,5 +1,6 @@
-//! Reads of volumes whose maps are in memory allocate nothing once the depth has been seen, however their blocks lie;
-//! writes allocate a few times for each record of the log, which takes many of them.
+//! Heap allocations on the data path. After warm-up at a given queue depth, reads with cached maps do not
+//! allocate, whatever the block layout. Writes allocate a few times per log record, and one record batches
+//! many writes.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -20,7 +21,7 @@ const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 1024;
 const DEPTH: u64 = 16;
 const ROUNDS: u64 = 5;
-/// What a record of the log may allocate: the operation of the chunk store in two parts, for each replica.
+/// Allocations allowed per log record: the two parts of the chunk store operation, for each replica.
 const PER_RECORD: u64 = 4;
 
 type TestDisk = VolumeDisk<StillEnv, ChunkStore<StillEnv, StillDisk>>;
@@ -31,7 +32,7 @@ struct Bench {
     _lane: Lane<StillEnv, ChunkStore<StillEnv, StillDisk>>,
 }
 
-/// Bytes that differ from block to block, and compress or not.
+/// Returns data that differs per block, and is compressible unless `compression` is `None`.
 fn data(env: &StillEnv, seed: u64, blocks: u64, compression: Compression) -> Buf {
     let mut buf = env.buffers().try_alloc((blocks * BLOCK) as usize).unwrap();
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
@@ -69,7 +70,8 @@ impl Bench {
         Self { env, disk, _lane: lane }
     }
 
-    /// How often the last of some equal loads allocates: [`DEPTH`] operations at once, [`ROUNDS`] times.
+    /// Returns the allocation count of a load after warm-up. A load is [`ROUNDS`] rounds of [`DEPTH`]
+    /// concurrent operations.
     fn allocations<F: Future>(&self, mut operation: impl FnMut(u64) -> F) -> u64 {
         let mut slots = Slots::new(DEPTH as usize);
         let mut load = || {
@@ -89,7 +91,8 @@ impl Bench {
                 self.env.run(all);
             }
         };
-        // How many are in the same stage at once differs a little from round to round.
+        // Warm up repeatedly, because the number of operations in the same stage varies slightly between
+        // rounds.
         for _ in 0..3 {
             load();
         }
@@ -105,7 +108,7 @@ impl Bench {
         })
     }
 
-    /// Overwrites every second block, so that blocks side by side lie apart.
+    /// Overwrites every second block, so that logically adjacent blocks are not physically adjacent.
     fn scatter(&self, compression: Compression) {
         self.env.run(async {
             for block in (0..BLOCKS).step_by(2) {
@@ -146,7 +149,7 @@ fn writes_allocate_by_record() {
             let write = bench.disk.write(nth * 5 % BLOCKS * BLOCK, block.clone(), Durability::Fua);
             async move { write.await.unwrap() }
         });
-        // All that are queued together make one record.
+        // Writes that are queued together form one record.
         assert!(count <= ROUNDS * PER_RECORD, "{count} for {} writes, late: {late}", ROUNDS * DEPTH);
     }
 }

@@ -1,4 +1,5 @@
-//! Reads that a device in memory answers by the call itself give what those through futures give, and see damage as well.
+//! Reads that an in-memory device completes synchronously return the same data as asynchronous reads, and
+//! also detect corruption.
 
 use ashlar_engine::ids::{GroupId, LaneId};
 use ashlar_engine::lane::{Lane, LaneConfig, VolumeDisk};
@@ -14,7 +15,7 @@ const BLOCKS: u64 = 64;
 
 type Store = ChunkStore<StillEnv, StillDisk>;
 
-/// A volume on `device`, of which each third block was overwritten and each fifth given up.
+/// Creates a volume on `device` with every third block overwritten and every fifth block discarded.
 async fn scattered(
     env: &StillEnv,
     device: StillDisk,

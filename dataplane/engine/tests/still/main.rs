@@ -1,4 +1,4 @@
-//! What reads and writes cost, on a reactor where nothing waits.
+//! The cost of reads and writes, measured on a reactor whose operations never wait.
 
 mod allocations;
 mod at_once;

@@ -1,5 +1,5 @@
-//! A fixed script, crashed at every disk operation, and failed at every one: what was acknowledged is there, what was
-//! not is there whole or not at all, and after a failure nothing more is written.
+//! Runs a fixed script with a crash or an I/O error injected at each disk operation. Acknowledged operations
+//! must survive, unacknowledged ones must be atomic, and nothing may be written after a failure.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,7 +16,7 @@ use crate::tap::{Blow, Count, Tap};
 use crate::{geometry, options};
 
 impl Scribe {
-    /// Everything once, slots reused, appends side by side. `base` numbers the segments.
+    /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.
     async fn script(&self, base: u32) -> Result<(), StoreError> {
         let epoch = u64::from(base);
         self.fence(1, epoch).await?;
@@ -47,7 +47,7 @@ impl Scribe {
     }
 }
 
-/// One run: the script until the blow, if it comes, then again in a second life.
+/// One run: the script up to the injected fault, if any, and then again after a restart.
 struct Run {
     sim: Sim,
     node: NodeId,
@@ -79,7 +79,7 @@ impl Run {
         Tap { disk: env.open_disk(self.disk), control, node, count, blow, is_dead: Rc::default() }
     }
 
-    /// Starts the script on the node; how it ended is left in the cell.
+    /// Starts the script on the node. The returned cell receives its result.
     fn start(&self, base: u32, blow: Option<(u64, Blow)>) -> Rc<RefCell<Option<Result<(), StoreError>>>> {
         let ended = Rc::new(RefCell::new(None));
         let env = self.sim.env(self.node, 0);
@@ -94,7 +94,7 @@ impl Run {
         ended
     }
 
-    /// Lets the world go on until nothing happens any more.
+    /// Advances the simulation until it is idle.
     fn settle(&self) {
         self.sim.goal_on(self.sim.node("time", 1), 0, |env| async move {
             env.sleep_until(env.now().plus(Duration::from_secs(5))).await;
@@ -102,7 +102,7 @@ impl Run {
         self.go();
     }
 
-    /// Opens the store anew and compares it with the model.
+    /// Reopens the store after a crash and compares it with the model.
     fn check(&self, what: &str) {
         if self.sim.is_up(self.node) {
             self.sim.crash(self.node, Crash::Power);
@@ -135,7 +135,7 @@ fn shapes() -> [DiskGeometry; 3] {
     ]
 }
 
-/// How many operations change the disk until the script has ended.
+/// Returns the number of mutating disk operations that the script issues.
 fn operations(geometry: DiskGeometry) -> u64 {
     let run = Run::new(1, geometry);
     let ended = run.start(10, None);

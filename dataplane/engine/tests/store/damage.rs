@@ -1,4 +1,4 @@
-//! Devices that are not what they should be: what is refused, in which words, and what is made good.
+//! Corrupt and foreign devices: which are rejected, with which error messages, and which are repaired.
 
 use std::rc::Rc;
 
@@ -25,7 +25,7 @@ fn plan() -> Geometry {
     Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap()
 }
 
-/// Bytes of a page, changed behind the store's back.
+/// Applies `change` to the page at byte offset `page`, bypassing the store.
 async fn change(env: &SimEnv, disk: DiskId, page: u64, change: impl FnOnce(&mut [u8])) {
     let disk = env.open_disk(disk);
     let mut bytes = disk.read(page, env.buffers().alloc(PAGE as usize).await).await.unwrap();
@@ -45,7 +45,7 @@ async fn open(env: &SimEnv, disk: DiskId) -> Result<Store, OpenError> {
     Store::open(env.clone(), env.open_disk(disk)).await
 }
 
-/// The error of an opening after `spoil`, and that its text says what to do.
+/// Asserts that opening fails with `error` after `spoil`, and that the message says what to do.
 fn refused<F: Future<Output = ()> + 'static>(
     spoil: impl FnOnce(SimEnv, DiskId) -> F + 'static,
     error: OpenError,
@@ -60,7 +60,7 @@ fn refused<F: Future<Output = ()> + 'static>(
     });
 }
 
-/// A superblock with a changed field and a checksum that fits.
+/// Sets one byte of a superblock and updates its checksum.
 fn resealed(bytes: &mut [u8], at: usize, value: u8) {
     bytes[at] = value;
     bytes[8..12].fill(0);
@@ -68,7 +68,7 @@ fn resealed(bytes: &mut [u8], at: usize, value: u8) {
     bytes[8..12].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Changes both superblocks alike.
+/// Applies the same change to both superblocks.
 async fn both(env: SimEnv, disk: DiskId, how: impl Fn(&mut [u8])) {
     change(&env, disk, 0, &how).await;
     change(&env, disk, plan().size_bytes - PAGE, &how).await;
@@ -132,7 +132,8 @@ fn a_device_with_larger_blocks_than_it_was_formatted_for_is_refused() {
 fn what_is_not_blank_is_not_formatted_unless_told() {
     calmly(|env, disk| async move {
         let again = |options: FormatOptions| Store::format(env.clone(), env.open_disk(disk), options);
-        // Where ext4, Linux' RAID and btrfs have their marks, and near the end, where ZFS has its last label.
+        // The signature offsets of ext4, Linux RAID and btrfs, and one near the end, where ZFS has its last
+        // label.
         for at in [1080, 4096, (64 << 10) + 64, plan().size_bytes - 2 * PAGE] {
             let (page, within) = (at / PAGE * PAGE, (at % PAGE) as usize);
             change(&env, disk, page, |bytes| bytes[within] = 0x53).await;
@@ -202,7 +203,7 @@ fn one_good_superblock_is_enough() {
     }
 }
 
-/// A store with a sealed chunk in slot 0, an open one in slot 1, and a fence.
+/// Creates a store with a sealed chunk in slot 0, an open chunk in slot 1, and a fence.
 async fn filled(env: &SimEnv, disk: DiskId) {
     let store = format(env, disk).await;
     store.fence(GroupId(1), Epoch(3)).await.unwrap();
@@ -316,10 +317,10 @@ fn headers_in_the_wrong_place_or_of_another_formatting_or_twice_are_no_chunks() 
         let header = SlotHeader { device, slot: 2, sequence: 1 << 40, content };
         plant(&env, disk, 3, header).await;
         plant(&env, disk, 4, SlotHeader { slot: 4, device: Uuid::from_u128(99), ..header }).await;
-        // An open one beside a sealed one of the same name, though its header is newer.
+        // An open chunk with the same id as a sealed one, and a newer header.
         let twin = Content::Open(Label { id: id(1, 1), epoch: Epoch(3) });
         plant(&env, disk, 5, SlotHeader { slot: 5, content: twin, ..header }).await;
-        // A seal beyond the slot.
+        // A sealed length that exceeds the slot.
         let length = plan().chunk_bytes() + 1;
         let long = Content::Sealed(Label { id: id(1, 6), epoch: Epoch(3) }, Seal { length, next: None });
         plant(&env, disk, 2, SlotHeader { content: long, ..header }).await;

@@ -1,4 +1,4 @@
-//! A disk whose writes of data can be held up or spoilt, and that remembers where was written.
+//! A disk wrapper that can delay or corrupt data writes, and records the offset of each write.
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -11,16 +11,16 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_sim::{SimDisk, SimEnv};
 
-/// What the gate does. All but pages of 4096 bytes, which headers and fences are, counts as data.
+/// The gate's controls. Any write other than a 4096-byte page (a header or fences) counts as data.
 #[derive(Default)]
 pub struct Switch {
-    /// Writes of data wait.
+    /// Data writes wait while this is set.
     pub hold: Cell<bool>,
-    /// Discards wait.
+    /// Discards wait while this is set.
     pub hold_discards: Cell<bool>,
-    /// Writes of data change a byte.
+    /// Data writes corrupt one byte while this is set.
     pub spoil: Cell<bool>,
-    /// Where was written, in order of issue.
+    /// The byte offset of each write, in issue order.
     pub writes: RefCell<Vec<u64>>,
 }
 

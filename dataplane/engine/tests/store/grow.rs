@@ -98,7 +98,7 @@ fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
 
 #[test]
 fn a_crash_at_any_operation_leaves_the_old_or_the_new_size() {
-    // The old second superblock lies where the first new slot has its header A, its header B, or data.
+    // The old second superblock overlaps header A, header B or the data of the first new slot.
     for more_bytes in [0, 4096, 8192] {
         let geometry = DiskGeometry { size_bytes: geometry().size_bytes + more_bytes, ..geometry() };
         let (operations, slots) = grow_and_crash(geometry, u64::MAX, Crash::Power);

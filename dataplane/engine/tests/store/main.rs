@@ -21,7 +21,7 @@ use ashlar_engine::store::FormatOptions;
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
-/// A slot of 32 KiB: 24 KiB of data.
+/// Slots are 32 KiB, of which 24 KiB hold data.
 const SLOT_BYTES: u32 = 32 << 10;
 const SLOTS: u64 = 6;
 
@@ -30,7 +30,7 @@ fn options() -> FormatOptions {
     FormatOptions { slot_bytes: SLOT_BYTES, fence_entries: 10, ..options }
 }
 
-/// A disk with room for `SLOTS` slots.
+/// Returns the geometry of a disk with `SLOTS` slots.
 fn geometry() -> DiskGeometry {
     geometry_of(SLOTS)
 }
@@ -39,12 +39,12 @@ fn geometry_of(slots: u64) -> DiskGeometry {
     DiskGeometry::of_bytes((slots + 1) * u64::from(SLOT_BYTES) + 4096)
 }
 
-/// Runs `test` alone in a calm world.
+/// Runs `test` in a simulation without faults.
 fn calmly<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F) {
     calmly_on(geometry(), test);
 }
 
-/// The same with another disk.
+/// Runs `test` in a simulation without faults, on a disk with the given `geometry`.
 fn calmly_on<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F,
@@ -58,7 +58,7 @@ fn calmly_on<F: Future<Output = ()> + 'static>(
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// All outputs, in order.
+/// Polls all `futures` concurrently and returns their outputs in order.
 async fn join<T>(futures: Vec<Boxed<T>>) -> Vec<T> {
     let mut futures: Vec<_> = futures.into_iter().map(|future| (future, None)).collect();
     poll_fn(|cx| {

@@ -1,4 +1,5 @@
-//! What a store has been asked and has acknowledged, and what it may therefore show after a crash.
+//! A model of the operations requested from and acknowledged by a store, which defines its valid states after
+//! a crash.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +8,26 @@ use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Disk, Env};
 
-/// The chunk of a group's segment.
+/// Returns the id of the log chunk for `segment` of `group`.
 pub fn id(group: u64, segment: u32) -> ChunkId {
     let lane = LaneId { group: GroupId(group), lane: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, shard: 0 }
 }
 
-/// The byte at `at` of what is written to a chunk: all chunks and granules differ.
+/// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.
 fn byte(id: ChunkId, life: u64, at: u32) -> u8 {
     let seed = id.lane.group.0 * 31 + u64::from(id.segment.0) * 7 + life * 131 + u64::from(at / 512) * 17;
     (seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8
 }
 
-/// Fills what is written to a chunk from `at`.
+/// Fills `bytes` with the chunk's test pattern, starting at offset `at`.
 pub fn fill(id: ChunkId, life: u64, at: u32, bytes: &mut [u8]) {
     for (offset, to) in (at..).zip(bytes) {
         *to = byte(id, life, offset);
     }
 }
 
-/// A wish, and whether it was granted.
+/// The state of a request: not issued, issued, or acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish<T> {
     None,
@@ -37,7 +38,7 @@ pub enum Wish<T> {
 #[derive(Clone, Debug)]
 struct Known {
     epoch: u64,
-    /// Tells two chunks of one name apart that lived one after the other.
+    /// Distinguishes successive chunks that have the same id.
     life: u64,
     created: Wish<()>,
     /// Acknowledged appends by offset.
@@ -46,13 +47,13 @@ struct Known {
     deleted: Wish<()>,
 }
 
-/// All that is known.
+/// The expected state of all chunks and fences.
 #[derive(Clone, Default)]
 pub struct Model {
     chunks: BTreeMap<ChunkId, Known>,
     fences: BTreeMap<u64, (u64, u64)>,
     lives: u64,
-    /// Acknowledgements that a crash was held against.
+    /// Number of acknowledgements verified after crashes.
     pub checked: u64,
 }
 
@@ -107,7 +108,7 @@ impl Model {
         self.fences.entry(group).or_default().0 = epoch;
     }
 
-    /// Compares a store with what it has acknowledged. What it shows is settled from then on.
+    /// Checks a store against its acknowledgements. The observed state then becomes the expected state.
     pub async fn check<E: Env, D: Disk>(&mut self, env: &E, store: &ChunkStore<E, D>) -> Result<(), String> {
         if !store.lost().is_empty() {
             return Err(format!("lost slots: {:?}", store.report()));

@@ -1,4 +1,4 @@
-//! What waits for what, and what is written first: with a disk that can be held up.
+//! Ordering of store operations and disk writes, tested with a disk that can delay writes.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ async fn sleep(env: &SimEnv, ms: u64) {
     env.sleep_until(env.now().plus(Duration::from_millis(ms))).await;
 }
 
-/// Runs `task` aside; whether it has ended, and how.
+/// Spawns `task`. The returned cell receives its output.
 fn aside<T: Copy + 'static>(env: &SimEnv, task: impl Future<Output = T> + 'static) -> Rc<Cell<Option<T>>> {
     let ended = Rc::new(Cell::new(None));
     let told = Rc::clone(&ended);
@@ -32,8 +32,8 @@ fn aside<T: Copy + 'static>(env: &SimEnv, task: impl Future<Output = T> + 'stati
     ended
 }
 
-/// A store with an open chunk whose append is held up; with `polled` the append is awaited by a task of its own, else
-/// its future is kept and not polled.
+/// Runs `test` on a store with an open chunk whose append is delayed. It runs twice: once with a separate
+/// task awaiting the append, and once with the future kept but not polled.
 fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
     test: impl Fn(SimEnv, Store, Gate) -> F + Copy + 'static,
 ) {
@@ -137,7 +137,7 @@ fn a_deletion_waits_for_reads() {
     });
 }
 
-/// What an operation comes to, as a value that can be copied.
+/// Converts an operation's result to a `Copy` value: true on success.
 trait MapOk {
     fn map_ok(self) -> impl Future<Output = bool> + 'static;
 }
@@ -226,7 +226,7 @@ fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A disk may take minutes for it. Slots that wait for theirs are handed out without.
+/// A discard can take minutes. Slots that are still queued for a discard are reused without one.
 #[test]
 fn a_discard_that_hangs_keeps_a_single_slot() {
     calmly(|env, disk| async move {

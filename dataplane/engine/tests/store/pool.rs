@@ -1,4 +1,4 @@
-//! Several devices as one, and what happens when one of them goes.
+//! A pool of several devices, including the removal and failure of a device.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,7 +28,7 @@ fn shard(segment: u32, shard: u8) -> ChunkId {
     ChunkId { shard, ..id(1, segment) }
 }
 
-/// A node with some disks behind one counter.
+/// A node with several disks that share one operation counter.
 #[derive(Clone)]
 struct Bench {
     control: Control,
@@ -66,12 +66,12 @@ impl Bench {
         stores
     }
 
-    /// Opens what is there and puts it into a pool.
+    /// Opens the existing stores and adds them to a new pool.
     async fn pool(&self, env: &SimEnv, blow: Option<(u64, Blow)>) -> ThisPool {
         pool_of(env, self.taps(env, blow)).await
     }
 
-    /// The same with a first disk that fails at one of its operations. These are counted.
+    /// Opens a pool whose first disk fails at its operation `at`. Also returns that disk's operation counter.
     async fn pool_on_failing(&self, env: &SimEnv, at: u64, done: bool) -> (ThisPool, Rc<Count>) {
         let (mut taps, count) = (self.taps(env, None), Rc::<Count>::default());
         (taps[0].count, taps[0].blow) = (Rc::clone(&count), Some((at, Blow::Fail { done })));
@@ -143,7 +143,7 @@ fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
         let first = pool.create(shard(1, 0), Epoch(1)).await.unwrap();
         assert_eq!(first.device(), device(1), "the largest");
         for segment in 2..6 {
-            // Asked for together, as a writer does.
+            // Request both replicas concurrently, as a writer does.
             let (a, b) = (pool.create(shard(segment, 0), Epoch(1)), pool.create(shard(segment, 1), Epoch(1)));
             let both = crate::join(vec![Box::pin(a) as crate::Boxed<_>, Box::pin(b)]).await;
             let devices: Vec<_> = both.into_iter().map(|chunk| chunk.unwrap().device()).collect();
@@ -157,12 +157,14 @@ fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
         assert_eq!(pool.list(Some(GroupId(1))).len(), slots as usize);
         pool.delete(shard(2, 1), Epoch(1)).await.unwrap();
         assert!(pool.open(shard(2, 1)).is_none() && pool.stat(shard(2, 1)).is_none());
-        // Only one device has space, and it has the other shard perhaps: that is better than none.
+        // Only one device has space. It is used even if it holds the other replica, which is better than
+        // failing.
         pool.create(shard(2, 1), Epoch(1)).await.unwrap();
     });
 }
 
-/// A start may find each replica of the log's last segment without something, and the devices of the next segment the other way round.
+/// Recovery may find both replicas of the last log segment incomplete, and the next segment's replicas on the
+/// opposite devices.
 #[test]
 fn both_replicas_of_a_segment_are_made_again_where_they_were() {
     with(&[geometry(), geometry()], |_, pool, _| async move {
@@ -195,7 +197,7 @@ fn a_fence_holds_on_all_devices_those_to_come_included() {
         assert!(stores.iter().all(|store| store.fence_of(GroupId(1)) == Epoch(5)));
         let late = pool.create(shard(1, 0), Epoch(4)).await.err();
         assert_eq!(late, Some(StoreError::Fenced { fence: 5 }));
-        // Two pools of one store each, with fences of their own, become one.
+        // Two stores with different fences are merged into one pool.
         let one = Pool::new(&env, Uuid::nil());
         pool.remove(device(0), false).unwrap();
         pool.remove(device(1), false).unwrap();
@@ -218,7 +220,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         for segment in 0..6 {
             write(&env, &pool, shard(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
         }
-        // An open one on the device that will go.
+        // Put an open chunk on the device that will be removed.
         let mut open = 10;
         loop {
             write(&env, &pool, shard(open, 0), 512, None).await.unwrap();
@@ -233,7 +235,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         let reading = handle.read(0, env.buffers().alloc(512).await);
         assert!(matches!(pool.remove(device(2), false), Err(PoolError::NotEmpty { .. })));
         let mut steps = Vec::new();
-        // The reader has not begun: it follows the chunk.
+        // The read has not started yet, so it follows the chunk to its new device.
         let drained = pool.drain(device(2), |progress| steps.push(progress.chunks_moved)).await.unwrap();
         assert!(reading.await.is_ok());
         assert_ne!(handle.device(), device(2));
@@ -243,7 +245,7 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         for segment in 0..6 {
             assert!(is_whole(&env, &pool, shard(segment, 0), 8192 - segment * 700).await, "{segment}");
         }
-        // The writer goes on and seals; what is created meanwhile goes elsewhere.
+        // The writer continues and seals its chunk. New chunks go to other devices.
         let chunk = pool.open(shard(open, 0)).unwrap();
         chunk.append(Epoch(1), 512, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 512, next: None }).await.unwrap();
@@ -276,7 +278,7 @@ fn a_drain_without_room_says_so_and_loses_nothing() {
     });
 }
 
-/// A device that failed may be taken out, and opened anew, while it is being emptied.
+/// A failed device may be removed and reopened while it is being drained.
 #[test]
 fn a_drain_of_a_device_that_is_taken_out_fails() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
@@ -289,7 +291,7 @@ fn a_drain_of_a_device_that_is_taken_out_fails() {
         let drain = async move { drained.drain(device(0), |_| ()).await.map(drop) };
         let (clock, taken, first, second) = (env.clone(), pool.clone(), stores[0].clone(), stores[1].clone());
         let take_out = async move {
-            // Its first chunk is being copied.
+            // Wait until the first chunk is being copied.
             while second.info().free == free {
                 clock.sleep_until(clock.now().plus(Duration::from_micros(1))).await;
             }
@@ -299,7 +301,7 @@ fn a_drain_of_a_device_that_is_taken_out_fails() {
         let both = crate::join(vec![Box::pin(drain) as crate::Boxed<_>, Box::pin(take_out)]).await;
         assert_eq!(both, [Err(PoolError::Unknown { device: device(0) }), Ok(())]);
         assert_eq!(stores[0].list(None), held);
-        // Nothing is in the way of the next one.
+        // The aborted drain leaves nothing that blocks the next one.
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, held.len());
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
         for segment in 0..6 {
@@ -332,7 +334,8 @@ fn devices_that_do_not_fit_are_refused() {
         assert!(matches!(error(pool.add(stores[1].clone()).await), PoolError::ChunkSize { .. }));
         let alignment = error(pool.add(stores[2].clone()).await);
         assert!(matches!(alignment, PoolError::Alignment { align_bytes: 4096, pool: 512, .. }));
-        // The other way round the pool's granule is the larger one, and chunks move from small granules to large.
+        // In the opposite order the pool has the larger alignment, and chunks move from the smaller alignment
+        // to the larger.
         let pool = Pool::new(&env, Uuid::nil());
         pool.add(stores[2].clone()).await.unwrap();
         write(&env, &pool, shard(9, 0), 4096, None).await.unwrap();
@@ -357,7 +360,8 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
         let (pool, _) = bench.pool_on_failing(&env, 8, false).await;
-        // Flush, two headers, data, two headers: the seventh and eighth are the next chunk's headers there.
+        // A flush, two headers, data and two headers make six operations. The seventh and eighth write the
+        // headers of the next chunk on that disk.
         write(&env, &pool, shard(1, 0), 512, Some(512)).await.unwrap();
         assert_eq!(pool.open(shard(1, 0)).unwrap().device(), device(0));
         write(&env, &pool, shard(2, 0), 512, Some(512)).await.unwrap();
@@ -378,14 +382,15 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// The device that failed may have the chunk, open and empty, and a start could not tell it from the one that was written.
+/// The failed device may hold an open, empty chunk, which recovery could not distinguish from the written
+/// chunk with the same id.
 #[test]
 fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
     let sim = Sim::new(3, Profile::calm());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        // A flush when it is opened, and the first header; the second one fails.
+        // Operation 1 is the flush on open, 2 is the first header, and 3, the second header, fails.
         let (pool, _) = bench.pool_on_failing(&env, 3, false).await;
         let segments = Segments::new(shard(0, 0).lane, vec![pool]);
         let made = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
@@ -395,21 +400,22 @@ fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
         let mut buf = env.buffers().alloc(512).await;
         fill(id, 0, 0, &mut buf);
         chunk.append(Epoch(1), 0, &[buf.freeze()]).await.unwrap();
-        // The one that failed comes first, and works.
+        // The failed device works again and is opened first.
         let pool = bench.pool(&env, None).await;
         assert!(is_whole(&env, &pool, id, 512).await);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A device that failed may take writes again after a start; the node knows of the failure all the same, and closes it.
+/// A failed device may accept writes again after a restart. The node still knows of the failure, and closes
+/// the device.
 #[test]
 fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
     let sim = Sim::new(3, Profile::calm());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        // A flush when it is opened, and five operations for the chunk; then the fence.
+        // The flush on open and five operations for the chunk succeed. The fence write fails.
         let (pool, _) = bench.pool_on_failing(&env, 7, false).await;
         write(&env, &pool, shard(1, 0), 512, Some(512)).await.unwrap();
         pool.fence(GroupId(1), Epoch(1)).await.unwrap();
@@ -428,11 +434,14 @@ fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A device may give something else than it has, without an error, and have what was written all the same.
-/// Operations of a drain that change devices once all of a chunk has been read: the headers of the copy, and its data.
+/// A device may return wrong data without an error, although it still holds the correct data.
+///
+/// This is the number of mutating operations that a drain has issued once it has read a whole chunk: the
+/// headers and data of the copy.
 const READ_ONCE: u64 = 3;
 
-/// Drains device 0 of a chunk, whose disk has `faults` before or from the moment on at which so many more operations were issued.
+/// Drains one chunk from device 0. After `issued` more operations, its disk starts to have `faults` if
+/// `begins` is true, and stops having them otherwise.
 fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
     let sim = Sim::new(3, Profile::calm());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
@@ -472,7 +481,7 @@ fn what_a_dying_device_gave_once_is_kept() {
     drain_under(broken, true, READ_ONCE);
 }
 
-/// Older writers are refused by all devices from the call on, so one that has the fence durably is enough.
+/// All devices reject older writers as soon as the call is made, so one durable copy of the fence suffices.
 #[test]
 fn a_fence_does_not_wait_for_a_device_that_hangs() {
     let sim = Sim::new(3, Profile::calm());
@@ -507,7 +516,8 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A replica that was being made again on a device that is taken out is made elsewhere, and found there when that is drained.
+/// If a device is removed while a replica is being rebuilt on it, the replica is created on another device,
+/// and a drain of that device finds it.
 #[test]
 fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
     let sim = Sim::new(3, Profile::calm());
@@ -515,7 +525,7 @@ fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
         let again = shard(1, SHARDS_MAX as u8);
-        // A flush when it is opened; then the first header.
+        // Operation 1 is the flush on open, and 2 is the first header.
         let (pool, count) = bench.pool_on_failing(&env, 2, true).await;
         let creating = pool.create(again, Epoch(1));
         let create = async move { creating.await.unwrap().device() };
@@ -534,7 +544,8 @@ fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Two devices with chunks, and the first drained: the script for the crash test. How many operations it had.
+/// The script of the crash test: writes chunks to two devices and drains the first. Returns the number of
+/// disk operations.
 fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
     let sim = Sim::new(seed, Profile::calm());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
@@ -591,7 +602,7 @@ fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
 #[test]
 fn a_drain_survives_a_crash_and_a_failure_at_any_operation() {
     let operations = drained_with(0, None);
-    // Two flushes at the opening; for each of two chunks three pairs of headers and the data.
+    // Two flushes on open, then three pairs of headers and the data for each of two chunks.
     assert_eq!(operations, 2 + 2 * 7);
     for at in 1..=operations {
         drained_with(at, Some((at, Blow::Crash(Crash::Power))));

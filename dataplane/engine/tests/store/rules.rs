@@ -1,4 +1,4 @@
-//! Who may do what, and when.
+//! Chunk store semantics: which operations are allowed, for which writer and in which state.
 
 use std::time::Duration;
 
@@ -82,7 +82,8 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
         let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
         let piece = data(&env, 1, 512);
         let first = chunk.append(Epoch(5), 0, std::slice::from_ref(&piece));
-        // Data that differ show whether the second one is written; the store compares place and length only.
+        // Different data reveals whether the repeated append is written. The store compares only offset and
+        // length.
         let again = chunk.append(Epoch(5), 0, &[data(&env, 9, 512)]);
         let more = chunk.append(Epoch(5), 512, &[data(&env, 2, 512)]);
         let late = chunk.append(Epoch(5), 0, &[piece]);
@@ -198,7 +199,7 @@ fn slots_run_out_are_kept_in_reserve_and_come_back() {
     });
 }
 
-/// As after a crash while checkpoints had used the reserve.
+/// This state follows a crash during which checkpoints had used the reserve.
 #[test]
 fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
     with(|_, store| async move {

@@ -1,4 +1,4 @@
-//! A writer that tells the model of everything it asks of a store, before and after.
+//! A writer that records each store operation in the model, when it is issued and when it is acknowledged.
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use crate::{Boxed, join};
 pub type Store = ChunkStore<SimEnv, Tap>;
 pub type Handle = LocalChunk<SimEnv, Tap>;
 
-/// The script's view of the store: every step is told to the model before and after.
+/// A store wrapper that updates the model before and after each operation.
 #[derive(Clone)]
 pub struct Scribe {
     pub env: SimEnv,
@@ -43,7 +43,7 @@ impl Scribe {
         buf.freeze()
     }
 
-    /// Appends of these many granules each, all in flight together.
+    /// Issues one concurrent append per entry of `granules`, which gives its length in 512-byte units.
     pub async fn append(
         &self,
         (chunk, life): &(Handle, u64),
@@ -73,7 +73,7 @@ impl Scribe {
         self.seal_as(it.0.stat().epoch, it, length, next).await
     }
 
-    /// Seals in the name of another writer.
+    /// Seals a chunk with another writer's `epoch`.
     pub async fn seal_as(
         &self,
         epoch: Epoch,
@@ -103,7 +103,7 @@ impl Scribe {
         Ok(())
     }
 
-    /// Ends what an earlier life has left, as a new owner does.
+    /// Seals and deletes all chunks left by an earlier owner, as a new owner does.
     pub async fn clear(&self, epoch: u64) -> Result<(), StoreError> {
         for stat in self.store.list(None) {
             if stat.sealed.is_none() {

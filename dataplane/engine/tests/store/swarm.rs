@@ -1,4 +1,5 @@
-//! Writers side by side, in any order, some of whose futures are dropped half-way, through power failures and crashes.
+//! Concurrent writers with random interleaving and randomly cancelled operations, across power failures and
+//! process crashes.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
@@ -21,7 +22,7 @@ const WRITERS: u64 = 3;
 const STEPS: usize = 40;
 const CAPACITY: u32 = SLOT_BYTES - 8192;
 
-/// A writer with a group of its own.
+/// A writer with its own group.
 struct Writer {
     scribe: Scribe,
     control: Control,
@@ -49,7 +50,7 @@ impl Writer {
             (0..6, Some(open)) => self.append(open).await,
             (6 | 7, Some(open)) => self.seal(open).await,
             (8, Some(open)) => {
-                // A newer writer comes: what is open is sealed in its name.
+                // A newer writer takes over and seals the open chunk under its epoch.
                 self.fence().await?;
                 self.seal(open).await
             }
@@ -103,7 +104,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The outcome, or `None` where the future was dropped after some time.
+    /// Runs `operation`, but sometimes drops it after a random delay and returns `None`.
     async fn perhaps<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
         let env = &self.scribe.env;
         let is_patient = env.random_below(6) > 0;
@@ -138,14 +139,14 @@ impl Bench {
         }
     }
 
-    /// Opens the store, compares it with the model, and, if `goes_on`, lets writers loose; the counter says how many
-    /// tasks have ended.
+    /// Opens the store, compares it with the model and, if `goes_on`, starts the writers. Returns a counter
+    /// of finished tasks.
     fn live(&self, life: u64, goes_on: bool) -> Rc<Cell<u64>> {
         let ended = Rc::new(Cell::new(0));
         let (bench, count) = (self.clone(), Rc::clone(&ended));
         self.control.spawn_on(self.node, 0, |env| async move {
             let store = Store::open(env.clone(), bench.tap(&env)).await.unwrap();
-            // A copy: this life may be over before everything is read.
+            // Check a clone of the model, because the node may crash before everything has been read.
             let mut model = bench.model.borrow().clone();
             let checked = model.check(&env, &store).await;
             bench.model.replace(model);
@@ -189,7 +190,7 @@ async fn through_crashes(bench: Bench, env: SimEnv) {
                 while ended.get() < 1 + WRITERS {
                     sleep(1_000_000).await;
                 }
-                // What was dropped ends by itself; then nothing is left over.
+                // Cancelled operations finish in the background. After that, no task may remain.
                 sleep(100_000_000_000).await;
                 let left = bench.control.task_count(bench.node);
                 if left > 0 {
@@ -209,7 +210,7 @@ async fn through_crashes(bench: Bench, env: SimEnv) {
     }
 }
 
-/// The number of acknowledgements checked.
+/// Runs one seed. Returns the number of acknowledgements checked.
 fn run(seed: u64) -> u64 {
     let profile = Profile { pool: Profile::calm().pool, ..Profile::swarm(seed) };
     let sim =

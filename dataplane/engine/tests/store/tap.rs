@@ -1,4 +1,5 @@
-//! A disk that crashes its node, or fails, at a chosen operation, and sees whether anybody goes on writing afterwards.
+//! A disk wrapper that crashes its node or fails at a chosen operation, and counts the writes issued after a
+//! failure.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -12,31 +13,31 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_sim::{Control, Crash, NodeId, SimDisk};
 
-/// What happens at the operation.
+/// A fault injected at one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blow {
-    /// the node crashes while it is under way
+    /// The node crashes while the operation is in flight.
     Crash(Crash),
-    /// it fails, though it may have been done
+    /// The operation returns an error.
     Fail {
-        /// whether it was
+        /// True if the operation still takes effect.
         done: bool,
     },
 }
 
-/// The operations of a disk that change it, counted from 1.
+/// Counters of a disk's mutating operations. The first operation is number 1.
 #[derive(Default)]
 pub struct Count {
     pub issued: Cell<u64>,
-    /// An operation has failed, and somebody has been told.
+    /// True once an operation has failed and its error has been returned.
     pub told: Cell<bool>,
-    /// Writes and flushes issued after that.
+    /// Number of writes and flushes issued after `told` was set.
     pub after: Cell<u64>,
-    /// No operation ends before this is taken back.
+    /// No operation completes until this is cleared.
     pub hangs: Cell<bool>,
 }
 
-/// How often somebody looks whether a disk still hangs.
+/// Interval at which a hung operation polls whether the disk still hangs.
 const LOOK: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]
@@ -50,14 +51,14 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// Runs an operation that changes the disk.
+    /// Runs a mutating operation, subject to the injected fault.
     fn run<F: Future<Output = Result<(), DiskError>> + 'static>(
         &self,
         operation: impl FnOnce() -> F,
     ) -> Pin<Box<dyn Future<Output = Result<(), DiskError>>>> {
         let count = Rc::clone(&self.count);
         if self.is_dead.get() {
-            // The rest of the poll in which the node crashed.
+            // The node crashed earlier in the current poll.
             return Box::pin(std::future::pending());
         }
         let env = self.control.env(self.node, 0);

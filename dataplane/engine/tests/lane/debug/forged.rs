@@ -1,5 +1,5 @@
-//! Stores with right checksums that no writer can have written: whatever they say, a group is refused or says what is damaged,
-//! and the groups beside it go on.
+//! Forged metadata: valid checksums over contents that no writer could have produced. The affected group must
+//! fail to open or report the corruption, and other groups must keep working.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -28,7 +28,7 @@ const FANOUT: usize = 512;
 
 type SimGroups = Groups<SimEnv, SimDisk>;
 
-/// Runs `body` with the disk that `image` is, or a blank one; the disk afterwards.
+/// Runs `body` on a disk initialized from `image`, or on a blank disk. Returns the resulting image.
 fn on<F: Future<Output = ()> + 'static>(
     image: Option<&DiskImage>,
     body: impl FnOnce(World) -> F + 'static,
@@ -46,7 +46,8 @@ fn on<F: Future<Output = ()> + 'static>(
     Ok(sim.control().image(disk))
 }
 
-/// The disk of a node with two groups of a small volume each; the first has snapshots, a clone and copies as well.
+/// Returns the disk image of a node with two groups of one small volume each. The first group also has
+/// snapshots, a clone and shared blocks.
 fn sound() -> DiskImage {
     let made = on(None, |world| async move {
         let options = FormatOptions {
@@ -88,7 +89,7 @@ async fn open(world: &World) -> SimGroups {
     groups
 }
 
-/// Whether the other group has its data, and takes more.
+/// Returns true if the other group still has its data and accepts writes.
 async fn other_serves(world: &World, groups: &SimGroups) -> bool {
     fill(world, groups, OTHER, 60..62, 1).await;
     let disk = groups.disk(OTHER, volume(), 4096).unwrap();
@@ -119,7 +120,7 @@ fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
         groups.open(GROUP).await.unwrap();
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         assert!(disk.read(0, pool().try_alloc(4096).unwrap()).await.is_err());
-        // What is there is written over, and let go of by the next checkpoint.
+        // Overwrite existing blocks, so that the next checkpoint releases them.
         fill(&world, &groups, GROUP, 80..90, 3).await;
         let closed = groups.lane(GROUP).unwrap().close().await;
         assert!(matches!(&closed, Err(LaneError::Damaged(what)) if what.contains(named)), "{closed:?}");
@@ -135,14 +136,14 @@ fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
     done.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// A number that tells something.
+/// Returns a boundary value, a value near `now`, or a random value.
 fn odd(rng: &mut Prng, now: u64) -> u64 {
     let (any, near) = (rng.next_u64(), now.wrapping_add(rng.below(7)).wrapping_sub(3));
     let some = [0, 1, 2, 9, near, near, u64::from(u32::MAX) - 1, u64::from(u32::MAX), u64::MAX, 1 << 63, any];
     some[rng.index(some.len())]
 }
 
-/// Changes an entry so that it can still be read as one.
+/// Mutates an entry such that it still decodes.
 fn spoil_entry(rng: &mut Prng, entry: Entry) -> Entry {
     let mut bytes = entry.encode();
     let word = rng.index(4) * 4;
@@ -159,7 +160,7 @@ fn spoil_origin(rng: &mut Prng, origin: &mut Option<(u32, u32)>) {
     *origin = Some((odd(rng, 1) as u32, odd(rng, 1).max(1) as u32));
 }
 
-/// Changes something that a checkpoint says.
+/// Mutates one random field of a checkpoint.
 fn spoil(rng: &mut Prng, state: &mut State) {
     let (volumes, snapshots, segments) = (state.volumes.len(), state.snapshots.len(), state.segments.len());
     let (volume, snapshot, segment) = (rng.index(volumes), rng.index(snapshots), rng.index(segments));
@@ -208,7 +209,7 @@ fn spoil(rng: &mut Prng, state: &mut State) {
 }
 
 impl World {
-    /// Changes an entry of the page at `root`, and its checksum.
+    /// Mutates an entry of the page at `root` and updates the page's checksum.
     async fn spoil_page(&self, rng: &mut Prng, root: &mut Root) {
         let address = root.page.address();
         let at = self.data_start(address.segment.0).await + u64::from(address.position) * 64;
@@ -227,7 +228,7 @@ impl World {
     }
 }
 
-/// Does what hosts and people may do to the first group; errors are as good as success.
+/// Runs host and administrative operations on the first group, ignoring errors.
 async fn use_all(world: &World, groups: &SimGroups) {
     let Some(lane) = groups.lane(GROUP) else { return };
     for volume in lane.report().volumes {
@@ -259,7 +260,7 @@ async fn use_all(world: &World, groups: &SimGroups) {
     let _ = lane.close().await;
 }
 
-/// With one thing changed that a checkpoint says, or a page of a map.
+/// Each seed forges one checkpoint field or one map page.
 #[test]
 fn whatever_is_said_with_a_right_checksum_others_go_on() {
     let image = sound();

@@ -1,4 +1,4 @@
-//! What is printed of maps and checkpoints: all of it, however it is divided.
+//! Dumps of maps and checkpoints are complete, even if the structure is split into several pieces.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use uuid::Uuid;
 
 use super::{GROUP, World, run, volume};
 
-/// The first segment and byte that `line` names.
+/// Parses the first segment number and byte offset in `line`.
 fn place(line: &str) -> (SegmentId, u32) {
     let words: Vec<_> = line.split([' ', ',']).collect();
     let after = |name| words[words.iter().position(|word| *word == name).expect("it is named") + 1];
     (SegmentId(after("segment").parse().unwrap()), after("byte").parse().unwrap())
 }
 
-/// Follows the map of the volume in the newest checkpoint to the line that tells of `block`.
+/// Walks the volume's map from the newest checkpoint, and returns the dump line for `block`.
 async fn entry(world: &World, block: u64) -> Option<String> {
     let text = world.dump(What::Checkpoint(GROUP, 0)).await;
     let volume = text.lines().skip_while(|line| !line.contains(&volume().0.to_string()));
@@ -56,7 +56,7 @@ fn a_block_is_found_by_what_is_printed() {
 #[test]
 fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
     run(|world| async move {
-        // Each part has one thing only.
+        // Limit each checkpoint part to a single item.
         let groups = world.format(LaneConfig { table_bytes_max: 1, ..LaneConfig::default() }).await;
         groups.create_volume(GROUP, volume(), 4 << 20, Compression::None).await.unwrap();
         let other = VolumeId(Uuid::from_u128(6));
@@ -65,7 +65,7 @@ fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
         let lane = groups.lane(GROUP).unwrap();
         let snapshot = lane.snapshot().await.unwrap();
         lane.settle(snapshot).await.unwrap();
-        // Writers that go on, so that the last whole checkpoint is amended by digests.
+        // Keep writing, so that incremental checkpoints follow the last full checkpoint.
         for nth in 0..60 {
             disk.write(nth * 4096, world.block(nth as u8), Durability::Fua).await.unwrap();
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(500))).await;

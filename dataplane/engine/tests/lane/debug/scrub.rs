@@ -1,4 +1,4 @@
-//! Scrubbing finds what rots, names it, and finds nothing else.
+//! Scrubbing detects and locates corruption, without false positives.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use super::{CLUSTER, GROUP, SLOT_BYTES, World, run, volume};
 
 type SimGroups = Groups<SimEnv, SimDisk>;
 
-/// As fast as it goes.
+/// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
 impl World {
-    /// The group, recovered: what it wrote before is in sealed segments then.
+    /// Recovers the group. Everything it wrote earlier is then in sealed segments.
     async fn groups(&self, scrub_bytes_per_second: u64) -> SimGroups {
         let config = LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() };
         let groups = Groups::new(self.env.clone(), CLUSTER, config);
@@ -44,7 +44,7 @@ fn a_whole_store_has_no_damage() {
         let report = world.scrubbed().await;
         assert_eq!(report.damages, vec![]);
         assert_eq!((report.passes, report.segments), (1, report.segments_done), "{report:?}");
-        // 80 blocks of 4 KiB, and what describes them.
+        // 80 blocks of 4 KiB, plus their metadata.
         assert!(report.bytes > 80 * 4096, "{report:?}");
     });
 }
@@ -57,7 +57,7 @@ fn it_tells_how_far_it_has_come() {
         let groups = world.groups(1 << 20).await;
         let lane = groups.lane(GROUP).unwrap();
         assert_eq!(groups.scrubs()[&GROUP], ScrubProgress::default());
-        // It begins by itself, and ends some time later.
+        // The scrub starts automatically and takes some time to finish.
         let (mut halfway, mut total) = (0, 0);
         let ended = loop {
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(10))).await;
@@ -76,7 +76,7 @@ fn it_tells_how_far_it_has_come() {
             }
         };
         assert!(halfway > 0 && total > 80 * 4096, "{halfway} times, {total} bytes");
-        // Another pass does not forget the last one.
+        // A further pass still reports when the last pass ended.
         let at = world.find(25);
         world.flip(at).await;
         lane.scrub(FAST).await;
@@ -101,7 +101,7 @@ fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
         lane.scrub(FAST).await;
         assert_eq!(lane.report().scrub.damages, vec![]);
 
-        // What only the snapshot holds, then what the volume and nobody holds any more.
+        // Corrupt a block that only the snapshot references, and one that the next write leaves unreferenced.
         let (held, replaced) = (world.find(25), world.find(100 + 31));
         world.flip(held).await;
         world.flip(replaced).await;
@@ -161,7 +161,7 @@ fn it_keeps_to_its_rate_beside_writers_and_compaction() {
         let began = world.env.now();
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         let lane = groups.lane(GROUP).unwrap();
-        // More than the device holds, so that segments are compacted and deleted under the scrubber.
+        // Write more than the device capacity, so that segments are compacted and deleted during the scrub.
         let mut round = 0_u64;
         while lane.report().scrub.passes < 1 {
             for block in 0..64 {
@@ -186,7 +186,7 @@ fn it_keeps_to_its_rate_beside_writers_and_compaction() {
     });
 }
 
-/// Has segments compacted of which one has something damaged in block 35: it stays where it is, and is still named.
+/// Compacts segments while block 35 is corrupt. The block must stay in place and still be reported.
 async fn compact_beside_damage(world: &World) {
     let groups = world.groups(0).await;
     let lane = groups.lane(GROUP).unwrap();
@@ -239,7 +239,7 @@ fn compaction_passes_over_segments_that_are_lost() {
     });
 }
 
-/// Nothing of an idle group is ever full: what was written last stays where it is.
+/// An idle group never fills its open segments, so its latest writes stay in unsealed segments.
 #[test]
 fn what_is_still_written_is_verified_too() {
     run(|world| async move {
@@ -249,7 +249,7 @@ fn what_is_still_written_is_verified_too() {
         for block in 0..20 {
             disk.write(block * 4096, world.block(block as u8), Durability::Fua).await.unwrap();
         }
-        // Hosts rest, and a checkpoint is made.
+        // Stay idle until a checkpoint has been written.
         world.env.sleep_until(world.env.now().plus(Duration::from_secs(60))).await;
         let lane = groups.lane(GROUP).unwrap();
         let slots = world.dump(What::Slots).await;
@@ -271,7 +271,7 @@ fn what_is_still_written_is_verified_too() {
     });
 }
 
-/// Nobody reads a checkpoint before the next start, and without one there is none.
+/// A checkpoint is not read until the next startup, which fails without a valid one.
 #[test]
 fn a_checkpoint_that_rots_is_written_anew() {
     for scrubbed in [false, true] {

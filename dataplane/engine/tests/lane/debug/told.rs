@@ -1,4 +1,5 @@
-//! Checkpoints with right checksums that say what cannot be: a start says that they are damaged, and changes nothing.
+//! Checkpoints with valid checksums but impossible contents. Recovery reports corruption and modifies
+//! nothing.
 
 use ashlar_engine::groups::Groups;
 use ashlar_engine::lane::control::Control;
@@ -14,23 +15,23 @@ use super::{CLUSTER, GROUP, SIZE_BYTES, World, run, volume};
 const ALIGN: usize = 512;
 
 impl World {
-    /// The newest checkpoint on the device, and at which byte it begins.
+    /// Returns the device offset, in bytes, and the contents of the newest checkpoint.
     pub fn checkpoint(&self) -> (usize, State) {
         let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
         let all = (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, State::decode(&bytes[at..])?)));
         let all = all.filter(|(_, state)| state.lane.group == GROUP);
-        // The first of the two that are alike.
+        // Pick the first of the two duplicate records.
         all.rev().max_by_key(|(_, state)| state.sequence).expect("there is one")
     }
 
-    /// Writes a checkpoint and its twin over the one at byte `at`.
+    /// Overwrites the checkpoint at byte `at` with `state` and its duplicate record.
     pub async fn put(&self, at: usize, state: &State) {
         let mut bytes = state.encode();
         bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
         self.overwrite(at as u64, &[&bytes[..], &bytes[..]].concat()).await;
     }
 
-    /// Writes `bytes` from byte `at` of the device on, behind everybody's back.
+    /// Writes `bytes` at device offset `at`, bypassing the store.
     pub async fn overwrite(&self, at: u64, bytes: &[u8]) {
         let start = at / ALIGN as u64 * ALIGN as u64;
         let end = (at + bytes.len() as u64).next_multiple_of(ALIGN as u64);
@@ -58,13 +59,13 @@ impl World {
     }
 }
 
-/// A digest with one change of volumes or snapshots.
+/// Encodes a metadata delta with one volume or snapshot change.
 fn control(control: &Control) -> Vec<u8> {
     let bytes = control.encode();
     [&[5][..], &(bytes.len() as u32).to_le_bytes(), &bytes].concat()
 }
 
-/// A digest that says that `count` blocks of a volume were cleared.
+/// Encodes a metadata delta that clears `count` blocks of a volume.
 fn clear(volume: u32, first: u64, count: u32) -> Vec<u8> {
     [&[4][..], &volume.to_le_bytes(), &first.to_le_bytes(), &count.to_le_bytes()].concat()
 }
@@ -98,7 +99,7 @@ fn a_checkpoint_that_says_what_cannot_be_is_damaged() {
     });
 }
 
-/// Earlier versions cut snapshots so that were asked for at the same moment.
+/// Earlier versions could take concurrently requested snapshots out of order.
 #[test]
 fn a_group_is_served_whose_snapshots_were_cut_in_another_order() {
     run(|world| async move {
@@ -123,15 +124,16 @@ fn a_group_is_served_whose_snapshots_were_cut_in_another_order() {
     });
 }
 
-/// A block far from all others: the page of the map that leads to it stays as it is.
+/// A block far from all others, so that its map page is not rewritten.
 const ALONE: u64 = 600;
 
-/// A group whose snapshot 2 was cut before snapshot 1, as a checkpoint has saved it: the birth is not above the last snapshot's number.
+/// Returns a group whose checkpoint has snapshot 2 taken before snapshot 1, so that the current birth does
+/// not exceed the highest snapshot number.
 async fn saved_in_another_order(world: &World) -> Groups<SimEnv, SimDisk> {
     world.fill(true).await;
     let groups = world.opened().await.unwrap();
     let disk = groups.disk(GROUP, volume(), 4096).unwrap();
-    // All that the volume alone holds, after both.
+    // Rewrite all blocks exclusive to the volume, so that they are newer than both snapshots.
     for block in 20..60 {
         disk.write(block * 4096, world.block(100 + block as u8), Durability::Fua).await.unwrap();
     }
@@ -159,7 +161,8 @@ fn what_a_later_snapshot_holds_stays_where_the_order_was_another() {
     });
 }
 
-/// Neither what was written after the last cut, nor what is written now, is what the snapshot with the highest number would hold.
+/// The highest-numbered snapshot holds neither the blocks written after the last snapshot nor those written
+/// now.
 #[test]
 fn compaction_keeps_what_was_written_after_snapshots_in_another_order() {
     run(|world| async move {

@@ -1,4 +1,5 @@
-//! A page of a snapshot's map that cannot be read: nothing is made of the snapshot, and the group goes on.
+//! An unreadable page in a snapshot's map: the snapshot cannot be restored or cloned, but the group keeps
+//! working.
 
 use ashlar_engine::lane::{LaneError, SnapshotNumber};
 use ashlar_env::disk::{Disk, Durability};
@@ -9,7 +10,7 @@ use super::{GROUP, World, run, volume};
 
 const SNAPSHOT: SnapshotNumber = 2;
 
-/// A store with a snapshot whose map begins with a page that cannot be read, and that the volume does not need any more.
+/// Creates a store with a snapshot whose root map page is unreadable and no longer shared with the volume.
 async fn break_map_of_snapshot(world: &World) {
     world.fill(true).await;
     let groups = world.opened().await.unwrap();
@@ -42,7 +43,7 @@ fn a_snapshot_whose_map_cannot_be_read_is_neither_restored_nor_cloned() {
             assert_eq!(lane.number_of(clone), None);
             assert_eq!(world.read(&disk, 5).await, world.block(99)[..]);
             disk.write(7 * 4096, world.block(98), Durability::Fua).await.unwrap();
-            // What the log says is replayed.
+            // Skip the clean shutdown, so that the next open replays the log.
             lane.abandon().await;
         }
     });

@@ -1,4 +1,4 @@
-//! Verifying a group beside its writers: what is damaged is named, and nothing else is.
+//! Online verification of a group reports corruption, without false positives.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -15,7 +15,7 @@ use ashlar_sim::{SimDisk, SimEnv};
 
 use super::{CLUSTER, GROUP, World, run, volume};
 
-/// As fast as it goes.
+/// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
 async fn open(world: &World) -> Groups<SimEnv, SimDisk> {
@@ -44,7 +44,7 @@ fn a_whole_group_is_sound_and_its_counts_are_judged() {
         let groups = open(&world).await;
         let report = verified(&groups).await;
         assert!(report.is_sound() && report.damages.is_empty(), "{report:?}");
-        // 40 blocks of the snapshot, and 40 that were written after it.
+        // 40 blocks in the snapshot, and 40 written after it.
         assert_eq!(report.blocks, 80);
         assert!(report.pages > 0 && report.counted > 2 && report.bytes > 80 * 4096, "{report:?}");
         groups.close().await;
@@ -73,7 +73,7 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
         world.fill(true).await;
         let groups = open(&world).await;
         let lane = groups.lane(GROUP).unwrap();
-        // What only the volume holds, only the snapshot, and both.
+        // Blocks referenced by only the volume, by only the snapshot, and by both.
         for (with, block, snapshot, in_volume) in
             [(130, 30, None, true), (25, 25, Some(1), false), (5, 5, Some(1), true)]
         {
@@ -90,7 +90,7 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
             let slots = world.dump(ashlar_engine::debug::What::Slots).await;
             let line = slots.lines().find(|line| line.contains(&format!("/0/{} ", place.segment.0))).unwrap();
             assert_eq!(line.split_whitespace().nth(1), Some(&*slot.to_string()), "{slots}");
-            // It is remembered, and forgotten once it is well.
+            // The lane records the corruption, and clears the record once the block is valid again.
             assert_eq!(lane.report().scrub.damages.len(), 1);
             world.flip(at + 700).await;
             assert!(verified(&groups).await.is_sound());
@@ -126,7 +126,7 @@ fn what_cannot_be_read_and_what_was_just_written_is_found_as_well() {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         disk.write(70 * 4096, world.block(7), Durability::Fua).await.unwrap();
         let at = world.find(7);
-        // The snapshot has the same bytes in block 7, which lies before it on the device or after it.
+        // Block 7 of the snapshot has the same contents and may come first on the device, so corrupt both.
         world.flip(at + 1).await;
         let other = world.find(7);
         world.flip(other + 1).await;

@@ -1,16 +1,16 @@
-//! `FORMATS.md` as a reader: its tables say where each field is, and nothing else does.
+//! A decoder driven by `FORMATS.md`. The document's tables are its only source of field layouts.
 
 use std::collections::BTreeMap;
 
 const TEXT: &str = include_str!("../../../../../FORMATS.md");
 
-/// What the document says.
+/// The parsed tables of the document.
 pub struct Document {
     structures: BTreeMap<String, Vec<Field>>,
-    /// Tables of codes, each with the fields that follow a code.
+    /// Code tables by name. Each maps a code to the fields that follow it.
     codes: BTreeMap<String, BTreeMap<u8, Vec<Field>>>,
     magics: BTreeMap<String, Vec<u8>>,
-    /// The first and the last version that is read; nothing for what has none.
+    /// The oldest and newest readable version of each versioned structure.
     versions: BTreeMap<String, (u128, u128)>,
 }
 
@@ -19,22 +19,22 @@ struct Field {
     name: String,
     offset: Option<usize>,
     size: Size,
-    /// It is there only if this earlier field has this value; without one, if it is not 0.
+    /// The field is present only if the named earlier field has this value or, if none is given, is nonzero.
     only_if: Option<(String, Option<u128>)>,
-    /// The first version that has it.
+    /// The format version that introduced the field.
     since: u128,
 }
 
 #[derive(Clone, Debug)]
 enum Size {
     Bytes(usize),
-    /// How many, and what.
+    /// The element count and element type.
     List(Count, Things),
 }
 
 #[derive(Clone, Debug)]
 enum Count {
-    /// In the 4 bytes before.
+    /// The count is stored in the 4 bytes before the list.
     Before,
     Of(usize),
     In(String),
@@ -46,7 +46,7 @@ enum Things {
     Fields(Vec<Field>),
 }
 
-/// What was read, in the order of the document.
+/// Decoded fields, in document order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Values(Vec<(String, Value)>);
 
@@ -57,12 +57,12 @@ enum Value {
 }
 
 impl Values {
-    /// The number in field `name`.
+    /// Returns field `name` as an integer of up to 8 bytes.
     pub fn get(&self, name: &str) -> u64 {
         u64::try_from(self.wide(name)).expect("it has 8 bytes at most")
     }
 
-    /// The same of up to 16 bytes.
+    /// Returns field `name` as an integer of up to 16 bytes.
     pub fn wide(&self, name: &str) -> u128 {
         match self.find(name) {
             Some(Value::Number(number)) => *number,
@@ -70,7 +70,7 @@ impl Values {
         }
     }
 
-    /// The list in field `name`; empty where the structure has none.
+    /// Returns the list in field `name`, or an empty list if the field is absent.
     pub fn list(&self, name: &str) -> &[Self] {
         match self.find(name) {
             Some(Value::List(list)) => list,
@@ -79,7 +79,7 @@ impl Values {
         }
     }
 
-    /// The bytes that are in list `name`.
+    /// Returns the list in field `name` as bytes.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
         self.list(name).iter().map(|one| one.get("byte") as u8).collect()
     }
@@ -88,7 +88,7 @@ impl Values {
         self.0.iter().find(|(other, _)| other == name).map(|(_, value)| value)
     }
 
-    /// All numbers, with their names; those in lists as `list 0 name`.
+    /// Returns all integer fields with their names. Fields in lists are named like `list 0 name`.
     pub fn flat(&self) -> Vec<(String, u128)> {
         let mut all = Vec::new();
         for (name, value) in &self.0 {
@@ -138,21 +138,21 @@ impl Document {
         Self { structures, codes, magics, versions }
     }
 
-    /// Reads structure `name` off the front of `bytes`; `None` where that is not there: other magic, something in a field that
-    /// is zeros, or too few bytes.
+    /// Decodes structure `name` from the front of `bytes`. Returns `None` if the magic is wrong, a field that
+    /// must be zero is not, or the input is too short.
     pub fn read(&self, name: &str, bytes: &mut &[u8]) -> Option<Values> {
         let magic = self.magics.get(name).map_or(&[][..], Vec::as_slice);
         let fields = self.structures.get(name).unwrap_or_else(|| panic!("the document has no {name}"));
         self.fields(fields, magic, bytes)
     }
 
-    /// Reads a code of table `name` and what follows it.
+    /// Decodes a code from table `name` and the fields that follow it.
     pub fn read_code(&self, name: &str, bytes: &mut &[u8]) -> Option<(u8, Values)> {
         let code = bytes.split_off_first()?;
         Some((*code, self.fields(self.codes[name].get(code)?, &[], bytes)?))
     }
 
-    /// What `bytes`, which are a structure `name`, would have been in an earlier version.
+    /// Converts `bytes`, an encoded structure `name`, to the layout of an earlier `version`.
     pub fn as_of(&self, name: &str, version: u128, mut bytes: &[u8]) -> Vec<u8> {
         let mut older = Vec::new();
         for field in &self.structures[name] {
@@ -166,13 +166,13 @@ impl Document {
         older
     }
 
-    /// The versions of `name` that are read.
+    /// Returns the readable versions of structure `name`.
     pub fn versions(&self, name: &str) -> std::ops::RangeInclusive<u128> {
         let (first, last) = self.versions[name];
         first..=last
     }
 
-    /// What table `name` has codes for.
+    /// Returns the codes that table `name` defines.
     pub fn codes(&self, name: &str) -> Vec<u8> {
         self.codes[name].keys().copied().collect()
     }
@@ -225,7 +225,7 @@ fn number(bytes: &[u8]) -> u128 {
     bytes.iter().rev().fold(0, |number, byte| number << 8 | u128::from(*byte))
 }
 
-/// The cells of each table, its head first.
+/// Returns the cells of each table in the document, header row first.
 fn tables() -> Vec<Vec<Vec<&'static str>>> {
     let lines: Vec<_> = TEXT.lines().collect();
     let tables = lines.split(|line| !line.starts_with('|')).filter(|lines| lines.len() > 2);
@@ -272,7 +272,7 @@ fn size_of(text: &str) -> Size {
     )
 }
 
-/// Fields with their sizes: `segment 4, blocks [granules 1, crc 4]`.
+/// Parses a list of fields with sizes, such as `segment 4, blocks [granules 1, crc 4]`.
 fn fields(text: &str) -> Vec<Field> {
     let (mut all, mut rest) = (Vec::new(), text);
     while !rest.is_empty() {

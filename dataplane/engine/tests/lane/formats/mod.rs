@@ -1,5 +1,5 @@
-//! What the engine writes is what `FORMATS.md` says: each structure field by field, and all together, since whole volumes are
-//! read by the document alone.
+//! Checks that the engine's on-disk format matches `FORMATS.md`: field by field for each structure, and end
+//! to end by reading whole volumes using only the document.
 
 mod document;
 mod reader;
@@ -24,10 +24,10 @@ const DISK_BYTES: u64 = 16 << 20;
 const VOLUME_BYTES: usize = 1 << 20;
 const BLOCK: u64 = 4096;
 
-/// What volumes hold, by their numbers.
+/// Volume contents by volume number.
 type Contents = BTreeMap<u64, Vec<u8>>;
 
-/// A lane, and what should be in it.
+/// A lane and its expected contents.
 struct Work {
     env: SimEnv,
     lane: SimLane,
@@ -44,7 +44,7 @@ impl Work {
         *self.volumes.keys().nth(self.below(self.volumes.len() as u64) as usize).expect("there is one")
     }
 
-    /// A volume, and some blocks of it.
+    /// Returns a random volume, and the offset and length in bytes of a block-aligned range in it.
     fn any_range(&self) -> (u64, usize, usize) {
         let blocks = 1 + self.below(8);
         let first = self.below(VOLUME_BYTES as u64 / BLOCK - blocks);
@@ -54,7 +54,7 @@ impl Work {
     async fn write(&mut self) {
         let (volume, start, len) = self.any_range();
         let mut buf = BufPool::on_heap(PoolPlan::for_bytes(1 << 20)).try_alloc(len).unwrap();
-        // Some of it can be compressed.
+        // Make the data partly compressible.
         for (at, byte) in buf.iter_mut().enumerate() {
             *byte = if at / 1024 % 4 < 2 { self.env.random_u64() as u8 } else { at as u8 / 64 };
         }
@@ -87,7 +87,7 @@ impl Work {
             }
             9 if self.snapshots.len() == 2 => {
                 let (number, _) = self.snapshots.pop_first().unwrap();
-                // What has clones stays.
+                // A snapshot with clones cannot be deleted.
                 if self.lane.delete_snapshot(number as u32).await.is_err() {
                     self.lane.set_compression(Compression::None).await.unwrap();
                 }
@@ -113,11 +113,12 @@ impl Work {
     }
 }
 
-/// Does random work, and reads the device by the document now and then: what it came across.
+/// Runs a random workload and periodically decodes the device using the document. Returns how often each
+/// format feature was encountered.
 fn read_beside_work(seed: u64) -> BTreeMap<&'static str, u64> {
     let sim = repeatable(Sim::new(seed, Profile::calm()));
     let control = sim.control();
-    // Every other lane has its volumes and snapshots in parts.
+    // With every other seed, checkpoints store volumes and snapshots in separate parts.
     let config = LaneConfig { table_bytes_max: [200, 4 << 20][(seed % 2) as usize], ..tiny(seed) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;

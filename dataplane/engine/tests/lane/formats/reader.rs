@@ -1,4 +1,4 @@
-//! Volumes and snapshots read from a device's bytes as `FORMATS.md` says: by its tables, in its steps.
+//! Reads volumes and snapshots from a raw device image, following the tables and procedures of `FORMATS.md`.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use super::document::{Document, Values};
 const BLOCK: usize = 4096;
 const GRANULE: usize = 64;
 
-/// What a map says of a block or a page.
+/// A map entry, which locates a block or a page.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     segment: u64,
@@ -21,7 +21,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// `None` where nothing is stored.
+    /// Converts decoded fields to an entry. Returns `None` for an unmapped entry.
     fn of(values: &Values) -> Option<Self> {
         let (segment, place, crc) = (values.get("segment"), values.get("place"), values.get("crc"));
         let (position, granules) = (place & 0x3FFFF, (place >> 18 & 0xFF) as usize);
@@ -29,14 +29,14 @@ impl Entry {
     }
 }
 
-/// A volume, or what a snapshot has of one.
+/// A volume, or its state in a snapshot.
 #[derive(Clone)]
 struct Version {
     id: u128,
     size: usize,
     level: u64,
     root: Option<Entry>,
-    /// What digests and the log said of its blocks since.
+    /// Block changes from metadata deltas and the log that are newer than `root`.
     changes: BTreeMap<u64, Option<Entry>>,
 }
 
@@ -44,12 +44,12 @@ type Volumes = BTreeMap<u64, Version>;
 
 struct Chunk<'a> {
     kind: u64,
-    /// In which the log goes on, if it was sealed.
+    /// The segment in which the log continues, if this one is sealed.
     next: u64,
     data: &'a [u8],
 }
 
-/// A group of a device.
+/// A reader for one group on a device.
 pub struct Reader<'a> {
     document: &'a Document,
     align: usize,
@@ -58,15 +58,15 @@ pub struct Reader<'a> {
     fanout_bits: u64,
     volumes: Volumes,
     snapshots: BTreeMap<u64, Volumes>,
-    /// Where compaction put what a segment had.
+    /// The relocation targets of each compacted segment.
     hosts: BTreeMap<u64, Vec<u64>>,
-    /// How much counts of segments that were being written.
+    /// The valid length, in bytes, of each segment that was open.
     open: BTreeMap<u64, usize>,
-    /// How often it came across what.
+    /// How often each format feature was encountered.
     met: RefCell<BTreeMap<&'static str, u64>>,
 }
 
-/// The entries of a page that name something, by their numbers.
+/// Returns the mapped entries of a page by index.
 pub fn entries(document: &Document, page: &[u8], fanout: usize) -> BTreeMap<usize, Values> {
     let mut rest = page;
     let head = document.read("page", &mut rest).expect("a page");
@@ -130,12 +130,12 @@ impl<'a> Reader<'a> {
         *self.met.borrow_mut().entry(what).or_default() += 1;
     }
 
-    /// How often it came across what.
+    /// Returns how often each format feature was encountered.
     pub fn met(&self) -> BTreeMap<&'static str, u64> {
         self.met.borrow().clone()
     }
 
-    /// The whole checkpoint at a byte of a segment.
+    /// Returns the checkpoint at offset `byte` of `segment`, if it is complete and valid.
     fn checkpoint(&self, segment: u64, byte: usize) -> Option<Values> {
         let bytes = self.chunks[&segment].data.get(byte..)?;
         let found = self.document.read("checkpoint", &mut &*bytes)?;
@@ -165,7 +165,7 @@ impl<'a> Reader<'a> {
         newest.expect("a checkpoint")
     }
 
-    /// Has the lists of a checkpoint and its parts.
+    /// Loads the lists from a checkpoint and its parts.
     fn begin(&mut self, newest: &Values) {
         let at = |part: &Values| self.checkpoint(part.get("segment"), part.get("byte") as usize);
         let parts = newest.list("parts").iter().map(|part| at(part).expect("a part"));
@@ -183,7 +183,8 @@ impl<'a> Reader<'a> {
                 let (size, level) = (of.get("size") as usize, of.get("level"));
                 Version { id, size, level, root: root(of), changes: BTreeMap::new() }
             };
-            // Those of an amended checkpoint are in the amending one, too, unless both have them in parts.
+            // An incremental checkpoint repeats the volumes and snapshots of its base, unless both store them
+            // in parts.
             if !apart && part.get("sequence") != newest.get("sequence") {
                 continue;
             }
@@ -229,7 +230,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Blocks have data, from a granule on.
+    /// Maps blocks to consecutive data that starts at granule `position` of `segment`.
     fn data(&mut self, told: &Values, segment: u64, mut position: u64, blocks: &[Values]) {
         let Some(volume) = self.volumes.get_mut(&told.get("volume")) else { return };
         for (block, sum) in (told.get("first")..).zip(blocks) {
@@ -315,7 +316,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The record at the beginning of `bytes` and its length, if it is whole and the next one.
+    /// Returns the record at the start of `bytes` and its length in bytes, if it is intact and next in
+    /// sequence.
     fn record(&self, segment: u64, bytes: &[u8], sequence: u64, previous: u64) -> Option<(Values, usize)> {
         let record = self.document.read("record", &mut &*bytes)?;
         let is_next = (record.get("group"), record.get("segment")) == (self.group, segment)
@@ -347,7 +349,7 @@ impl<'a> Reader<'a> {
         is_whole.then_some((record, end))
     }
 
-    /// Where what `entry` names is now.
+    /// Returns the current segment and position of the data of `entry`, following relocations.
     fn find(&self, entry: Entry) -> (u64, u64) {
         let Some(hosts) = self.hosts.get(&entry.segment) else { return (entry.segment, entry.position) };
         self.meet("moved");
@@ -367,7 +369,7 @@ impl<'a> Reader<'a> {
         found.expect("a host has it")
     }
 
-    /// The items of the batch at the beginning of `bytes`, and its length.
+    /// Returns the items of the batch at the start of `bytes`, and its length in bytes.
     fn batch(&self, segment: u64, bytes: &[u8]) -> Option<(Vec<Values>, usize)> {
         let batch = self.document.read("batch", &mut &*bytes)?;
         let start = (batch.get("payload start") + batch.get("payload length")) as usize;
@@ -400,7 +402,7 @@ impl<'a> Reader<'a> {
         Some(entry)
     }
 
-    /// What is in a volume, or was in a snapshot of it.
+    /// Returns the contents of a volume, or of its version in a snapshot.
     fn contents(&self, version: &Version) -> Vec<u8> {
         let mut contents = vec![0; version.size.next_multiple_of(BLOCK)];
         for (nth, room) in contents.chunks_mut(BLOCK).enumerate() {
@@ -426,18 +428,18 @@ impl<'a> Reader<'a> {
         contents
     }
 
-    /// The contents of all volumes, by their numbers.
+    /// Returns the contents of all volumes by volume number.
     pub fn volumes(&self) -> BTreeMap<u64, Vec<u8>> {
         self.volumes.iter().map(|(number, volume)| (*number, self.contents(volume))).collect()
     }
 
-    /// What snapshot `number` has of all volumes.
+    /// Returns the contents of all volumes in snapshot `number`.
     pub fn snapshot(&self, number: u64) -> BTreeMap<u64, Vec<u8>> {
         self.snapshots[&number].iter().map(|(number, held)| (*number, self.contents(held))).collect()
     }
 }
 
-/// What an extent takes of its record's payload, in bytes.
+/// Returns the bytes that an extent occupies in its record's payload.
 fn stored(extent: &Values) -> usize {
     match extent.get("kind") {
         1 => extent.list("sums").iter().map(|sum| sum.get("granules") as usize * GRANULE).sum(),

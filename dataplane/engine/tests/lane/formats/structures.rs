@@ -1,4 +1,5 @@
-//! Each structure as the engine writes it, with another value in each field, read by its table.
+//! Encodes each structure with a distinct value in each field, and decodes it using its table in the
+//! document.
 
 use ashlar_codec::crc32c;
 use ashlar_engine::chunks::Seal;
@@ -35,7 +36,7 @@ fn crc(parts: &[&[u8]]) -> u128 {
     crc32c(&parts.concat()).into()
 }
 
-/// All of `bytes` by the table of `name`.
+/// Decodes `bytes` using table `name`, and asserts that no bytes remain.
 fn read(name: &str, mut bytes: &[u8]) -> Values {
     let values = Document::load().read(name, &mut bytes).unwrap_or_else(|| panic!("no {name}"));
     assert!(bytes.is_empty(), "{} bytes of a {name} are not in its table", bytes.len());
@@ -170,7 +171,7 @@ fn a_record_with_all_kinds_of_extents() {
     assert_eq!(read("record", &bytes).flat(), expected);
 }
 
-/// An entry of a copy, and its fields.
+/// Returns the map entry of a copied block, and its expected fields.
 fn entry() -> (Entry, [(&'static str, u128); 4]) {
     let entry = Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, 0).copied(3);
     (entry, [("segment", 5), ("place", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
@@ -215,11 +216,11 @@ fn changes_of_volumes_and_snapshots() {
         assert_eq!((found, rest.len()), (code, 0), "{control:?}");
         same(&values, &expected);
     }
-    // There are no others.
+    // No other codes are defined.
     assert!((14..=u8::MAX).all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
 }
 
-/// Numbers with their sizes in bytes, one after the other.
+/// Concatenates little-endian integers, each given with its size in bytes.
 fn packed(numbers: &[(u64, usize)]) -> Vec<u8> {
     numbers.iter().flat_map(|(number, size)| number.to_le_bytes().into_iter().take(*size)).collect()
 }
@@ -306,7 +307,8 @@ fn a_batch_and_its_items() {
     same(&read("item", &batch::encode(&header, &[Item { kind: ItemKind::Block, ..item }]).1), &expected);
 }
 
-/// By the table alone: from where each granule came that is in `host`.
+/// Decodes a relocation index using only the document. Returns the source segment, source position and target
+/// position of each granule.
 fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
     let mut rest = bytes;
     let header = document.read("batch", &mut rest).expect("they look like a batch");
@@ -343,7 +345,7 @@ fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
 fn where_moved_blocks_came_from() {
     let (mut arrivals, mut expected, mut position) = (Arrivals::default(), Vec::new(), 8);
     for nth in 0..200_u32 {
-        // Whole blocks side by side, with gaps, compressed ones, and some from elsewhere.
+        // A mix of adjacent full blocks, gaps, compressed blocks and blocks from a second segment.
         let (segment, from, granules) =
             (5 + nth % 7 / 6, nth * 64 + nth / 50 * 6400, if nth % 5 == 0 { 3 } else { 64 });
         let address = Address { segment: SegmentId(segment), position: from };
@@ -383,13 +385,13 @@ fn a_page_of_a_map_in_both_forms() {
     }
 }
 
-/// A root, and its fields in a list.
+/// Returns a root, and its page entry encoded as an integer.
 fn root(level: u8, segment: u32) -> (Root, u128) {
     let page = Entry::new(Address { segment: SegmentId(segment), position: 8 }, 64, 77, 2);
     (Root { level, page }, u128::from_le_bytes(page.encode()))
 }
 
-/// A checkpoint with everything in it, no two fields alike.
+/// Returns a checkpoint with every field populated and no two values equal.
 fn checkpoint() -> State {
     let held = HeldState {
         volume: 41,
@@ -541,7 +543,7 @@ fn a_checkpoint_with_everything_in_it() {
     same(&read("checkpoint", &bytes), &expected);
 }
 
-/// `bytes` with the version, length and checksum that they should have.
+/// Sets the version, length and checksum fields of an encoded checkpoint.
 fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
     let length = bytes.len() as u32;
     bytes[8..12].copy_from_slice(&version.to_le_bytes()[..4]);
@@ -559,7 +561,7 @@ fn checkpoints_of_all_versions_are_read_and_no_others() {
     for version in versions.clone() {
         let mut bytes = document.as_of("checkpoint", version, &whole.encode());
         if version < 6 {
-            // The number of hosts and one; then these.
+            // Older versions store one byte, the number of relocation targets plus 1, before the targets.
             let hosts = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
             let at = bytes.windows(hosts.len()).position(|part| part == hosts).expect("it has hosts");
             bytes.splice(at..at + 5, [3]);

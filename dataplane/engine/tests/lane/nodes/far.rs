@@ -1,14 +1,14 @@
-//! A chunk store of another node, as a lane reaches it: by a connection that breaks, with a memory of what was there last.
+//! A remote chunk store as a lane sees it: an unreliable connection and a cache of the last known state.
 //!
-//! The simulator's network carries numbers; what they stand for lies beside it, so no form on a wire is made up here. But nothing
-//! passes that the network did not: a request is begun when its number arrives, in the order in which they were sent, and what
-//! came of it is told when the number is back. Whoever hears nothing for long breaks the connection, and all that was under way on
-//! it has failed, done or not.
+//! The simulated network carries only message ids. The messages are in a shared table, so no wire format is
+//! invented here. The network still governs delivery: requests start when their ids arrive, in send order,
+//! and a result is delivered when the id returns. A client that times out closes the connection, which fails
+//! all requests in flight on it, whether or not they were executed.
 //!
-//! A node's connection takes the place of the one it had before. That is over, and what it had begun is done, before it is told which
-//! chunks there are. Who had the lane last may still have requests under way from another node, or live on there: so whoever fences a
-//! lane's writers learns which chunks there are then. A log was taken for damaged otherwise, or a replica made again that was sealed (seeds
-//! 66, 99 and 1068).
+//! A new connection from a node replaces its previous one. The server closes the old connection and drains
+//! its requests before it sends the chunk list. The lane's previous owner may still be alive on another node
+//! or have requests in flight, so fencing also returns the current chunk list. Without this, a log was
+//! misreported as corrupt, or a sealed replica was rebuilt (seeds 66, 99 and 1068).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -32,23 +32,23 @@ pub type Store = ChunkStore<SimEnv, SimDisk>;
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-/// Begins what was asked for; the future ends when it is done.
+/// Starts a request on the store. The future resolves when the request completes.
 type Begin = Box<dyn FnOnce(&Store) -> Boxed<()>>;
 
 const PORT: u16 = 4421;
 
-/// How long somebody waits for an answer.
+/// Request timeout.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// How long there is no connection after one broke.
+/// Delay before reconnecting.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// What the numbers on their way stand for.
+/// The messages in flight, by id.
 #[derive(Default)]
 pub struct Wire {
     next: Cell<u64>,
     asked: RefCell<BTreeMap<u64, Begin>>,
-    /// What a node says of its store to whoever connects.
+    /// The store information and chunk list that a node sends on each new connection.
     greetings: RefCell<BTreeMap<u64, (StoreInfo, Vec<ChunkStat>)>>,
 }
 
@@ -59,7 +59,7 @@ impl Wire {
     }
 }
 
-/// Numbers to be sent on a connection, and who sends them.
+/// The message ids queued on a connection, and the waker of the sending task.
 #[derive(Default)]
 struct Outbox {
     numbers: RefCell<VecDeque<u64>>,
@@ -85,7 +85,7 @@ impl Outbox {
     }
 }
 
-/// Sends and receives numbers until the connection breaks.
+/// Sends and receives message ids until the connection breaks.
 async fn talk(stream: &SimStream, outbox: &Outbox, mut hear: impl FnMut(u64)) {
     let (mut unsent, mut heard) = (Vec::new(), Vec::new());
     poll_fn(|cx| {
@@ -110,7 +110,7 @@ async fn talk(stream: &SimStream, outbox: &Outbox, mut hear: impl FnMut(u64)) {
     stream.shutdown();
 }
 
-/// Ready when the connection is broken.
+/// Passes received message ids to `hear`. Returns `Ready` when the connection breaks.
 fn receive(
     stream: &SimStream,
     cx: &mut Context<'_>,
@@ -131,12 +131,12 @@ fn receive(
     }
 }
 
-/// Serves the store on `disk` for as long as the node lives.
+/// Serves the store on `disk` until the node crashes.
 pub async fn serve(env: SimEnv, wire: Rc<Wire>, disk: DiskId) {
     let store = ChunkStore::open(env.clone(), env.open_disk(disk)).await.expect("it was formatted");
     store.set_reserve(reserve_slots(store.info().slots));
     let listener = env.listen(([0, 0, 0, 0], PORT).into()).expect("a fresh node has its ports free");
-    // The last connection of each node, and how many requests that came by it are under way.
+    // The latest connection from each node, and its number of requests in flight.
     let mut last: BTreeMap<IpAddr, (Rc<Outbox>, Rc<Cell<u32>>)> = BTreeMap::new();
     loop {
         let accepted = listener.accept().await;
@@ -171,13 +171,13 @@ pub async fn serve(env: SimEnv, wire: Rc<Wire>, disk: DiskId) {
     }
 }
 
-/// What became of a request.
+/// The state of a request.
 enum Call {
     Open(Option<Waker>),
     Answered,
 }
 
-/// A store as a lane's node knows it. Cloning gives the same.
+/// A client for a remote store. Clones share the same state.
 #[derive(Clone)]
 pub struct Far(Rc<Inner>);
 
@@ -186,14 +186,14 @@ struct Inner {
     wire: Rc<Wire>,
     info: Cell<StoreInfo>,
     chunks: RefCell<BTreeMap<ChunkId, ChunkStat>>,
-    /// The connection, and its number.
+    /// The current connection. `session` is its id.
     outbox: RefCell<Option<Rc<Outbox>>>,
     session: Cell<u64>,
-    /// What was asked by it.
+    /// The requests sent on the current connection.
     calls: RefCell<BTreeMap<u64, Call>>,
 }
 
-/// A handle of a chunk, which was opened by some connection.
+/// A handle to a remote chunk, tied to the connection on which it was opened.
 #[derive(Clone)]
 pub struct FarChunk {
     far: Far,
@@ -206,7 +206,7 @@ fn no_answer() -> StoreError {
 }
 
 impl Far {
-    /// The store that node `to` serves. `info` is what it is taken for until it has said.
+    /// Creates a client for the store on node `to`. `info` is assumed until the node reports its own.
     pub fn new(env: &SimEnv, wire: &Rc<Wire>, to: NodeId, info: StoreInfo) -> Self {
         let inner = Inner {
             env: env.clone(),
@@ -231,7 +231,7 @@ impl Far {
                 self.0.outbox.take();
                 let calls = std::mem::take(&mut *self.0.calls.borrow_mut());
                 for (number, call) in calls {
-                    // What has not arrived never will; it may have buffers.
+                    // An undelivered request will never arrive. Drop it, because it may hold buffers.
                     drop(self.0.wire.asked.borrow_mut().remove(&number));
                     if let Call::Open(Some(waker)) = call {
                         waker.wake();
@@ -266,7 +266,7 @@ impl Far {
         self.0.outbox.borrow().is_some()
     }
 
-    /// Has the other node do something; `None` where no answer came.
+    /// Runs a request on the remote node. Resolves to `None` if no response arrives.
     fn ask<T: 'static>(
         &self,
         begin: impl FnOnce(&Store) -> Boxed<T> + 'static,
@@ -312,7 +312,7 @@ impl Far {
         }
     }
 
-    /// Has a chunk made, sealed or deleted, and learns what has become of it.
+    /// Creates, seals or deletes a remote chunk, and updates its cached state.
     fn change(
         &self,
         id: ChunkId,
@@ -356,7 +356,7 @@ async fn made<K>(made: impl Future<Output = Result<K, StoreError>>) -> Result<()
     made.await.map(drop)
 }
 
-/// What a future gives, if it does in time.
+/// Returns the output of `future`, or `None` after `PATIENCE`.
 async fn within<T>(env: &SimEnv, future: impl Future<Output = T>) -> Option<T> {
     let mut late = env.sleep_until(env.now().plus(PATIENCE));
     let mut future = std::pin::pin!(future);
@@ -431,7 +431,7 @@ impl Chunk for FarChunk {
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let (id, data) = (self.id, data.to_vec());
-        // Where a connection broke nobody knows what of it is there.
+        // After a reconnect it is unknown which earlier appends were applied.
         let is_known = self.session == self.far.0.session.get();
         let asked = is_known.then(|| {
             self.far.ask(move |store| match store.open(id) {
