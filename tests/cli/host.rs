@@ -1,4 +1,4 @@
-//! `ashlar host`: secrets are sent, shown once where they were drawn, and never otherwise.
+//! `ashlar host`: secrets are sent to the node. Generated secrets are shown once, and others never.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::node::{Node, ashlar, run, run_with};
 
-/// A host as the API has it.
+/// Returns the API representation of a host.
 pub fn view(name: &str, chap: &str) -> Value {
     json!({
         "id": "00000000-0000-0000-0000-000000000004", "name": name,
@@ -18,7 +18,7 @@ pub fn view(name: &str, chap: &str) -> Value {
 
 const IQN: &str = "iqn.1998-01.com.vmware:esx1";
 
-/// The string at `key` of what was asked of the node.
+/// Returns the string at `key` in a request body.
 fn sent<'a>(body: &'a Value, key: &str) -> &'a str {
     body[key].as_str().unwrap_or_else(|| panic!("no {key} in {body}"))
 }
@@ -55,7 +55,7 @@ fn drawn_secrets_are_shown_once_and_differ() {
     assert_eq!(shown["name"], "esx1");
 }
 
-/// A node that refuses has not kept the secret, so nobody needs to see it.
+/// A node that rejects the request has not stored the secret, so it need not be shown.
 #[test]
 fn a_secret_that_was_not_kept_is_not_shown() {
     let refusal = json!({ "error": {
@@ -67,7 +67,7 @@ fn a_secret_that_was_not_kept_is_not_shown() {
     assert!(!stdout.contains(secret) && !stderr.contains(secret), "{stdout}{stderr}");
 }
 
-/// Nobody could log in with a secret that is in force and that nobody has seen.
+/// If the secret took effect but was never shown, no initiator could log in.
 #[test]
 fn a_secret_that_may_be_in_force_is_shown() {
     let late = json!({ "error": {
@@ -76,7 +76,7 @@ fn a_secret_that_may_be_in_force_is_shown() {
     }});
     let add = ["host", "add", "esx1", "--iqn", IQN, "--chap", "--mutual"];
     let rotate = ["host", "rotate", "esx1", "--chap", "--mutual"];
-    // The second answer is none that can be read.
+    // The second reply cannot be parsed.
     for (arguments, reply) in [(&add[..], (503, late)), (&rotate, (200, Value::Null))] {
         let (_, stderr, seen) = run_with(arguments, vec![reply], 1);
         assert!(stderr.contains("it holds if the change was made after all"), "{stderr}");

@@ -1,5 +1,5 @@
-//! The built binary as scripts and people meet it: exit codes, what goes to which stream, what is asked of a
-//! node. The node is a stand-in that answers each request with a prepared reply.
+//! Tests of the built binary's command line: exit codes, stdout and stderr, and API requests. A mock node
+//! answers each request with a prepared reply.
 
 mod host;
 mod node;
@@ -99,7 +99,7 @@ fn wrong_usage_is_2_and_names_the_word() {
 
 #[test]
 fn no_node_is_5_for_every_command_that_needs_one() {
-    // A port that was free a moment ago, where no other test listens.
+    // Use a port that was just free, on an address where no other test listens.
     let free = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap().to_string();
     for arguments in [
         &["status"][..],
@@ -237,7 +237,7 @@ fn nothing_is_deleted_without_a_yes() {
 #[test]
 fn a_volume_shrinks_only_when_told_twice() {
     let view = || (200, volume("db", 2 << 30));
-    // The node decides on a shrink that was not asked for.
+    // Without `--shrink`, the node decides whether to reject the resize.
     let grow = ["volume", "resize", "db", "--size", "1GiB"];
     let (_, _, seen) = run_with(&grow, vec![view(), (409, refusal("conflict"))], 4);
     assert_eq!(seen[1].1, json!({ "size_bytes": 1 << 30, "allow_shrink": false }));

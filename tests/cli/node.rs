@@ -1,4 +1,4 @@
-//! Running the binary, and the stand-in for a node that answers it.
+//! Helpers to run the binary, and a mock node that answers its requests.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -13,7 +13,8 @@ pub fn ashlar(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs to the end and checks the exit code, and that no run ever shows Rust's innards.
+/// Runs `command`, checks its exit code and that it printed no panic or backtrace, and returns stdout and
+/// stderr.
 pub fn run(mut command: Command, code: i32) -> (String, String) {
     let Output { status, stdout, stderr } = command.output().unwrap();
     let (stdout, stderr) = (String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap());
@@ -22,17 +23,17 @@ pub fn run(mut command: Command, code: i32) -> (String, String) {
     (stdout, stderr)
 }
 
-/// A request as the stand-in saw it: the first line without the version, and the body.
+/// A request received by the mock node: the request line without the HTTP version, and the body.
 pub type Seen = (String, Value);
 
-/// A stand-in for a node.
+/// A mock node.
 pub struct Node {
     pub address: String,
     thread: JoinHandle<Vec<Seen>>,
 }
 
 impl Node {
-    /// Answers one request for each reply, in turn.
+    /// Starts a server that answers one request with each of `replies`, in order.
     pub fn new(replies: Vec<(u16, Value)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -40,15 +41,15 @@ impl Node {
         Self { address, thread: std::thread::spawn(serve) }
     }
 
-    /// What it was asked. Ends it also when fewer requests came than there are replies.
+    /// Stops the server, even if replies remain, and returns the requests that it received.
     pub fn seen(self) -> Vec<Seen> {
-        // A connection without a request: nobody will ask any more.
+        // A connection without a request tells the server to stop.
         drop(TcpStream::connect(&self.address));
         self.thread.join().unwrap()
     }
 }
 
-/// `None` when a connection ends without a request.
+/// Answers one request and returns it. Returns `None` if the connection closes without a request.
 fn answer(listener: &TcpListener, (status, body): (u16, Value)) -> Option<Seen> {
     let (mut stream, _) = listener.accept().unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
@@ -80,7 +81,7 @@ fn answer(listener: &TcpListener, (status, body): (u16, Value)) -> Option<Seen> 
     Some((first.trim_end_matches(" HTTP/1.1").to_owned(), request))
 }
 
-/// Runs a command against a node with these replies; yields both streams and what the node saw.
+/// Runs a command against a mock node with `replies`. Returns stdout, stderr and the requests received.
 pub fn run_with(arguments: &[&str], replies: Vec<(u16, Value)>, code: i32) -> (String, String, Vec<Seen>) {
     let node = Node::new(replies);
     let mut command = ashlar(arguments);

@@ -1,4 +1,4 @@
-//! Commands of log-structured volumes: devices, groups, snapshots, clones, operations.
+//! Commands for log-structured volumes: devices, groups, snapshots, clones and operations.
 
 use serde_json::{Value, json};
 
@@ -182,7 +182,7 @@ vm/data: 4 KiB in 1 extent
     let diff = |rest: &str| format!("GET /v1/snapshots/vm%40a/diff?offset_bytes={rest}");
     assert_eq!(asked, [diff("0&volume=boot"), diff("8192&volume=boot"), diff("0&volume=data")]);
 
-    // One that goes round in circles is left.
+    // The client stops paginating if the offset does not advance.
     let replies = vec![part("vm/boot", 0, Some(4096)), part("vm/boot", 4096, Some(4096))];
     let one = ["snapshot", "diff", "vm@a/boot", "vm@b", "--output", "json"];
     let (stdout, _, seen) = run_with(&one, replies, 0);
@@ -237,10 +237,10 @@ PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
     let force = [&sure[..], &["--force"]].concat();
     let (_, _, seen) = run_with(&force, vec![(200, device("failed")), (204, Value::Null)], 0);
     assert!(seen[1].0.ends_with("?force=true"), "{seen:?}");
-    // A device may be named by its identity.
+    // A device may be named by its UUID.
     let (_, _, seen) = run_with(&["device", "show", UUID], vec![(200, device("active"))], 0);
     assert_eq!(seen[0].0, format!("GET /v1/devices/{UUID}"));
-    // A file right here is as well, as `device add` takes it.
+    // It may also be named by a relative path, as in `device add`.
     let (_, _, seen) = run_with(&["device", "show", "disk"], vec![(200, device("active"))], 0);
     let here = std::env::current_dir().unwrap().join("disk");
     assert_eq!(seen[0].0, format!("GET /v1/devices/{}", here.to_str().unwrap().replace('/', "%2F")));

@@ -1,10 +1,10 @@
-//! Where hosts' data go between socket and device, bytes are copied by `ashlar_env::copies`, which counts them. What else
-//! copies there says why it need not be counted.
+//! On the data path between socket and device, host data must be copied through `ashlar_env::copies`, which
+//! counts the bytes. Any other copy there must state why it need not be counted.
 
 use crate::Violation;
 use crate::scan::{is_allowed, line_of, scan, without_tests, words};
 
-/// The files that data go through: whatever begins so.
+/// Path prefixes of the files on the data path.
 pub const DATA_PATH: [&str; 23] = [
     "dataplane/engine/src/lane/direct.rs",
     "dataplane/engine/src/lane/disk.rs",
@@ -31,7 +31,7 @@ pub const DATA_PATH: [&str; 23] = [
     "target-nvmeof/src/transport/",
 ];
 
-/// What copies bytes. Iterators can, too, but nobody moves a buffer by them without meaning to.
+/// Functions that copy bytes. Iterators can also copy, but are not used for a buffer by accident.
 const WORDS: [&str; 6] = [
     "clone_from_slice",
     "copy_from_slice",

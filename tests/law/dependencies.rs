@@ -1,14 +1,14 @@
-//! Which crate may depend on which: `env` and `codec` on nothing of ours; targets, volumes and the engine on `env`
-//! and `codec`; `runtime` and `sim` implement `env`; only the binary names
+//! Allowed dependencies between crates. `env` and `codec` depend on no workspace crate. Targets, volumes and
+//! the engine depend on `env` and `codec`. `runtime` and `sim` implement `env`. Only the binary depends on
 //! `runtime`.
 
 use crate::Violation;
 
-/// A crate of ours, as Cargo tells of it.
+/// A workspace crate, as reported by Cargo.
 #[derive(Clone, Debug, Default)]
 pub struct Package {
     pub name: String,
-    /// Its manifest, from the root of the repository.
+    /// Path of the manifest, relative to the repository root.
     pub manifest: String,
     /// The manifest's text.
     pub text: String,
@@ -18,18 +18,19 @@ pub struct Package {
 #[derive(Clone, Debug)]
 pub struct Dependency {
     pub name: String,
-    /// Of tests, examples and benches only.
+    /// True for a dev-dependency, which only tests, examples and benches use.
     pub dev: bool,
 }
 
-/// A row of the law.
+/// The dependency rules for one crate.
 struct Row {
     name: &'static str,
-    /// Crates of ours that it may depend on.
+    /// Workspace crates that it may depend on.
     ours: &'static [&'static str],
-    /// The same for its tests and benches, beyond `ours`.
+    /// Additional workspace crates that its tests and benches may depend on.
     tests: &'static [&'static str],
-    /// It must be deterministic: nothing that makes a system call, keeps a clock or draws a random number.
+    /// True if it must be deterministic: no dependency may make system calls, read a clock or generate random
+    /// numbers.
     pure: bool,
 }
 
@@ -85,7 +86,7 @@ const TABLE: [Row; 14] = [
     ),
 ];
 
-/// What a deterministic crate may not depend on, tests included only where they say so themselves.
+/// Crates that a deterministic crate must not depend on. Dev-dependencies are exempt.
 const IMPURE: [&str; 21] = [
     "async-std",
     "axum",
@@ -110,7 +111,7 @@ const IMPURE: [&str; 21] = [
     "ureq",
 ];
 
-/// What nothing here may depend on.
+/// Crates that no workspace crate may depend on.
 const NEVER: [&str; 6] = ["aws-lc-rs", "aws-lc-sys", "native-tls", "openssl", "openssl-sys", "spdk-rs"];
 
 pub fn check(packages: &[Package]) -> Vec<Violation> {
@@ -138,7 +139,8 @@ fn check_one(package: &Package, all: &[Package]) -> Vec<Violation> {
     found
 }
 
-/// The lints, `unsafe_code = "forbid"` among them, hold in every crate but the one with system calls.
+/// Checks that a crate inherits the workspace lints, including `unsafe_code = "forbid"`. Only the crate that
+/// makes system calls is exempt.
 pub fn check_lints(package: &Package) -> Vec<Violation> {
     let inherits = package.text.contains("[lints]\nworkspace = true");
     if inherits || package.name == "ashlar-runtime" {

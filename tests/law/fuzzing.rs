@@ -1,11 +1,11 @@
-//! Fuzz targets: each file is listed in its manifest, and has a corpus that is small and committed.
+//! Each fuzz target must be listed in its manifest and have a small, committed corpus.
 
 use crate::Violation;
 
-/// Inputs of one folder with fuzz targets, at most.
+/// Maximum number of corpus inputs per fuzz directory.
 const INPUTS_MAX: usize = 300;
 
-/// Checks one manifest; `names` are the files below its folder, relative to it.
+/// Checks one manifest. `names` are the files under its directory, as relative paths.
 pub fn check(manifest: &str, text: &str, names: &[String]) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut say = |what: String| found.push(Violation::new(manifest, 0, what));

@@ -1,9 +1,9 @@
-//! The law of this repository, as a test: which crate may depend on which, what the deterministic crates must not
-//! touch, and how sources are kept. Each rule is a function from text to violations; its unit tests show on small
-//! made-up inputs that it can fail.
+//! Architecture tests: allowed dependencies between crates, APIs forbidden in deterministic crates, and
+//! source conventions. Each rule is a function from text to violations, with unit tests that show on small
+//! synthetic inputs that it can fail.
 //!
-//! An exception is a comment `law: allows WHAT, because WHY` on the line or the line above, WHAT being the word or
-//! path that the violation names.
+//! An exception is a comment `law: allows WHAT, because WHY` on the line or the line above, WHAT being the
+//! word or path that the violation names.
 
 mod copies;
 mod dependencies;
@@ -16,11 +16,11 @@ mod tree;
 
 use tree::Workspace;
 
-/// A rule broken somewhere.
+/// A violation of a rule, and its location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Violation {
     file: String,
-    /// From 1; 0 where it is no single line.
+    /// Line number, starting at 1, or 0 if the violation is not on a single line.
     line: usize,
     what: String,
 }
@@ -31,7 +31,7 @@ impl Violation {
     }
 }
 
-/// Fails with all violations at once.
+/// Asserts that there are no violations, and lists all of them otherwise.
 fn none(mut violations: Vec<Violation>) {
     violations.sort();
     let lines: Vec<String> = (violations.iter())

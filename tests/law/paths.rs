@@ -1,10 +1,10 @@
-//! What deterministic code must not name: clocks, sockets, files, threads, randomness, and maps whose order is
-//! random. Everything it needs of these it is handed through the environment.
+//! APIs forbidden in deterministic code: clocks, sockets, files, threads, randomness, and maps with random
+//! iteration order. Such code gets what it needs from the environment.
 
 use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
-/// Sources that the law covers. `cluster`'s other modules are glue.
+/// Directories that this rule covers. The other modules of `cluster` are glue code.
 const DETERMINISTIC: [&str; 9] = [
     "cluster/src/api/",
     "cluster/src/state/",
@@ -17,7 +17,7 @@ const DETERMINISTIC: [&str; 9] = [
     "target-nvmeof/src/",
 ];
 
-/// Paths, with all below them. `core` and `alloc` count as `std`.
+/// Forbidden paths, including everything under them. `core` and `alloc` count as `std`.
 const PATHS: [&str; 20] = [
     "async_std",
     "getrandom",
@@ -41,7 +41,7 @@ const PATHS: [&str; 20] = [
     "tokio",
 ];
 
-/// What is left of `std::net`: addresses.
+/// The allowed items of `std::net`: address types.
 const ADDRESSES: [&str; 8] = [
     "AddrParseError",
     "IpAddr",
@@ -53,7 +53,7 @@ const ADDRESSES: [&str; 8] = [
     "self",
 ];
 
-/// Words, wherever they come from.
+/// Identifiers that are forbidden regardless of their path.
 const WORDS: [&str; 13] = [
     "HashMap",
     "HashSet",
@@ -109,7 +109,7 @@ fn forbidden(named: &str) -> Option<&'static str> {
     PATHS.into_iter().find(|path| below(path))
 }
 
-/// All paths that the code names, those of `use` with their braces resolved; and where.
+/// Returns all paths in the code with their byte offsets. Braces in `use` declarations are expanded.
 fn named_paths(code: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let bytes = code.as_bytes();
@@ -125,7 +125,7 @@ fn named_paths(code: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// A path, or a tree of paths, that begins at `at`, below `prefix`. Returns where it ends.
+/// Parses the path or use tree at offset `at`, under `prefix`, into `found`. Returns its end offset.
 fn tree(code: &str, mut at: usize, prefix: &str, found: &mut Vec<(usize, String)>) -> usize {
     let bytes = code.as_bytes();
     let start = at;
@@ -154,7 +154,7 @@ fn tree(code: &str, mut at: usize, prefix: &str, found: &mut Vec<(usize, String)
         let next = skip_blanks(bytes, end);
         if end == at || !code[next..].starts_with("::") {
             found.push((start, path.trim_end_matches("::self").to_owned()));
-            // `use a as b`: the new name is no path.
+            // In `use a as b`, the new name is not a path.
             let renamed = prefix.is_empty() || !code[next..].starts_with("as ");
             return if renamed { end } else { skip_word(bytes, next + 3) };
         }

@@ -1,12 +1,13 @@
-//! Every source file belongs to a target: from the targets' files along the `mod` declarations, those with
-//! `#[path]` included. A file that nothing declares is not compiled, and nobody notices.
+//! Every source file must be reachable from a Cargo target through `mod` declarations, including those with
+//! `#[path]`. An undeclared file is silently not compiled.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Violation;
 use crate::scan::{line_of, scan, words};
 
-/// `files` are all Rust files with their texts, by path; `targets` the files where Cargo begins.
+/// Reports unreachable and missing files. `files` maps the path of every Rust file to its text, and `targets`
+/// lists the root files of the Cargo targets.
 pub fn check(targets: &[String], files: &BTreeMap<String, String>) -> Vec<Violation> {
     let mut found = Vec::new();
     let mut reached = BTreeSet::new();
@@ -31,13 +32,13 @@ pub fn check(targets: &[String], files: &BTreeMap<String, String>) -> Vec<Violat
 
 struct Declared {
     name: String,
-    /// What `#[path]` says.
+    /// The value of the `#[path]` attribute.
     path: Option<String>,
     line: usize,
 }
 
 impl Declared {
-    /// Where the module's file may be, if it is declared in `file`.
+    /// Returns the possible paths of the module's file, given that `file` declares it.
     fn candidates(&self, file: &str, is_root: bool) -> Vec<String> {
         let (folder, own) = file.rsplit_once('/').unwrap_or(("", file));
         if let Some(path) = &self.path {
@@ -50,7 +51,7 @@ impl Declared {
     }
 }
 
-/// The path without `..`.
+/// Returns `path` with its `.` and `..` components resolved.
 fn normal(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
@@ -63,7 +64,7 @@ fn normal(path: &str) -> String {
     parts.join("/")
 }
 
-/// The modules that a source declares without a body.
+/// Returns the modules that a source file declares without a body.
 fn modules(text: &str) -> Vec<Declared> {
     let code = scan(text).code;
     let mut found = Vec::new();

@@ -1,6 +1,7 @@
-//! Rust source split into code and comments, so that words in comments and literals are not taken for code.
+//! Splits Rust source into code and comments, so that words in comments and literals are not mistaken for
+//! code.
 
-/// A source, twice: each text as long as the source, with blanks in place of what is not its part.
+/// Two views of a source file. Each has the length of the source, with all other parts replaced by spaces.
 pub struct Scanned {
     /// Code, without comments and without the contents of literals.
     pub code: String,
@@ -15,7 +16,7 @@ enum Part {
     Literal,
 }
 
-/// Splits `source`.
+/// Splits `source` into code and comments.
 pub fn scan(source: &str) -> Scanned {
     let bytes = source.as_bytes();
     let mut parts = vec![Part::Code; bytes.len()];
@@ -37,7 +38,7 @@ pub fn scan(source: &str) -> Scanned {
     Scanned { code: only(Part::Code), comments: only(Part::Comment) }
 }
 
-/// The part that begins at `at`, and where it ends.
+/// Returns the kind and end offset of the token that starts at `at`.
 fn token(bytes: &[u8], at: usize) -> (Part, usize) {
     let rest = &bytes[at..];
     let after_word = at > 0 && is_word(bytes[at - 1]);
@@ -93,7 +94,7 @@ fn quoted(bytes: &[u8], quote: u8) -> usize {
     bytes.len()
 }
 
-/// The length of a raw string (`r"`, `r#"`, `br"`, `cr#"`), if one begins here.
+/// Returns the length in bytes of the raw string (`r"`, `r#"`, `br"`, `cr#"`) that starts `bytes`, if any.
 fn raw_string(bytes: &[u8]) -> Option<usize> {
     let prefix = bytes.iter().position(|byte| *byte == b'r').filter(|at| *at <= 1)?;
     if prefix == 1 && !matches!(bytes[0], b'b' | b'c') {
@@ -110,7 +111,7 @@ fn raw_string(bytes: &[u8]) -> Option<usize> {
     Some(at.map_or(bytes.len(), |at| start + 1 + at + end.len()))
 }
 
-/// Tells a character from a lifetime.
+/// Returns true if the quote that starts `bytes` opens a character literal rather than a lifetime.
 fn is_char(bytes: &[u8]) -> bool {
     match bytes.get(1) {
         Some(b'\\') => true,
@@ -119,7 +120,7 @@ fn is_char(bytes: &[u8]) -> bool {
     }
 }
 
-/// Where `word` stands alone in `text`: byte offsets.
+/// Returns the byte offsets at which `word` occurs as a whole word in `text`.
 pub fn words<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 'a {
     let bytes = text.as_bytes();
     text.match_indices(word).map(|(at, _)| at).filter(move |&at| {
@@ -129,19 +130,19 @@ pub fn words<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = usize> + 
     })
 }
 
-/// The number of the line at a byte offset, from 1.
+/// Returns the number, starting at 1, of the line that contains byte offset `at`.
 pub fn line_of(text: &str, at: usize) -> usize {
     1 + text.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count()
 }
 
-/// Whether a comment on this line or the one above allows `what`.
+/// Returns true if a comment on `line` or the line above allows `what`.
 pub fn is_allowed(comments: &str, line: usize, what: &str) -> bool {
     let marker = format!("law: allows {what}, because ");
     let mut lines = comments.lines().skip(line.saturating_sub(2)).take(if line > 1 { 2 } else { 1 });
     lines.any(|comment| comment.contains(&marker))
 }
 
-/// The code without the in-file tests: modules behind `#[cfg(test)]` become blank.
+/// Returns `code` with its `#[cfg(test)]` modules replaced by spaces.
 pub fn without_tests(code: &str) -> String {
     let mut bytes = code.as_bytes().to_vec();
     let mut from = 0;

@@ -1,14 +1,15 @@
-//! Rules on text: `unsafe`, ASCII, length, nothing left unfinished.
+//! Rules for source text: `unsafe`, ASCII only, file length, and no markers of unfinished work.
 
 use crate::Violation;
 use crate::scan::{is_allowed, line_of, scan, words};
 
-/// Lines of a source file, at most.
+/// Maximum number of lines per source file.
 const LINES_MAX: usize = 900;
-/// Files that are longer, and why.
+/// Files exempt from the length limit, each with the reason.
 const LONGER: [(&str, &str); 0] = [];
 
-/// Where system calls are made. FFI leaves of `dataplane/codec` will join.
+/// Directories that may use `unsafe`, because they make system calls. The FFI leaf modules of
+/// `dataplane/codec` will be added.
 const UNSAFE: [&str; 1] = ["dataplane/runtime/"];
 
 pub fn may_be_unsafe(path: &str) -> bool {
@@ -34,7 +35,7 @@ pub fn check_length(path: &str, text: &str) -> Vec<Violation> {
     vec![Violation::new(path, 0, format!("{lines} lines, more than {LINES_MAX}"))]
 }
 
-/// No `todo!`, no `unimplemented!`, no marks of work to be done.
+/// Reports `todo!`, `unimplemented!` and comments that mark unfinished work.
 pub fn check_unfinished(path: &str, text: &str) -> Vec<Violation> {
     let scanned = scan(text);
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! The repository as the rules see it: its files, and its crates as Cargo tells of them.
+//! The input of the rules: the repository's files, and its crates as reported by Cargo.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,12 +9,12 @@ use serde_json::Value;
 
 use crate::dependencies::{Dependency, Package};
 
-/// Folders that hold no sources of ours.
+/// Directories that contain no project sources.
 const NOT_OURS: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "ashlar-data"];
 
 /// A text file.
 pub struct File {
-    /// From the root of the repository.
+    /// Path relative to the repository root.
     pub path: String,
     pub text: String,
 }
@@ -25,18 +25,18 @@ impl File {
     }
 }
 
-/// All of it.
+/// The crates and files of the repository.
 pub struct Workspace {
     pub packages: Vec<Package>,
-    /// Where Cargo begins to compile.
+    /// The root source files of the Cargo targets.
     pub targets: Vec<String>,
     pub files: Vec<File>,
-    /// The names of all files, those of corpora included.
+    /// The paths of all files, including fuzz corpora.
     names: Vec<String>,
 }
 
 impl Workspace {
-    /// Read once.
+    /// Returns the workspace, which is read on first use.
     pub fn load() -> &'static Self {
         static LOADED: OnceLock<Workspace> = OnceLock::new();
         LOADED.get_or_init(Self::read)
@@ -74,7 +74,7 @@ impl Workspace {
         self.files.iter().filter(move |file| is_one(&file.path))
     }
 
-    /// The files below `folder`, relative to it.
+    /// Returns the files under `folder`, as paths relative to it.
     pub fn names_under(&self, folder: &str) -> Vec<String> {
         self.names.iter().filter_map(|name| name.strip_prefix(folder)).map(str::to_owned).collect()
     }
@@ -95,7 +95,7 @@ fn list(root: &Path, folder: &Path, names: &mut Vec<String>) {
     }
 }
 
-/// The crates, and the files of their targets.
+/// Returns the crates and the root files of their targets, from `cargo metadata`.
 fn metadata(root: &Path) -> (Vec<Package>, Vec<String>) {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
@@ -115,7 +115,7 @@ fn metadata(root: &Path) -> (Vec<Package>, Vec<String>) {
         let own = package["targets"].as_array().expect("targets").iter();
         targets.extend(own.map(|target| relative(&target["src_path"])));
         let name = package["name"].as_str().expect("a name").to_owned();
-        // These depend on whatever they feed.
+        // Fuzz crates may depend on any crate that they test.
         if name.ends_with("-fuzz") {
             continue;
         }

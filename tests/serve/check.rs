@@ -1,4 +1,5 @@
-//! `ashlar debug check` on a running node: what rots is named, hosts go on, and it can be ended.
+//! `ashlar debug check` on a running node: it reports corruption, does not interrupt hosts, and can be
+//! stopped.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use super::node::{Host, Node, Place, TRANSFER_BYTES, done, volume};
 const MIB: u64 = 1 << 20;
 const BLOCK_BYTES: u64 = 512;
 
-/// So much that a check takes a second at least, at the rate that checks keep to.
+/// Enough data for a rate-limited check to take at least 1 s.
 const DATA_BYTES: u64 = 256 * MIB;
 
-/// A node with a device and volume `db`, and a host of it.
+/// Starts a node with one device and the volume `db`, and connects a host.
 fn start(place: &Place) -> (Node, PathBuf, Host) {
     let node = place.start();
     let disk = place.path("disk0");
     let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
     assert_eq!(code, 0, "{said}");
-    // Where there are several reactors the second group is not where the devices are.
+    // With several reactors, the second group is on a different reactor than the devices.
     for (name, size_bytes) in [("first", MIB), ("db", DATA_BYTES)] {
         node.client.create_volume(&volume(name, Backing::Log { thick: false }, Some(size_bytes))).unwrap();
     }
@@ -34,7 +35,7 @@ fn start(place: &Place) -> (Node, PathBuf, Host) {
     (node, disk, host)
 }
 
-/// Writes 64 KiB of `with` at byte `at`.
+/// Writes 64 KiB of the byte `with` at byte offset `at`.
 fn write(host: &mut Host, at: u64, with: u8) {
     let blocks = TRANSFER_BYTES as u64 / BLOCK_BYTES;
     let sqe = io::write(1, at / BLOCK_BYTES, blocks as u32, false);
@@ -42,7 +43,7 @@ fn write(host: &mut Host, at: u64, with: u8) {
     assert_eq!(status, Status::SUCCESS);
 }
 
-/// Where on the device 4 KiB of `with` begin.
+/// Returns the device offset, in bytes, of the first 4 KiB block filled with `with`.
 fn find(disk: &Path, with: u8) -> u64 {
     use std::os::unix::fs::FileExt;
     let mut bytes = vec![0; 256 << 20];
@@ -63,10 +64,10 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
         "{said}"
     );
 
-    // The first byte of the first block.
+    // Corrupt the first byte of the first block.
     let rotten = find(&disk, 0xD8);
     flip(&disk, rotten);
-    // Hosts are told of a medium that has lost it, and get nothing else.
+    // Hosts get a media error and no data.
     let (status, _) =
         host.call(io::read(1, MIB / BLOCK_BYTES, 1), Data::FromController(BLOCK_BYTES as u32), &[]);
     assert_eq!(status, Status::UNRECOVERED_READ);
@@ -89,12 +90,12 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     let attention = node.client.status().unwrap().attention;
     assert!(attention.iter().any(|said| said.starts_with("volume db, block 256")), "{attention:?}");
 
-    // All else is served, and what is written again is well.
+    // All other blocks are readable, and overwriting the block repairs it.
     assert_eq!(host.read(1, 0, BLOCK_BYTES as u32), [0xD7; BLOCK_BYTES as usize]);
     assert_eq!(host.read(1, MIB / BLOCK_BYTES + 8, BLOCK_BYTES as u32), [0xD8; BLOCK_BYTES as usize]);
     write(&mut host, MIB, 0xD9);
     let (code, said) = node.cli(&["debug", "check", "--output", "json"]);
-    // What is said of its progress stands before and behind it.
+    // Progress messages precede and follow the JSON output.
     assert!(code == 0 && said.contains("\"sound\": true"), "{code} {said}");
     assert_eq!(node.client.status().unwrap().attention, [""; 0]);
     let (code, said) = node.cli(&["debug", "check", "none"]);
@@ -103,7 +104,8 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     drop(host);
     node.stop();
 
-    // The stopped node's devices are known to its control state. All that is on them is verified, needed or not.
+    // The check finds the stopped node's devices through its control state. It verifies all data on them,
+    // live or not.
     flip(&disk, rotten);
     let (code, said) = node_less(&["debug", "check", "--data", place.data().to_str().unwrap()]);
     assert!(code == 0 && said.ends_with("nothing is damaged\n"), "{code} {said}");
@@ -125,7 +127,7 @@ fn a_check_goes_on_beside_writers_and_ends_when_it_is_told_to() {
         move || {
             let mut written = 0_u64;
             while !stop.load(Ordering::Relaxed) {
-                // Zeros would take no block.
+                // Avoid zeros, which would not allocate a block.
                 write(&mut host, written * 7 * TRANSFER_BYTES as u64 % DATA_BYTES, written as u8 | 1);
                 written += 1;
             }
@@ -152,7 +154,7 @@ fn a_check_goes_on_beside_writers_and_ends_when_it_is_told_to() {
     stop.store(true, Ordering::Relaxed);
     assert!(load.join().unwrap() > 0, "writers go on");
 
-    // One that is under way does not keep the node from stopping, and is not forgotten.
+    // A running check does not block shutdown, and is still listed after the restart.
     let last = node.client.begin_check(&all).unwrap();
     node.stop();
     let node = place.start();
@@ -177,7 +179,7 @@ fn what_another_copy_has_is_mended() {
     assert_eq!(code, 0, "{said}");
     node.target("vm", &["safe"]);
     write(&mut node.connect("vm"), 0, 0xD7);
-    // The next start ends the segment that is being written: a replica of one that goes on cannot be made again.
+    // Restart to seal the open segment, because a replica of an open segment cannot be rebuilt.
     node.stop();
     let node = place.start();
     flip(&disks[1], find(&disks[1], 0xD7));
@@ -189,7 +191,7 @@ fn what_another_copy_has_is_mended() {
     node.stop();
 }
 
-/// Each device in turn is away, so one of them has all that the group has.
+/// Each device is missing in turn, so in one of the runs the remaining device holds all of the group's data.
 #[test]
 fn what_cannot_be_verified_is_not_called_sound() {
     let place = Place::new();

@@ -1,5 +1,5 @@
-//! What a node copies of hosts' data between real sockets and files: as `/metrics` counts it, under loads that check what
-//! they read.
+//! Memory copies of host data between real sockets and files, as counted by `/metrics`, under loads that
+//! verify their reads.
 
 use ashlar_cluster::state::Backing;
 use ashlar_perf::load::{Options, run};
@@ -9,10 +9,10 @@ use super::node::{Node, Place, nqn, volume};
 
 const MIB: u64 = 1 << 20;
 
-/// What the Connect commands of the admin queue and of one I/O queue bring.
+/// Data carried by the Connect commands of the admin queue and one I/O queue, in bytes.
 const CONNECT_BYTES: u64 = 2 * 1024;
 
-/// What a session stages at most, in bytes.
+/// Maximum bytes that a session stages.
 const STAGED_BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Parser)]
@@ -21,21 +21,21 @@ struct Load {
     options: Options,
 }
 
-/// What the node did for a load.
+/// The node's counter increments during a load.
 #[derive(Debug)]
 struct Done {
-    /// Bytes copied by path; paths where nothing was copied are left out.
+    /// Bytes copied per copy path. Paths without copies are omitted.
     copied: Vec<(String, u64)>,
     written: u64,
 }
 
-/// The counters whose names begin so: what follows in the name, and the value.
+/// Returns the counters whose names start with `begin`, as the rest of the name and the value.
 fn counters(metrics: &str, begin: &str) -> Vec<(String, u64)> {
     let lines = metrics.lines().filter_map(|line| line.strip_prefix(begin)?.split_once(' '));
     lines.map(|(name, value)| (name.to_owned(), value.parse().unwrap())).collect()
 }
 
-/// Runs a load, and tells what the node did for it.
+/// Runs a load and returns the node's counter increments.
 fn load(node: &Node, protocol: &str, arguments: &str) -> Done {
     let target = match protocol {
         "nvme" => format!("--addr {} --nqn {}", node.nvme, nqn("vm")),
@@ -63,7 +63,8 @@ fn load(node: &Node, protocol: &str, arguments: &str) -> Done {
     done
 }
 
-/// A node with the target "vm" for any host: a file that is served as it is, or a log-structured volume.
+/// Starts a node with the target "vm", open to any host. Its volume is log-structured if `log` is true, and a
+/// pass-through file otherwise.
 fn serve(place: &Place, log: bool) -> Node {
     let node = place.start();
     if log {
@@ -95,7 +96,7 @@ fn large_transfers_are_not_copied() {
     }
 }
 
-/// An iSCSI session cannot know that large data come unasked until the first have come.
+/// An iSCSI session cannot know that large unsolicited data is coming until the first of it has arrived.
 #[test]
 fn of_large_data_that_come_unasked_the_first_are_copied() {
     let place = Place::new();
@@ -115,7 +116,7 @@ fn small_writes_are_copied_once() {
     }
 }
 
-/// Into a log, what is small goes in one piece with its record's header, and what is large as it lies.
+/// The log copies small writes into one buffer with the record header, and writes large ones in place.
 #[test]
 fn small_writes_to_a_log_are_copied_twice_and_large_ones_are_not() {
     let place = Place::new();

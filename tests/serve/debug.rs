@@ -1,4 +1,4 @@
-//! `ashlar debug` on the device of a node that was stopped, and of one that runs.
+//! `ashlar debug` on the device of a stopped node and of a running node.
 
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::node::{PATIENCE, Place, done, volume};
 
-/// Runs `ashlar debug` with `arguments`: its exit code, and what it printed.
+/// Runs `ashlar debug` with `arguments`. Returns the exit code and the output.
 fn debug(arguments: &[&str], device: &Path) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
     command.arg("debug").args(&arguments[..1]).arg("--device").arg(device).args(&arguments[1..]);
@@ -77,7 +77,8 @@ fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
     assert!(code == 3 && said.contains("no such file"), "{code} {said}");
 }
 
-/// Has the newest checkpoint of the group of volume `id` not know the segments that have the volume's data. Its checksum is right.
+/// Rewrites the newest checkpoint of the group of volume `id`, with a valid checksum, so that it lacks the
+/// segments that hold the volume's data.
 fn forget_segments(device: &Path, id: Uuid) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(device).unwrap();
     let (mut found, mut bytes) = (Vec::new(), vec![0; 16 << 20]);
@@ -120,7 +121,7 @@ fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
 
     let node = place.start();
     let mut host = node.connect("vm");
-    // What was there is let go of by the next whole checkpoint, which a clone needs.
+    // The overwritten block is released by the next full checkpoint, which the clone requires.
     assert_eq!(host.write(1, 0, &[8; 4096]), Status::SUCCESS);
     done(&node, &["snapshot", "create", "db@a"]);
     let (code, said) = node.cli(&["volume", "clone", "db@a", "copy"]);
@@ -143,14 +144,14 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(1 << 20))).unwrap();
     node.target("vm", &["db"]);
     let mut host = node.connect("vm");
-    // A pattern that is nowhere else, in the fourth block of 4 KiB.
+    // Write a unique pattern to the fourth 4 KiB block.
     let mut data = vec![0xD7; 4096];
     data[..8].copy_from_slice(b"rot test");
     for (at, sector) in data.chunks(512).enumerate() {
         assert_eq!(host.write(1, 24 + at as u64, sector), Status::SUCCESS);
     }
     drop(host);
-    // What is not sealed yet is not scrubbed: the next start seals it.
+    // Unsealed segments are not scrubbed. The next startup seals this one.
     node.stop();
     let mut bytes = vec![0; 64 << 20];
     std::fs::File::open(&disk).unwrap().read_exact_at(&mut bytes, 0).unwrap();

@@ -1,4 +1,4 @@
-//! Log-structured volumes as a running node takes or refuses them.
+//! The conditions under which a running node accepts or rejects log-structured volumes.
 
 use std::fs;
 
@@ -36,7 +36,7 @@ fn snapshots_are_of_log_structured_volumes_only() {
     assert!(code == 4 && said.contains("no log-structured volume"), "{said}");
     let (code, said) = node.cli(&["group", "show", "disk"]);
     assert!(code == 0 && said.contains("Volumes      disk\n"), "{said}");
-    // An image cannot be taken for a device.
+    // A volume's image cannot be added as a device.
     let (code, said) = node.cli(&["device", "add", image.to_str().unwrap()]);
     assert!(code == 4 && said.contains("volume disk serves"), "{said}");
 }
@@ -62,7 +62,7 @@ fn a_device_of_the_configuration_that_cannot_be_added_needs_attention() {
     node.stop();
 }
 
-/// Images have the names that devices have; whether there is such a controller is found out by opening it.
+/// Images are named like devices. Whether the controller exists is determined by opening it.
 #[test]
 fn an_nvme_controller_is_an_image_by_its_address() {
     let place = Place::new();

@@ -1,4 +1,4 @@
-//! What discovery tells hosts, at the ports for I/O and at those for discovery alone.
+//! The discovery log, on I/O ports and on discovery-only ports.
 
 use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::Status;
@@ -9,7 +9,7 @@ use super::node::{Host, Node, Place, nqn};
 /// LID of the discovery log.
 const DISCOVERY_LOG: u8 = 0x70;
 
-/// A node with a port for discovery alone, and that port's address.
+/// Starts a node with a discovery-only port. Returns the node and that port's address.
 fn start(place: &Place, referrals: &[&str]) -> (Node, String) {
     let text = std::fs::read_to_string(place.config()).unwrap();
     let more = format!("discovery = [\"127.0.0.1:0\"]\nreferrals = {referrals:?}");
@@ -23,7 +23,7 @@ fn start(place: &Place, referrals: &[&str]) -> (Node, String) {
     (node, discovery)
 }
 
-/// SUBTYPE, address and NQN of each record that a host sees which asks at `addr`.
+/// Returns the SUBTYPE, address and NQN of each record in the discovery log at `addr`.
 fn discover(addr: &str) -> Vec<(u8, String, String)> {
     let mut controller = Controller::connect(&HostOptions::new(addr, DISCOVERY_NQN)).unwrap();
     let log = controller.log_page(DISCOVERY_LOG, 0, 4096).unwrap();

@@ -1,4 +1,4 @@
-//! SIGTERM under load: every write is answered or its connection closed, and what was acknowledged is there.
+//! SIGTERM under load: every write completes or has its connection closed, and acknowledged writes persist.
 
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -9,21 +9,21 @@ use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, io};
 use super::node::{Host, PATIENCE, Place, TRANSFER_BYTES};
 
 const MIB: u64 = 1 << 20;
-/// Hosts, each with its own part of the volume and as many writes in flight as its queue takes.
+/// Number of hosts. Each writes its own part of the volume at full queue depth.
 const HOSTS: u64 = 3;
 const BLOCKS_PER_HOST: u64 = 128;
-/// Writes that are acknowledged before the node is told to stop.
+/// Number of writes acknowledged before the node is stopped.
 const WRITES_BEFORE: u64 = 500;
 
-/// What a host knows at the end.
+/// A host's record of its writes.
 struct Seen {
-    /// The last acknowledged and the last sent version of each block; 0 is none.
+    /// The last acknowledged version of each block; `sent` has the last one sent. 0 means none.
     acknowledged: Vec<u32>,
     sent: Vec<u32>,
     writes: u64,
 }
 
-/// Bytes that tell where and when they were written.
+/// Fills `out` with a pattern that identifies the host, block and version.
 fn stamp(out: &mut [u8], host: u64, block: u64, version: u32) {
     for chunk in out.chunks_mut(16) {
         chunk[..4].copy_from_slice(&(host as u32).to_le_bytes());
@@ -32,12 +32,13 @@ fn stamp(out: &mut [u8], host: u64, block: u64, version: u32) {
     }
 }
 
-/// Overwrites its blocks in turn until the node closes the connection. One write per block is in flight.
+/// Spawns a host that overwrites its blocks in turn until the node closes the connection. At most one write
+/// per block is in flight.
 fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<Seen> {
-    // Here, not on the thread: the node is told to stop by what all hosts together have written.
+    // Connect before spawning the thread, because the total writes of all hosts trigger the shutdown.
     let connected = Host::connect(&options).unwrap();
     std::thread::spawn(move || {
-        // All of it: without its admin queue it would be no host.
+        // Move the whole host into the closure, so that its admin queue stays connected.
         let mut it = connected;
         let blocks = BLOCKS_PER_HOST as usize;
         let mut seen = Seen { acknowledged: vec![0; blocks], sent: vec![0; blocks], writes: 0 };
@@ -46,7 +47,7 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<Seen> {
         let (mut buffer, mut done) = (vec![0; RX_BYTES], Vec::new());
         let mut step = |queue: &mut Queue, seen: &mut Seen| -> ashlar_perf::client::Result<()> {
             while let Some(slot) = queue.next_slot() {
-                // Blocks come round in another order of slots; a block waits until its last write has ended.
+                // Writes complete out of order, so wait until the block's previous write has completed.
                 if seen.sent[next] != seen.acknowledged[next] {
                     break;
                 }

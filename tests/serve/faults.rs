@@ -1,4 +1,5 @@
-//! Disks that change or fill up under a node: the volume concerned says so, the node lives on.
+//! Disks that change or fill up under a running node. The affected volume reports the fault, and the node
+//! keeps running.
 
 use std::fs::File;
 use std::os::unix::fs::symlink;
@@ -42,7 +43,7 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     for nsid in [1, 2] {
         assert!(host.controller.namespace(nsid).is_err());
     }
-    // The image is whole again: a restart serves it.
+    // Once the image has its size again, a restart serves it.
     File::options().write(true).open(&images[0]).unwrap().set_len(MIB).unwrap();
     drop(host);
     node.stop();
@@ -52,7 +53,7 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     node.stop();
 }
 
-/// The node looks for it, as for devices.
+/// The node polls for a missing image, as it does for devices.
 #[test]
 fn an_image_that_comes_after_the_start_is_served_from_then_on() {
     let place = Place::new();
@@ -66,14 +67,14 @@ fn an_image_that_comes_after_the_start_is_served_from_then_on() {
     let node = place.start();
     assert!(node.client.volume("late").unwrap().fault.is_some());
     std::fs::rename(&away, &image).unwrap();
-    // Targets follow a moment after the volume is there.
+    // Targets are updated shortly after the volume becomes available.
     node.wait_until("it is served", || node.connect("vm").controller.namespace(1).is_ok());
     assert_eq!(node.client.volume("late").unwrap().fault, None);
     let mut host = node.connect("vm");
     let block = host.controller.namespace(1).unwrap().block_bytes;
     assert_eq!(host.read(1, 0, block), vec![0; block as usize]);
     drop(host);
-    // What is served and sound stays as it is; what has no disk of its own is refused.
+    // Reopening a healthy volume changes nothing. Reopening one that has no disk of its own is an error.
     let (code, said) = node.cli(&["volume", "reopen", "late"]);
     assert!(code == 0 && said.contains("served again: late"), "{said}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
@@ -82,14 +83,14 @@ fn an_image_that_comes_after_the_start_is_served_from_then_on() {
     node.stop();
 }
 
-/// A file system on which whoever opens an image waits while it is frozen, as with a disk that does not answer. It is thawed and
+/// A file system that blocks opening an image while frozen, like an unresponsive disk. It is thawed and
 /// unmounted when dropped.
 struct Freezing(PathBuf);
 
 impl Freezing {
-    /// `None` where this process may not mount, as for [`Small`].
+    /// Mounts the file system. Returns `None` if this process may not mount, as for [`Small`].
     fn mount(place: &Place) -> Option<Self> {
-        // Whether it may.
+        // Probe for the permission to mount.
         drop(Small::mount(place.path("small"), "1m")?);
         let (disk, at) = (place.image("ext4", 16 * MIB), place.path("freezing"));
         std::fs::create_dir(&at).unwrap();
@@ -114,7 +115,7 @@ impl Drop for Freezing {
     }
 }
 
-/// Whether a thread of the node waits for a disk so that nothing can end it.
+/// Returns true if a thread of the node is in uninterruptible sleep.
 fn waits_for_a_disk(node: &Node) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.id())).unwrap();
     let mut stats =
@@ -134,7 +135,7 @@ fn an_image_that_does_not_answer_keeps_nobody_else_waiting() {
     std::fs::remove_file(&link).unwrap();
     let node = place.start();
     assert!(node.client.volume("late").unwrap().fault.is_some());
-    // Dropped before the node, which does not end while it waits.
+    // Drop the disk before the node, which cannot exit while it is blocked.
     let disk = disk;
     disk.freeze();
     symlink(&image, &link).unwrap();
@@ -146,11 +147,11 @@ fn an_image_that_does_not_answer_keeps_nobody_else_waiting() {
     node.stop();
 }
 
-/// A block device over a file, for as long as this value lives.
+/// A loop device over a file. It is detached when dropped.
 pub struct Loop(pub PathBuf);
 
 impl Loop {
-    /// `None` where this process may have none, as for [`Small`].
+    /// Attaches a loop device. Returns `None` if this process lacks the permission, as for [`Small`].
     pub fn over(place: &Place, file: &Path) -> Option<Self> {
         drop(Small::mount(place.path("small"), "1m")?);
         let made = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
@@ -165,7 +166,7 @@ impl Drop for Loop {
     }
 }
 
-/// The disk has its own size for ever.
+/// The underlying disk never changes its size.
 #[test]
 fn a_volume_smaller_than_its_disk_stays_so() {
     let place = Place::new();
@@ -184,14 +185,14 @@ fn a_volume_smaller_than_its_disk_stays_so() {
     node.stop();
     let node = place.start();
     assert_eq!(bytes(&node), MIB);
-    // What is there can be had again.
+    // The volume can grow back to the size of the disk.
     let larger = UpdateVolumeRequest { size_bytes: Some(4 * MIB), ..UpdateVolumeRequest::default() };
     node.client.update_volume("disk", &larger).unwrap();
     assert_eq!(bytes(&node), 4 * MIB);
     node.stop();
 }
 
-/// As with `/dev/disk/by-id`: what a link leads to may have another name after the next start.
+/// As with `/dev/disk/by-id`, the link's target may have a different name at the next startup.
 #[test]
 fn a_disk_is_known_by_the_link_that_was_given() {
     let place = Place::new();
@@ -204,7 +205,7 @@ fn a_disk_is_known_by_the_link_that_was_given() {
     done(&node, &["volume", "create", "lab", "--image", &image_link]);
     done(&node, &["device", "add", &device_link]);
     done(&node, &["volume", "create", "db", "--size", "1MiB", "--block-size", "512"]);
-    // One disk by two names is still one.
+    // The same disk is recognized under a second name.
     for disk in [&image, &device] {
         let (code, said) = node.cli(&["volume", "create", "twin", "--image", disk.to_str().unwrap()]);
         assert!(code == 4 && said.contains("by-id"), "{said}");
@@ -221,7 +222,7 @@ fn a_disk_is_known_by_the_link_that_was_given() {
     for (disk, link) in [(&image, &image_link), (&device, &device_link)] {
         let other = disk.with_extension("moved");
         std::fs::rename(disk, &other).unwrap();
-        // Another disk has its name now.
+        // A different disk now has the old name.
         File::create(disk).unwrap().set_len(2 << 30).unwrap();
         std::fs::remove_file(link).unwrap();
         symlink(other, link).unwrap();
@@ -235,8 +236,8 @@ fn a_disk_is_known_by_the_link_that_was_given() {
     node.stop();
 }
 
-/// Writes whole blocks of a volume whose disk is full from `full_at` on, and sees Capacity Exceeded (generic 81h)
-/// there. What was written before stays; other volumes and the control plane live on.
+/// Writes to a volume whose disk is full from byte `full_at`, and expects Capacity Exceeded (generic 81h)
+/// there. Earlier data stays intact, and other volumes and the control plane keep working.
 fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
     let block = node.image("disk", image).block_size_bytes;
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
@@ -267,7 +268,7 @@ fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
     node.stop();
 }
 
-/// The kernel also sends SIGXFSZ here, which kills a process that does not expect it.
+/// The kernel also sends SIGXFSZ here, which by default kills the process.
 #[test]
 fn a_file_at_the_limit_of_file_sizes_is_capacity_exceeded() {
     let place = Place::new();

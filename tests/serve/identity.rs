@@ -1,4 +1,4 @@
-//! Disks are recognised by identity, not by path; and whatever is configured but late is picked up.
+//! Disks are recognised by identity, not by path. Configured disks that appear late are picked up.
 
 use std::fs;
 use std::net::TcpListener;
@@ -171,14 +171,14 @@ fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
     create_and_fill(&node);
     assert_refused(&node, &["device", "add", text(&b), "--force", "--yes"], "or a copy of it");
     node.stop();
-    // The outdated copy gets the recorded path.
+    // Put the outdated copy at the recorded path.
     swap(&a, &b);
     configure(&place, &[&a, &b]);
     let node = place.start();
     assert_filled(&node, 1);
     assert!(attention(&node).contains("is a copy of device"), "{}", attention(&node));
     node.stop();
-    // Neither is the original any more.
+    // Now neither file is the original.
     fs::rename(&b, place.path("original")).unwrap();
     copy(&place.path("original"), &b);
     let node = place.start();
@@ -254,7 +254,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     after.apply(&command).unwrap();
     store.append(&command, &before, &after).unwrap();
     drop(store);
-    // Children that other tests forked meanwhile share the lock until they exec; a copy has none.
+    // Children forked by other tests share the file lock until they exec. A copy of the file has no lock.
     copy(&file, &away);
     fs::rename(&away, &file).unwrap();
 

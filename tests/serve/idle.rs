@@ -1,4 +1,4 @@
-//! A node with nothing to do costs nothing: no processor time, little memory.
+//! An idle node uses almost no CPU time and little memory.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,19 +10,21 @@ use ashlar_perf::client::{Controller, HostOptions};
 
 use super::node::{Place, volume};
 
-/// How long a node is watched.
+/// Duration of the measurement.
 const WATCHED: Duration = Duration::from_secs(10);
-/// How often its threads may wake up meanwhile. Seen: 17 alone, 27 with a host that sends keep-alives.
+/// Maximum thread wake-ups during the measurement. Observed: 17 without hosts, 27 with a host that sends
+/// keep-alives.
 const WAKES_MAX: u64 = 100;
-/// That they sleep in between: 1 %, where 0.05 % was seen, since processors differ.
+/// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
+/// observed.
 const CPU_MAX: Duration = Duration::from_millis(100);
-/// Resident memory, in KiB.
+/// Maximum resident memory, in KiB.
 const RESIDENT_KIB_MAX: u64 = 60 << 10;
 
-/// What the threads of a process have done so far.
+/// Cumulative activity of one thread.
 #[derive(Clone, Copy, Default)]
 struct Activity {
-    /// As the scheduler has it: in ns, not in ticks.
+    /// CPU time from the scheduler's statistics, which count nanoseconds rather than ticks.
     processor: Duration,
     wakes: u64,
 }
@@ -48,7 +50,7 @@ fn resident_kib(process: u32) -> u64 {
 }
 
 fn assert_idle(process: u32) {
-    // What the start left to do is not what idling costs.
+    // Exclude work left over from startup.
     std::thread::sleep(Duration::from_millis(500));
     let before = activity(process);
     std::thread::sleep(WATCHED);
@@ -65,7 +67,7 @@ fn assert_idle(process: u32) {
     assert!(resident < RESIDENT_KIB_MAX, "{resident} KiB resident");
 }
 
-/// Both at once, to spend the time once.
+/// Measures both cases concurrently to save time.
 #[test]
 fn an_idle_node_costs_nothing_alone_or_with_a_connected_host() {
     let (alone, visited) = (Place::new(), Place::new());

@@ -1,4 +1,4 @@
-//! An iSCSI initiator of bare PDUs (RFC 7143), one command at a time.
+//! A minimal iSCSI initiator that sends raw PDUs (RFC 7143), one command at a time.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -8,14 +8,14 @@ use md5::{Digest, Md5};
 
 use super::node::PATIENCE;
 
-/// What a login came to: status class and detail.
+/// A login result: status class and status detail.
 pub type LoginStatus = (u8, u8);
 pub const SUCCESS: LoginStatus = (0, 0);
 pub const AUTHENTICATION_FAILED: LoginStatus = (2, 1);
 pub const NOT_AUTHORIZED: LoginStatus = (2, 2);
 pub const TARGET_NOT_FOUND: LoginStatus = (2, 3);
 
-/// A user's name and secret.
+/// A CHAP user name and secret.
 pub type Credentials<'a> = (&'a str, &'a str);
 
 /// One connection.
@@ -26,7 +26,7 @@ pub struct Initiator {
     task: u32,
 }
 
-/// A PDU as it came: its header and its data.
+/// A received PDU: header and data segment.
 struct Pdu {
     header: [u8; 48],
     data: Vec<u8>,
@@ -38,11 +38,11 @@ impl Pdu {
     }
 }
 
-/// How a SCSI command ended.
+/// The result of a SCSI command.
 #[derive(Debug)]
 pub struct Ended {
     pub status: u8,
-    /// Sense key and additional sense code with qualifier, with CHECK CONDITION.
+    /// The sense key, and the additional sense code with its qualifier. Present with CHECK CONDITION.
     pub sense: Option<(u8, u16)>,
     pub data: Vec<u8>,
 }
@@ -66,7 +66,7 @@ fn unhex(text: &str) -> Vec<u8> {
     (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
 }
 
-/// CHAP's answer by MD5.
+/// Computes the CHAP response with MD5.
 fn respond(id: u8, secret: &str, challenge: &[u8]) -> Vec<u8> {
     Md5::new().chain_update([id]).chain_update(secret).chain_update(challenge).finalize().to_vec()
 }
@@ -98,12 +98,12 @@ impl Initiator {
         Pdu { header, data }
     }
 
-    /// One request of login, in `stage` and wanting to go on to `next`, and its answer.
+    /// Sends a login request for the transition from `stage` to `next`, and returns the response.
     fn login_step(&mut self, stage: u8, next: u8, text: &str) -> Pdu {
         let mut header = [0; 48];
         header[0] = 0x43;
         header[1] = 0x80 | stage << 2 | next;
-        // ISID: of a random kind, with a qualifier of its own.
+        // ISID of type Random, with its own qualifier.
         header[8..14].copy_from_slice(&[0x80, 0, 0, 1, 0, 1]);
         self.send(header, text.as_bytes());
         let answer = self.recv();
@@ -112,7 +112,7 @@ impl Initiator {
         answer
     }
 
-    /// Logs in as `initiator`: to `target`, or for discovery without one.
+    /// Logs in as `initiator` to `target`, or opens a discovery session if `target` is `None`.
     pub fn login(address: &str, initiator: &str, target: Option<&str>) -> Result<Self, LoginStatus> {
         let mut this = Self::connect(address);
         let kind = match target {
@@ -129,7 +129,8 @@ impl Initiator {
         if status == SUCCESS { Ok(self) } else { Err(status) }
     }
 
-    /// Logs in to `target` by CHAP; with `target_secret` the target must prove itself as well. Fails unless it does.
+    /// Logs in to `target` with CHAP. With `target_secret`, the login fails unless the target also
+    /// authenticates.
     pub fn login_chap(
         address: &str,
         credentials: Credentials<'_>,
@@ -179,7 +180,7 @@ impl Initiator {
         this.finish(&answer)
     }
 
-    /// SendTargets=All: names with their addresses.
+    /// Sends `SendTargets=All` and returns the target names and addresses.
     pub fn send_targets(&mut self) -> Vec<String> {
         let mut header = [0; 48];
         header[0] = 0x04;
@@ -199,7 +200,7 @@ impl Initiator {
         self.task += 1;
     }
 
-    /// A command of logical unit `lun` that sends `out` or takes up to `take` bytes.
+    /// Runs a command on logical unit `lun` that sends `out` or receives up to `take` bytes.
     pub fn command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) -> Ended {
         let mut header = [0; 48];
         let direction = if !out.is_empty() {
@@ -209,7 +210,7 @@ impl Initiator {
         } else {
             0
         };
-        // Final, and the task attribute "simple".
+        // Final bit, and task attribute Simple.
         (header[0], header[1]) = (0x01, 0x81 | direction);
         header[8..10].copy_from_slice(&lun.to_be_bytes());
         let expected = if out.is_empty() { take } else { out.len() as u32 };
@@ -222,7 +223,7 @@ impl Initiator {
             match answer.header[0] {
                 0x25 => {
                     data.extend_from_slice(&answer.data);
-                    // The status came with the last data.
+                    // The last Data-In PDU carries the status.
                     if answer.header[1] & 1 != 0 {
                         self.done(&answer);
                         return Ended { status: answer.header[3], sense: None, data };
@@ -241,7 +242,7 @@ impl Initiator {
         }
     }
 
-    /// LOGICAL UNIT RESET.
+    /// Sends LOGICAL UNIT RESET.
     pub fn reset(&mut self, lun: u16) {
         let mut header = [0; 48];
         // Immediate; function 5.
@@ -255,7 +256,7 @@ impl Initiator {
         self.task += 1;
     }
 
-    /// TEST UNIT READY until nothing is pending for this nexus.
+    /// Sends TEST UNIT READY until no unit attention is pending for this nexus.
     pub fn clear_attention(&mut self, lun: u16) {
         for _ in 0..8 {
             let ended = self.command(lun, &[0; 6], &[], 0);
@@ -267,19 +268,19 @@ impl Initiator {
         panic!("unit attentions without end");
     }
 
-    /// WRITE (10) of one block.
+    /// Writes one block with WRITE (10).
     pub fn write(&mut self, lun: u16, lba: u32, block: &[u8]) -> Ended {
         self.command(lun, &transfer(0x2A, lba), block, 0)
     }
 
-    /// READ (10) of one block of 512 bytes.
+    /// Reads one 512-byte block with READ (10), which must succeed.
     pub fn read(&mut self, lun: u16, lba: u32) -> Vec<u8> {
         let ended = self.try_read(lun, lba);
         assert_eq!(ended.status, GOOD, "{ended:?}");
         ended.data
     }
 
-    /// The same, however it ends.
+    /// Reads one 512-byte block with READ (10), and returns the result whatever its status.
     pub fn try_read(&mut self, lun: u16, lba: u32) -> Ended {
         self.command(lun, &transfer(0x28, lba), &[], 512)
     }

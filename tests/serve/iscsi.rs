@@ -1,4 +1,4 @@
-//! iSCSI as an initiator meets it: what is served, to whom, and what becomes of secrets.
+//! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
 
 use ashlar_cluster::api::{
     ChapMode, ChapRequest, CreateHostRequest, RefusalKind, UpdateTargetRequest, UpdateVolumeRequest,
@@ -12,7 +12,7 @@ use super::initiator::*;
 use super::node::{Host, Node, Place, done};
 
 const WIN1: &str = "iqn.1991-05.com.microsoft:win1";
-/// The log page of asymmetric namespace access.
+/// LID of the Asymmetric Namespace Access log page.
 const ANA_LOG: u8 = 0x0C;
 const STRANGER: &str = "iqn.2014-08.org.example:stranger";
 
@@ -24,7 +24,7 @@ fn secret(text: &str) -> Option<ChapSecret> {
     Some(ChapSecret::parse(text).unwrap())
 }
 
-/// A node with target "vm", whose LUN 1 is an image of 1 MiB, for our NVMe host and `WIN1`.
+/// Starts a node with target "vm", whose LUN 1 is a 1 MiB image. The test NVMe host and `WIN1` have access.
 fn serve(place: &Place, chap: Option<ChapSecret>) -> Node {
     let node = place.start();
     node.image("db", &place.image("db.raw", 1 << 20));
@@ -55,7 +55,7 @@ fn both_protocols_serve_the_same_blocks() {
     assert_eq!(host.read(1, 5, 512), [0xA5; 512]);
     assert_eq!(host.write(1, 6, &[0x3C; 512]), Status::SUCCESS);
     assert_eq!(initiator.read(1, 6), [0x3C; 512]);
-    // What both did is counted together.
+    // The volume's counters sum the I/O of both protocols.
     let io = node.client.volume("db").unwrap().io.unwrap();
     assert_eq!((io.reads, io.writes, io.read_bytes, io.written_bytes), (2, 2, 1024, 1024));
     let metrics = node.metrics();
@@ -90,7 +90,7 @@ fn only_hosts_that_are_allowed_log_in() {
     let node = serve(&place, None);
     assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
     assert_eq!(login(&node, WIN1, "none").err(), Some(TARGET_NOT_FOUND));
-    // Names compare without regard to case.
+    // Names are case-insensitive.
     login(&node, &WIN1.to_uppercase().replace("IQN.", "iqn."), "vm").unwrap();
     let seen = |who: &str| Initiator::login(&node.iscsi, who, None).unwrap().send_targets();
     let records = [format!("TargetName={}", iqn("vm")), format!("TargetAddress={},1", node.iscsi)];
@@ -112,7 +112,7 @@ fn chap_is_asked_for_in_either_direction() {
     assert_eq!(login(&node, WIN1, "vm").err(), Some(AUTHENTICATION_FAILED));
     assert_eq!(chap("first-secret-1", None), Ok(()));
     assert_eq!(chap("wrong-secret-1", None), Err(AUTHENTICATION_FAILED));
-    // One way only: the target has nothing to prove itself by.
+    // Only one-way CHAP is configured, so the target has no secret to authenticate with.
     assert_eq!(chap("first-secret-1", Some("second-secret-2")), Err(AUTHENTICATION_FAILED));
 
     let mutual = ChapRequest { mutual_chap_secret: secret("second-secret-2"), ..ChapRequest::default() };
@@ -156,7 +156,7 @@ fn hosts_share_a_chap_user_name_and_each_proves_its_own_secret() {
     assert!(done(&node, &["host", "rotate", "win2"]).contains("CHAP user           k8s\n"));
 }
 
-/// Secrets outlive a restart, in a file that nobody else reads, and are in nothing that people read.
+/// Secrets survive a restart in a file that only its owner can read, and appear in no output.
 #[test]
 fn secrets_are_kept_and_shown_nowhere() {
     use std::os::unix::fs::PermissionsExt;
@@ -201,7 +201,7 @@ fn secrets_are_kept_and_shown_nowhere() {
     }
 }
 
-/// Whoever looks after the node reads who was turned away and why, of both protocols, whatever a host calls itself.
+/// For both protocols, the log names each rejected host and the reason, whatever name the host sends.
 #[test]
 fn the_log_says_who_was_turned_away_and_why() {
     let place = Place::new();
@@ -212,7 +212,7 @@ fn the_log_says_who_was_turned_away_and_why() {
     login(&node, "iqn.a\nforged \"line\"", "vm").err().unwrap();
     let options = HostOptions { hostnqn: "nqn.2014-08.org.example:stranger".into(), ..node.host("vm") };
     Host::connect(&options).err().unwrap();
-    // What was said a moment ago is not said again.
+    // A recent message is not logged again.
     login(&node, STRANGER, "vm").err().unwrap();
 
     let log = node.log();
@@ -268,7 +268,7 @@ fn a_target_that_moves_takes_its_hosts_along() {
         let request = UpdateTargetRequest { any_host: None, listen: Some(listen) };
         node.client.update_target("vm", &request).unwrap()
     };
-    // The node has one portal; where no other serves the target there is nowhere to send a host.
+    // The node has only one portal. If no other portal serves the target, the host cannot be redirected.
     listen(vec!["127.0.0.3:1".parse().unwrap()]);
     node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
     assert_eq!(login(&node, WIN1, "vm").err(), Some(TARGET_NOT_FOUND));
@@ -276,7 +276,7 @@ fn a_target_that_moves_takes_its_hosts_along() {
     login(&node, WIN1, "vm").unwrap();
 }
 
-/// PERSISTENT RESERVE OUT with this service action and type.
+/// Sends PERSISTENT RESERVE OUT with the given service action and type.
 fn reserve_out(initiator: &mut Initiator, action: u8, kind: u8, key: u64, action_key: u64) {
     let cdb = [0x5F, action, kind, 0, 0, 0, 0, 0, 24, 0];
     let list = [key.to_be_bytes(), action_key.to_be_bytes(), [0; 8]].concat();
@@ -284,7 +284,8 @@ fn reserve_out(initiator: &mut Initiator, action: u8, kind: u8, key: u64, action
     assert_eq!(ended.status, GOOD, "action {action}: {ended:?}");
 }
 
-/// Reservations know a host by the port that it comes to. A port is the same one whatever else the node listens on.
+/// Reservations identify a host by the target port that it connects to. A port's identity must not depend on
+/// the node's other listen addresses.
 #[test]
 fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addresses() {
     const WRITE_EXCLUSIVE: u8 = 1;
@@ -305,7 +306,7 @@ fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addres
     listen(&["127.0.0.1:0", "127.0.0.2:0"]);
     let node = serve(&place, None);
     let mut holder = login_at(&node, "127.0.0.2");
-    // REGISTER, to be kept (APTPL).
+    // REGISTER with APTPL, so that the registration persists.
     let list = [&[0; 8][..], &0x11_u64.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
     assert_eq!(holder.command(1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0).status, GOOD);
     reserve_out(&mut holder, 1, WRITE_EXCLUSIVE, 0x11, 0);
@@ -317,7 +318,7 @@ fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addres
     assert_eq!(login_at(&node, "127.0.0.1").write(1, 0, &[2; 512]).status, RESERVATION_CONFLICT);
 }
 
-/// An NVMe reservation command with two keys.
+/// Sends an NVMe reservation command with two keys.
 fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
     let mut sqe = io::flush(1);
     (sqe.opcode, sqe.cdw10) = (opcode, cdw10.into());
@@ -325,7 +326,7 @@ fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
     assert_eq!(host.call(sqe, Data::ToController(16), &keys).0, Status::SUCCESS);
 }
 
-/// One reservation holds for both protocols, and who loses it to the other hears of it.
+/// A reservation applies to both protocols, and a holder preempted through the other protocol is notified.
 #[test]
 fn reservations_hold_across_protocols() {
     const WRITE_EXCLUSIVE: u8 = 1;
@@ -352,7 +353,7 @@ fn reservations_hold_across_protocols() {
     assert_eq!(initiator.read(1, 0), [2; 512]);
 }
 
-/// What the controller tells of its own accord: type of the event, and the log page that says more.
+/// Waits for an asynchronous event. Returns its type and the associated log page.
 fn event(host: &mut Host) -> (u32, u32) {
     let mut request = io::flush(0);
     request.opcode = admin::ASYNC_EVENT;
@@ -361,7 +362,7 @@ fn event(host: &mut Host) -> (u32, u32) {
     (told.dw0 & 7, told.dw0 >> 16 & 0xFF)
 }
 
-/// Hosts of NVMe hear of what initiators do, and both of what becomes of the volume.
+/// NVMe hosts are notified of iSCSI initiators' actions, and both are notified of changes to the volume.
 #[test]
 fn events_reach_hosts_of_both_protocols() {
     const WRITE_EXCLUSIVE: u8 = 1;
@@ -386,7 +387,7 @@ fn events_reach_hosts_of_both_protocols() {
     assert_eq!(told.sense, Some((6, 0x2A09)), "{told:?}");
 }
 
-/// What an initiator chooses holds for hosts of NVMe, too, and they hear of it.
+/// A path state set by an iSCSI initiator also applies to NVMe hosts, which are notified.
 #[test]
 fn hosts_of_nvme_hear_of_set_target_port_groups() {
     const NON_OPTIMIZED: u8 = 1;
@@ -395,11 +396,11 @@ fn hosts_of_nvme_hear_of_set_target_port_groups() {
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     let mut host = node.connect("vm");
-    // ANA change notices.
+    // Enable ANA change notices.
     let mut notices = io::flush(0);
     (notices.opcode, notices.cdw10, notices.cdw11) = (admin::SET_FEATURES, 0x0B.into(), 0x800.into());
     host.controller.admin(notices, Data::None, &[]).unwrap();
-    // The state of its first group, after a head of 16 bytes.
+    // The state of the first ANA group, whose descriptor follows a 16-byte header.
     let state = |host: &mut Host| host.controller.log_page(ANA_LOG, 0, 64).unwrap()[16 + 16] & 15;
     assert_eq!(state(&mut host), 1, "optimized");
 

@@ -1,4 +1,4 @@
-//! A volume that is spread over several reactors: to hosts and operators it is like any other.
+//! A volume striped over several reactors behaves like any other volume for hosts and operators.
 
 use ashlar_cluster::api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
@@ -9,10 +9,10 @@ use super::node::{Host, Place, TRANSFER_BYTES, done, volume};
 const MIB: u64 = 1 << 20;
 const BLOCK: u32 = 4096;
 const LANES: u8 = 3;
-/// Blocks before the next lane's turn.
+/// Stripe size, in blocks.
 const STRIPE: u64 = 2 * MIB / BLOCK as u64;
 
-/// Fills blocks from `lba` on; the first and the last of a transfer may be those of two lanes.
+/// Fills one transfer's worth of blocks starting at `lba`. The transfer may span two lanes.
 #[track_caller]
 fn fill(host: &mut Host, nsid: u32, lba: u64, with: u8) {
     let (blocks, data) = (TRANSFER_BYTES as u32 / BLOCK, vec![with; TRANSFER_BYTES]);
@@ -28,7 +28,7 @@ fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
     assert!(data == [with; TRANSFER_BYTES], "from block {lba} on it is not all {with:#x}");
 }
 
-/// Where transfers go: into each lane, and across the ends of all.
+/// Returns the start LBAs of the transfers: one inside each stripe and one across each stripe boundary.
 fn places() -> impl Iterator<Item = u64> {
     (0..7).flat_map(|stripe| [stripe * STRIPE + 100, (stripe + 1) * STRIPE - 5])
 }
@@ -58,7 +58,7 @@ fn a_volume_in_several_lanes_is_like_any_other() {
     places().for_each(|lba| assert_filled(&mut host, 2, lba, 0xA1));
     let stored = || node.client.group("vm").unwrap().space.logical_bytes;
     node.wait_until("what is written is not counted", || {
-        // Twice seven transfers in each of the two, none of which overlap.
+        // Each of the two volumes has 14 non-overlapping transfers.
         stored() == Some(2 * 14 * TRANSFER_BYTES as u64)
     });
     let metrics = node.metrics();

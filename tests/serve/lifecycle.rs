@@ -1,4 +1,5 @@
-//! From an empty directory to volumes with data, and back after a clean end and after a crash.
+//! A node's lifecycle: from an empty directory to volumes with data, and restarts after a clean shutdown and
+//! after a crash.
 
 use std::process::Command;
 
@@ -14,7 +15,7 @@ use super::node::{Host, Node, PATIENCE, Place, volume};
 
 const MIB: u64 = 1 << 20;
 
-/// Everything that must be the same after a restart: what the control state says, without what goes on now.
+/// The state that must survive a restart: the control state without runtime information.
 #[derive(Debug, PartialEq)]
 struct Kept {
     node: uuid::Uuid,
@@ -89,7 +90,7 @@ fn what_was_made_is_there_after_a_stop_and_after_a_crash() {
     let mut host = node.connect("vm");
     assert_eq!([1, 2, 3].map(|nsid| host.controller.identify(3, nsid).unwrap()), uuids);
     assert_eq!(host.read(1, 5, block), vec![0xA1; block as usize]);
-    // Memory is lost with its node.
+    // A memory volume loses its data when the node stops.
     assert_eq!(host.read(2, 5, nsids[1].block_bytes), vec![0; nsids[1].block_bytes as usize]);
     assert_eq!(host.write(1, 6, &vec![0xB1; block as usize]), Status::SUCCESS);
     assert_eq!(host.flush(1), Status::SUCCESS);
@@ -125,9 +126,9 @@ fn a_host_that_is_not_allowed_is_refused_until_it_is() {
     node.stop();
 }
 
-/// Runs a script with the program and the data directory as its arguments, in a network of its own: a node without a
-/// configuration listens on ports that others may have. `None` where there is no such network to be had; in the gate that is a
-/// failure.
+/// Runs `script` in a new network namespace, with the binary and the data directory as its arguments. The
+/// namespace is needed because an unconfigured node listens on ports that may be in use. Returns `None` if no
+/// namespace can be created, which is a failure in the test gate.
 fn in_own_network(place: &Place, script: &str) -> Option<String> {
     let unshare = |script: &str| {
         let mut command = Command::new("timeout");
@@ -168,7 +169,7 @@ fn who_is_let_in_without_a_configuration_is_not_with_one() {
     let target = node.client.target("vm").unwrap();
     assert!(!target.any_host && target.hosts.is_empty(), "{target:?}");
     Host::connect(&node.host("vm")).err().unwrap();
-    // Where somebody wants it so, each start says it once.
+    // If any host is allowed, each startup logs that once.
     node.client.set_any_host("vm", true).unwrap();
     node.stop();
     let node = place.start();
@@ -213,21 +214,21 @@ fn keys(first: u64, second: u64) -> [u8; 16] {
     keys
 }
 
-/// Register (RREGA 0), with CPTPL 11b where it is to last through power loss.
+/// Sends Reservation Register (RREGA 0). `persist` sets CPTPL 11b, for persistence through power loss.
 fn register(host: &mut Host, key: u64, persist: bool) -> Status {
     let mut sqe = command(opcode::RESERVATION_REGISTER, 1);
     sqe.cdw10 = U32::new(if persist { 3 << 30 } else { 0 });
     host.call(sqe, Data::ToController(16), &keys(0, key)).0
 }
 
-/// Acquire (RACQA 0) of Write Exclusive (RTYPE 1).
+/// Sends Reservation Acquire (RACQA 0) for Write Exclusive (RTYPE 1).
 fn acquire(host: &mut Host, key: u64) -> Status {
     let mut sqe = command(opcode::RESERVATION_ACQUIRE, 1);
     sqe.cdw10 = U32::new(1 << 8);
     host.call(sqe, Data::ToController(16), &keys(key, 0)).0
 }
 
-/// Two hosts register; the first holds the reservation. After a crash of the node it still does.
+/// Two hosts register, and the first acquires the reservation. It still holds it after the node crashes.
 #[test]
 fn a_persistent_reservation_survives_a_crash() {
     let place = Place::new();
@@ -260,7 +261,7 @@ fn a_persistent_reservation_survives_a_crash() {
     node.stop();
 }
 
-/// Without persistence through power loss, a crash takes the reservation with it.
+/// Without persistence through power loss, a crash clears the reservation.
 #[test]
 fn a_passing_reservation_ends_with_its_node() {
     let place = Place::new();

@@ -1,4 +1,4 @@
-//! A node under the machine's limits: it fits itself to them, or refuses to start with the reason.
+//! A node under resource limits either adapts to them or refuses to start and gives the reason.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::TcpStream;
@@ -136,11 +136,11 @@ fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
     let ready = reader.by_ref().lines().map(Result::unwrap).find(|line| line.contains(" ready ")).unwrap();
     let client = Client::new(ready.split_once("api=").unwrap().1.split_whitespace().next().unwrap());
 
-    // The control thread logs each error, some 150 bytes: together more than a pipe holds.
+    // The control thread logs about 150 bytes per error, in total more than a pipe holds.
     for _ in 0..600 {
         assert_eq!(client.delete_volume("nothing").unwrap_err().exit_code, 3);
     }
-    // A reactor logs the refusal.
+    // A reactor logs the rejected login.
     let iscsi = client.status().unwrap().node.iscsi_listen[0].to_string();
     assert!(Initiator::login(&iscsi, "iqn.2020-01.test:a", Some("iqn.2020-01.test:none")).is_err());
     client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();

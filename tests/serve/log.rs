@@ -1,5 +1,5 @@
-//! Log-structured volumes in a running node: from a device to volumes with data, snapshots, clones and restores, and
-//! back, over stops and crashes.
+//! The lifecycle of log-structured volumes in a running node: devices, data, snapshots, clones, restores and
+//! deletion, across shutdowns and crashes.
 
 use std::fs;
 use std::io::Read;
@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const BLOCK: usize = 4096;
 
-/// A node with one device, a sparse file of 2 GiB.
+/// Starts a node with one device, a sparse file of 2 GiB.
 fn start(place: &Place) -> Node {
     let node = place.start();
     add(place, &node, "disk0");
@@ -42,7 +42,7 @@ fn attach(node: &Node, name: &str) -> u32 {
     target.namespaces.iter().find(|namespace| namespace.volume == name).unwrap().nsid
 }
 
-/// A command line that must be refused.
+/// Asserts that a command exits with code 4 and prints `why`.
 #[track_caller]
 fn refused(node: &Node, arguments: &[&str], why: &str) {
     let (code, said) = node.cli(arguments);
@@ -60,7 +60,7 @@ impl Host {
     }
 }
 
-/// Waits until `is_so`, which is asked again and again.
+/// Polls `is_so` until it returns true. Panics with `what` on timeout.
 #[track_caller]
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = Instant::now() + PATIENCE;
@@ -131,7 +131,7 @@ fn snapshots_clones_and_restores_hold_what_they_should() {
     assert_eq!(size(&node, &mut host), (64 * MIB, 64 * MIB));
     drop(host);
 
-    // Away in the order in which they hold each other.
+    // Delete everything in dependency order.
     done(&node, &["target", "delete", "t", "--force", "--yes"]);
     refused(&node, &["volume", "delete", "vm/test", "--yes"], "snapshots hold it: vm@b");
     done(&node, &["snapshot", "delete", "vm@b", "--yes"]);
@@ -280,7 +280,7 @@ fn the_devices_of_the_configuration_are_added_once() {
     assert_eq!(node.client.volume("db").unwrap().fault, None);
     node.stop();
 
-    // Without its disk the node starts, and says what is missing.
+    // The node starts without its disk and reports it as missing.
     let away = place.path("away");
     fs::rename(&path, &away).unwrap();
     let mut node = place.start();
@@ -289,13 +289,13 @@ fn the_devices_of_the_configuration_are_added_once() {
     let attention = node.client.status().unwrap().attention;
     assert!(attention.iter().any(|line| line.contains("disk0")), "{attention:?}");
     node.assert_well();
-    // It is taken back as soon as it is there.
+    // The device is used again as soon as it reappears.
     fs::rename(&away, &path).unwrap();
     wait_until("the device is not taken back", || node.client.volume("db").unwrap().fault.is_none());
     assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
     node.stop();
 
-    // So it is for whoever names it.
+    // It can also be brought back with `device add`.
     fs::rename(&path, &away).unwrap();
     let node = place.start();
     let text = path.to_str().unwrap();
@@ -307,7 +307,7 @@ fn the_devices_of_the_configuration_are_added_once() {
     wait_until("the device is not taken back", || node.client.volume("db").unwrap().fault.is_none());
 }
 
-/// What the group had on a device that is away would be taken for newer than what is written now.
+/// The group's old data on the missing device would be mistaken for newer than the data written now.
 #[test]
 fn a_group_is_not_made_anew_while_a_device_is_missing() {
     let place = Place::new();
@@ -330,7 +330,8 @@ fn a_group_is_not_made_anew_while_a_device_is_missing() {
     assert_eq!(node.client.volume("vm/new").unwrap().fault, None);
 }
 
-/// What is left is served at once, and what was on the device only is not made anew.
+/// The remaining data is served immediately, and groups that existed only on the lost device are not
+/// recreated.
 #[test]
 fn a_device_that_never_comes_back_can_be_given_up() {
     let place = Place::new();
@@ -345,7 +346,7 @@ fn a_device_that_never_comes_back_can_be_given_up() {
     create(&node, "lost/a");
     let lost = attach(&node, "lost/a");
     node.connect("t").put(lost, 0, 0xB0);
-    // Killed: nothing more of what is kept goes there.
+    // Kill the node, so that no further data of `kept` is written to that device.
     node.crash();
     fs::remove_file(&path).unwrap();
 
@@ -366,7 +367,7 @@ fn a_device_that_never_comes_back_can_be_given_up() {
     assert!(place.start().client.volume("lost/a").unwrap().fault.is_some());
 }
 
-/// The control state as it was, and as it is put back.
+/// Copies a control state file within the data directory, to back it up or restore it.
 fn copy_state(place: &Place, from: &str, to: &str) {
     fs::copy(place.data().join(from), place.data().join(to)).unwrap();
 }
@@ -410,7 +411,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     refused(&node, &["device", "add", place.path("disk1").to_str().unwrap(), "--size", "2GiB"], "older");
     node.stop();
 
-    // As if nothing had been.
+    // With the newest control state restored, nothing has been lost.
     copy_state(&place, "newest", "control.redb");
     let node = place.start();
     assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
@@ -422,7 +423,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     done(&node, &["snapshot", "show", "vm@new"]);
     node.stop();
 
-    // Once the older one has made something, neither counts as the newest.
+    // Once the older state has created something, neither state counts as the newest.
     copy_state(&place, "backup", "control.redb");
     let node = place.start();
     create(&node, "other");
@@ -439,7 +440,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     assert_eq!(node.client.volume("other").unwrap().fault, None);
     node.stop();
 
-    // Until somebody says so.
+    // The operator resolves the conflict with `--drop-newer`.
     let mut command = place.command();
     command.arg("--drop-newer");
     let node = place.start_as(command);
@@ -453,7 +454,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     node.stop();
 }
 
-/// What the others have may be old without it.
+/// Without the unknown device, the data on the other devices may be stale.
 #[test]
 fn a_control_state_that_lacks_a_device_serves_nothing() {
     let place = Place::new();

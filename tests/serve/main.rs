@@ -1,5 +1,5 @@
-//! A node as its operator meets it: the built binary on ports that the kernel picks, driven through its API, its
-//! command line, signals, and by hosts of our own.
+//! End-to-end tests of a node: the built binary on kernel-assigned ports, driven through its API, its command
+//! line, signals and test hosts.
 
 mod check;
 mod copies;

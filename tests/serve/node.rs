@@ -1,4 +1,4 @@
-//! Running a node, and what a test does to it. Everything waits with a bound.
+//! Helpers to run and control a node. Every wait has a timeout.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_perf::client::{Controller, Data, HostOptions, Queue, io};
 use tempfile::TempDir;
 
-/// How long a start, an end or a check may take on a busy machine.
+/// Timeout for a startup, a shutdown or a check on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// A directory for a node, with its configuration.
@@ -25,19 +25,19 @@ pub struct Place {
 }
 
 impl Place {
-    /// A fresh one, on ports that the kernel picks.
+    /// Creates a temporary directory, configured for kernel-assigned ports.
     pub fn new() -> Self {
         let place = Self { dir: tempfile::tempdir().unwrap() };
         place.configure(&["127.0.0.1:0"], "127.0.0.1:0");
         place
     }
 
-    /// A path in the directory.
+    /// Returns the path of `name` in the directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     pub fn data(&self) -> PathBuf {
         self.path("data")
     }
@@ -59,14 +59,14 @@ impl Place {
         std::fs::write(self.config(), text).unwrap();
     }
 
-    /// A file of `size_bytes` zeros for a volume.
+    /// Creates a zero-filled image file of `size_bytes` and returns its path.
     pub fn image(&self, name: &str, size_bytes: u64) -> PathBuf {
         let path = self.path(name);
         File::create(&path).unwrap().set_len(size_bytes).unwrap();
         path
     }
 
-    /// `ashlar serve` here, not started.
+    /// Returns the `ashlar serve` command for this directory, without running it.
     pub fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         command.arg("serve").arg("--config").arg(self.config());
@@ -74,12 +74,12 @@ impl Place {
         command
     }
 
-    /// A node that serves from here.
+    /// Starts a node in this directory and waits until it is ready.
     pub fn start(&self) -> Node {
         self.start_as(self.command())
     }
 
-    /// The same, started in another way.
+    /// Starts a node with `command` and waits until it is ready.
     pub fn start_as(&self, mut command: Command) -> Node {
         let log = self.path("log");
         let file = OpenOptions::new().create(true).append(true).open(&log).unwrap();
@@ -91,13 +91,13 @@ impl Place {
         node
     }
 
-    /// Runs a node that must refuse to start with this exit code. Returns what it said.
+    /// Runs a node that must fail to start with exit code `code`. Returns its stderr.
     pub fn refuses(&self, code: i32) -> String {
         refuses(self.command(), code)
     }
 }
 
-/// Runs a command that must end with `code` and say something that a person can use. Returns what it said.
+/// Runs a command that must exit with `code` and print a usable error message. Returns its stderr.
 pub fn refuses(mut command: Command, code: i32) -> String {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let ended = wait(&mut child);
@@ -113,7 +113,7 @@ pub fn refuses(mut command: Command, code: i32) -> String {
     text
 }
 
-/// How the process ended; `None` where it did not.
+/// Waits for the process to exit. Returns `None` on timeout.
 fn wait(child: &mut Child) -> Option<ExitStatus> {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -134,9 +134,9 @@ pub struct Node {
     /// Bytes of the log that earlier nodes wrote.
     skip: usize,
     pub client: Client,
-    /// Where NVMe/TCP listens.
+    /// The NVMe/TCP listen address.
     pub nvme: String,
-    /// Where iSCSI listens.
+    /// The iSCSI listen address.
     pub iscsi: String,
 }
 
@@ -168,7 +168,7 @@ impl Node {
         self.child.id()
     }
 
-    /// What this node has logged so far.
+    /// Returns this node's log output so far.
     pub fn log(&self) -> String {
         self.wait_for_log_thread();
         let bytes = std::fs::read(&self.log).unwrap();
@@ -195,7 +195,7 @@ impl Node {
         assert!(sent.unwrap().success());
     }
 
-    /// Asks the node to stop: it must end with 0 within 10 s of being asked. Returns how long it took.
+    /// Sends SIGTERM and asserts that the node exits with code 0 within 10 s. Returns the time taken.
     pub fn stop(mut self) -> Duration {
         let asked = Instant::now();
         self.signal("TERM");
@@ -208,21 +208,21 @@ impl Node {
         took
     }
 
-    /// kill -9.
+    /// Kills the node with SIGKILL.
     pub fn crash(mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
         assert!(!self.log().contains("panicked"), "{}", self.log());
     }
 
-    /// Asserts that the node still runs and answers.
+    /// Asserts that the node is still running and responsive.
     pub fn assert_well(&mut self) {
         assert_eq!(self.child.try_wait().unwrap(), None, "{}", self.log());
         self.client.status().unwrap();
         assert!(!self.log().contains("panicked"), "{}", self.log());
     }
 
-    /// What `/metrics` says.
+    /// Returns the response to `GET /metrics`.
     pub fn metrics(&self) -> String {
         let mut stream =
             TcpStream::connect(self.client.base().trim_start_matches("http://").trim_end_matches('/'))
@@ -233,7 +233,7 @@ impl Node {
         text
     }
 
-    /// Waits until `holds`.
+    /// Polls `holds` until it returns true. Panics with `what` on timeout.
     pub fn wait_until(&self, what: &str, holds: impl Fn() -> bool) {
         let deadline = Instant::now() + PATIENCE;
         while !holds() {
@@ -242,7 +242,7 @@ impl Node {
         }
     }
 
-    /// Runs a command line against this node. Returns the exit code and both streams in one.
+    /// Runs a CLI command against this node. Returns the exit code, and stdout followed by stderr.
     pub fn cli(&self, arguments: &[&str]) -> (i32, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         let output = command.args(arguments).env("ASHLAR_API", self.client.base()).output().unwrap();
@@ -255,7 +255,7 @@ impl Node {
         self.client.create_volume(&volume(name, backing, None)).unwrap()
     }
 
-    /// A target `name` with these volumes that lets in [`host`]'s host.
+    /// Creates target `name` with `volumes`, and allows the host of [`host`] to access it.
     pub fn target(&self, name: &str, volumes: &[&str]) -> TargetView {
         let request = CreateTargetRequest { name: name.into(), ..CreateTargetRequest::default() };
         self.client.create_target(&request).unwrap();
@@ -265,12 +265,12 @@ impl Node {
         }
         let nqn = Some(HostOptions::new("", "").hostnqn);
         let request = CreateHostRequest { name: "host".into(), nqn, ..CreateHostRequest::default() };
-        // Another target's test host is the same.
+        // The host may already exist, because all targets share it.
         let _ = self.client.create_host(&request);
         self.client.allow_host(name, "host").unwrap()
     }
 
-    /// How our host connects to target `name`.
+    /// Returns the options with which the test host connects to target `name`.
     pub fn host(&self, name: &str) -> HostOptions {
         HostOptions { timeout: PATIENCE, ..HostOptions::new(&self.nvme, &nqn(name)) }
     }
@@ -281,13 +281,13 @@ impl Node {
     }
 }
 
-/// The rest of the word after `key` in a line of the log.
+/// Returns the rest of the word after `key` in a log line.
 fn word_after<'a>(line: &'a str, key: &str) -> &'a str {
     let (_, rest) = line.split_once(key).unwrap_or_else(|| panic!("no {key} in {line}"));
     rest.split_whitespace().next().unwrap()
 }
 
-/// The NQN that a target gets by itself.
+/// Returns the default NQN of a target.
 pub fn nqn(target: &str) -> String {
     format!("nqn.2026-11.io.ashlar:{target}")
 }
@@ -307,7 +307,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
     }
 }
 
-/// Our host: one controller, one I/O queue.
+/// A test NVMe host with one controller and one I/O queue.
 pub struct Host {
     pub controller: Controller,
     pub queue: Queue,
@@ -329,7 +329,7 @@ impl Host {
         (reply.completion.status, reply.data)
     }
 
-    /// Writes one block of `block` bytes.
+    /// Writes `block` as one logical block.
     pub fn write(&mut self, nsid: u32, lba: u64, block: &[u8]) -> Status {
         self.call(io::write(nsid, lba, 1, false), Data::ToController(block.len() as u32), block).0
     }
@@ -346,12 +346,12 @@ impl Host {
     }
 }
 
-/// Overwrites a file in place with other bytes.
+/// Overwrites the start of a file with `bytes`, in place.
 pub fn overwrite(path: &Path, bytes: &[u8]) {
     OpenOptions::new().write(true).open(path).unwrap().write_all(bytes).unwrap();
 }
 
-/// What a command line says that must succeed.
+/// Runs a CLI command that must succeed, and returns its output.
 #[track_caller]
 pub fn done(node: &Node, arguments: &[&str]) -> String {
     let (code, said) = node.cli(arguments);

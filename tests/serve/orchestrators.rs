@@ -1,4 +1,4 @@
-//! Names, sizes and numbers of volumes as orchestrators (CSI, Docker) ask for them.
+//! Volume names, sizes and counts as orchestrators (CSI, Docker) request them.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Limits of volumes and hosts, as hosts meet them. Speeds are held against their bounds from above only, which hold
-//! on machines of any speed.
+//! QoS limits of volumes and hosts, as hosts observe them. Rates are checked only against upper bounds, which
+//! hold on machines of any speed.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use super::node::{Host, Node, Place, volume};
 
 const BLOCK: u32 = 4096;
 
-/// A node with a volume in memory, attached to a target.
+/// Starts a node with a memory volume attached to a target.
 fn serve(place: &Place) -> Node {
     let node = place.start();
     let mut new = volume("db", Backing::Memory, Some(1 << 20));
@@ -21,7 +21,8 @@ fn serve(place: &Place) -> Node {
     node
 }
 
-/// Reads one block after the other for as long, by `hosts` hosts at once: how many were read, and in which time.
+/// Runs `hosts` concurrent hosts that read at queue depth 1 for `time`. Returns the number of reads and the
+/// elapsed time.
 fn read_for(node: &Node, hosts: u8, time: Duration) -> (u64, Duration) {
     let options = |n| HostOptions { host_id: [n + 1; 16], ..node.host("vm") };
     let connected: Vec<Host> = (0..hosts).map(|n| Host::connect(&options(n)).unwrap()).collect();
@@ -43,7 +44,7 @@ fn read_for(node: &Node, hosts: u8, time: Duration) -> (u64, Duration) {
     (reads, began.elapsed())
 }
 
-/// What a counter of `/metrics` that has this label says.
+/// Returns the value of counter `name` with `label` from `/metrics`.
 fn counter(node: &Node, name: &str, label: &str) -> f64 {
     let metrics = node.metrics();
     let line = metrics.lines().find(|line| line.starts_with(&format!("{name}{{{label}}}")));
@@ -71,7 +72,7 @@ fn a_limited_volume_and_a_limited_host_do_no_more_than_they_may() {
     assert!(counter(&node, "ashlar_throttled_seconds_total", "volume=\"db\"") > 0.0);
     node.stop();
 
-    // They are there after a restart. Then the host's own limit, in bytes.
+    // The limits survive a restart. Next, test a bandwidth limit on the host.
     let node = place.start();
     done(&node, "volume show db", "200 IOPS (burst 20)");
     done(&node, "volume set db --iops-max none", "limits of db: -");
@@ -107,7 +108,7 @@ fn what_waits_for_a_limit_when_a_volume_is_detached_never_reaches_it() {
     node.target("next", &["db"]);
     let mut next = node.connect("next");
     let zeroed = (0..asked).filter(|block| next.read(1, *block, BLOCK) != ones).count() as u64;
-    // Some had their turn before.
+    // Some commands were admitted before the detach.
     assert!(zeroed < asked / 2, "{zeroed} of {asked}");
     node.stop();
 }
@@ -125,12 +126,12 @@ fn a_host_that_goes_takes_what_waits_along_and_a_node_that_stops_does_not_wait_f
     }
     host.queue.flush().unwrap();
     assert!(reads > 12, "{reads}");
-    // Flushes do not wait; when it is answered, the reads have arrived.
+    // Flushes are not throttled. When this one completes, the reads have arrived.
     assert_eq!(node.connect("vm").flush(1), Status::SUCCESS);
     drop(host);
     let began = Instant::now();
     node.wait_until("the host is gone", || node.client.target("vm").unwrap().connections == 0);
-    // One second for each read, if they were waited for.
+    // Waiting for the throttled reads would take 1 s each.
     assert!(began.elapsed() < Duration::from_secs(reads - 4), "{:?}", began.elapsed());
 
     let mut host = node.connect("vm");

@@ -1,5 +1,5 @@
-//! What a node refuses: to start where it cannot, and volumes that it cannot serve. Each refusal has the exit code
-//! of its kind and tells what, why, what was not lost, and what to do.
+//! Startup failures and rejected volumes. Each error has the exit code of its kind, and states what failed,
+//! why, what was not lost, and what to do.
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -36,7 +36,7 @@ fn a_wrong_configuration_file_is_2_with_line_and_column() {
 #[test]
 fn a_port_in_use_is_4_and_named() {
     let place = Place::new();
-    // Not where other tests listen: it is free again at the end.
+    // Use an address where no other test listens, so that the port is free again at the end.
     let taken = TcpListener::bind("127.0.0.2:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     place.configure(&[&address], "127.0.0.1:0");
@@ -55,7 +55,7 @@ fn a_port_in_use_is_4_and_named() {
 #[test]
 fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
     let place = Place::new();
-    // Of the block for documentation (RFC 5737): no machine has it.
+    // An address from the documentation range (RFC 5737), which no machine has.
     place.configure(&["127.0.0.1:0", "192.0.2.1:4420"], "127.0.0.1:0");
     let node = place.start();
     let attention = node.client.status().unwrap().attention.join("\n");
@@ -92,14 +92,14 @@ fn a_data_directory_that_cannot_be_made_or_written_is_1() {
     assert_eq!(fs::read_dir(place.data()).unwrap().count(), 0);
 }
 
-/// `ashlar serve` without root's right to write everywhere. Who builds may keep the binary where nobody else can
-/// go, so it runs from a copy.
+/// Returns an `ashlar serve` command without root privileges. It runs a copy of the binary, because the build
+/// directory may be inaccessible to other users.
 fn unprivileged(place: &Place) -> Command {
     let mut command = place.command();
     if rustix::process::geteuid().is_root() {
         let copy = place.path("ashlar");
-        // By another process: what is open for writing here, other tests' children have open for a moment, too, and a program
-        // that is written to cannot be run.
+        // Copy in a separate process. Children of other tests briefly inherit the files that this process has
+        // open for writing, and an executable that is open for writing cannot be run.
         let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_ashlar")).arg(&copy).status().unwrap();
         assert!(copied.success());
         fs::set_permissions(place.path(""), Permissions::from_mode(0o755)).unwrap();
@@ -142,7 +142,7 @@ fn an_image_is_served_by_one_node_at_a_time() {
     let (code, said) = other.cli(&["volume", "create", "mine", "--image", image.to_str().unwrap()]);
     assert_says(&said, &["disk.raw", "in use"]);
     assert_eq!(code, 4, "{said}");
-    // Nor twice by one node.
+    // A single node cannot use the image twice either.
     let (code, said) = node.cli(&["volume", "create", "again", "--image", image.to_str().unwrap()]);
     assert_eq!(code, 4, "{said}");
     node.stop();
@@ -150,7 +150,8 @@ fn an_image_is_served_by_one_node_at_a_time() {
     other.stop();
 }
 
-/// It may be about to use it, or use it over another path: both would write to the same places.
+/// The other node may be about to use the device, or use it through another path. Both nodes would then write
+/// to the same locations.
 #[test]
 fn a_device_of_another_node_is_not_formatted_though_nothing_is_on_it() {
     let (place, elsewhere) = (Place::new(), Place::new());
@@ -190,14 +191,14 @@ fn a_read_only_volume_says_write_protected() {
 
 fn assert_write_protected(node: &super::node::Node, block_bytes: u32) {
     let mut host = node.connect("vm");
-    // NSATTR bit 0: the host sees beforehand that the namespace is write protected.
+    // NSATTR bit 0 tells the host in advance that the namespace is write protected.
     assert_eq!(host.controller.identify(0, 1).unwrap()[99] & 1, 1);
     assert_eq!(host.write(1, 0, &vec![1; block_bytes as usize]), Status::WRITE_PROTECTED);
     assert_eq!(Status::WRITE_PROTECTED.field() >> 1 & 0x7FF, 0x20);
     assert_eq!(host.read(1, 0, block_bytes), vec![7; block_bytes as usize]);
 }
 
-/// A file that the node may not write, though nobody said read-only.
+/// The node lacks write permission for the file, although the volume was not requested as read-only.
 #[test]
 fn a_file_that_cannot_be_written_is_served_read_only() {
     let place = Place::new();
@@ -218,7 +219,7 @@ fn a_file_that_cannot_be_written_is_served_read_only() {
     node.stop();
 }
 
-/// What befalls the bytes of a file.
+/// A function that corrupts the contents of a file.
 type Damage = fn(&mut Vec<u8>);
 
 #[test]

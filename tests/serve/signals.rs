@@ -1,4 +1,4 @@
-//! Signals that must not end a node, and a log that nobody reads any more.
+//! Signals that must not terminate a node, and a log pipe whose reader has gone.
 
 use std::io::Read;
 use std::process::Stdio;
@@ -22,7 +22,7 @@ fn hangup_says_that_nothing_is_reloaded_and_changes_nothing() {
     node.stop();
 }
 
-/// Whoever read the log may go away; each further line then fails to be written.
+/// If the log's reader exits, every later write to the log fails.
 #[test]
 fn a_closed_log_ends_nothing() {
     let place = Place::new();
@@ -38,7 +38,7 @@ fn a_closed_log_ends_nothing() {
     let line = text.lines().last().unwrap();
     let api = line.split_once("api=").unwrap().1.split_whitespace().next().unwrap();
     let client = Client::new(api);
-    // Each refusal is a line of the log, from the control thread.
+    // The control thread logs one line per error.
     for _ in 0..3 {
         assert_eq!(client.delete_volume("nothing").unwrap_err().exit_code, 3);
     }

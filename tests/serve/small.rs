@@ -5,12 +5,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// It is unmounted when dropped.
+/// The mount point of a file system, which is unmounted when this value is dropped.
 pub struct Small(pub PathBuf);
 
 impl Small {
-    /// `None` where this process may not mount, which needs root. In the gate that is a failure: nobody would notice there that
-    /// nothing was tested.
+    /// Mounts a tmpfs of `size`. Returns `None` if this process may not mount, which needs root. In the test
+    /// gate that is a failure, because a skipped test would go unnoticed.
     pub fn mount(at: PathBuf, size: &str) -> Option<Self> {
         fs::create_dir_all(&at).unwrap();
         let mut mount = Command::new("mount");
@@ -26,7 +26,8 @@ impl Small {
         is_mounted.then(|| Self(at))
     }
 
-    /// Mounts an ext4 file system of `size_mib` from a sparse image next to `at`; `None` as for [`Self::mount`].
+    /// Mounts an ext4 file system of `size_mib` from a sparse image next to `at`. Returns `None` as
+    /// [`Self::mount`] does.
     pub fn ext4(at: PathBuf, size_mib: u64) -> Option<Self> {
         Self::ext4_with(at, size_mib, "data=ordered")
     }
@@ -41,11 +42,11 @@ impl Small {
         Some(Self(at))
     }
 
-    /// Takes all free space, until the returned file is deleted.
+    /// Consumes all free space with a file, and returns its path.
     pub fn fill(&self) -> PathBuf {
         let path = self.0.join("filler");
         let mut file = fs::OpenOptions::new().create(true).append(true).open(&path).unwrap();
-        // Preallocation is fast. Writes take the rest.
+        // Preallocate most of the space, which is fast, and fill the rest with writes.
         let most_bytes = ashlar_runtime::free_bytes(&self.0).unwrap().saturating_sub(1 << 20);
         let _ = Command::new("fallocate").arg("-l").arg(most_bytes.to_string()).arg(&path).output();
         while file.write_all(&[0; 4096]).is_ok() {}

@@ -1,5 +1,5 @@
-//! Space as users are told of it: after each thing that changes it, what volumes, groups, snapshots and devices take adds up,
-//! and the metrics say the same.
+//! Space reporting. After each operation that changes usage, the figures of volumes, groups, snapshots and
+//! devices must add up and match the metrics.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -14,19 +14,20 @@ use super::node::{Node, PATIENCE, Place, done, volume};
 
 const BLOCK: u64 = 4096;
 
-/// What `ashlar WHAT list` prints, by name.
+/// Returns the entries that `ashlar WHAT list` prints, keyed by their field `name`.
 fn list(node: &Node, what: &str, name: &str) -> BTreeMap<String, Value> {
     let printed: Value = serde_json::from_str(&done(node, &[what, "list", "--output", "json"])).unwrap();
     let all = printed[format!("{what}s")].as_array().unwrap().iter();
     all.map(|one| (one[name].as_str().unwrap().to_owned(), one.clone())).collect()
 }
 
-/// A number of bytes that is told of `one`; `None` where it is not known yet.
+/// Returns the space figure `name` of `one`, in bytes, or `None` if it is not known yet.
 fn bytes(one: &Value, name: &str) -> Option<u64> {
     one["space"][format!("{name}_bytes")].as_u64()
 }
 
-/// Whether all adds up, and each volume takes so many bytes: logical, stored, shared and compressed. What is wrong where not.
+/// Checks that the figures add up and that each volume has the `expected` logical, stored, shared and
+/// compressed bytes. Returns a description of the first mismatch, if any.
 fn told(node: &Node, expected: &[(&str, [u64; 4])]) -> Option<String> {
     let (volumes, groups) = (list(node, "volume", "name"), list(node, "group", "name"));
     let devices = list(node, "device", "path");
@@ -75,7 +76,7 @@ fn told(node: &Node, expected: &[(&str, [u64; 4])]) -> Option<String> {
     None
 }
 
-/// Waits until that is so: counts follow some time after what changed.
+/// Waits until the reported space matches `expected`. The figures lag behind changes.
 #[track_caller]
 fn adds_up(node: &Node, what: &str, expected: &[(&str, [u64; 4])]) {
     let deadline = Instant::now() + PATIENCE;
@@ -92,7 +93,7 @@ fn what_is_told_of_space_adds_up_and_metrics_say_the_same() {
     for disk in ["disk0", "disk1"] {
         done(&node, &["device", "add", place.path(disk).to_str().unwrap(), "--size", "2GiB"]);
     }
-    // The last one is on two devices and two reactors.
+    // The last volume has two replicas and two lanes.
     for (name, number) in [("vm/a", None), ("vm/b", None), ("db", None), ("wide", Some(2))] {
         let mut request = volume(name, Backing::Log { thick: false }, Some(64 << 20));
         request.block_size_bytes = Some(BLOCK as u32);
@@ -104,7 +105,7 @@ fn what_is_told_of_space_adds_up_and_metrics_say_the_same() {
     let mut host = node.connect("t");
     let alone = |blocks: u64| [blocks * BLOCK, blocks * BLOCK, 0, 0];
     let of = |stored: u64, shared: u64| [(stored + shared) * BLOCK, stored * BLOCK, shared * BLOCK, 0];
-    // A block of one byte again and again takes a granule.
+    // A block of one repeated byte compresses to one granule.
     let db = ("db", [8 * BLOCK, 8 * 64, 0, 8 * (BLOCK - 64)]);
     let wide = ("wide", alone(20));
     let none = ["vm/a", "vm/b", "db", "wide"].map(|name| (name, alone(0)));
@@ -131,7 +132,7 @@ fn what_is_told_of_space_adds_up_and_metrics_say_the_same() {
     let clone = ("vm/c", of(0, 64));
     adds_up(&node, "a clone", &[("vm/a", of(16, 48)), ("vm/b", of(0, 10)), db, wide, clone]);
 
-    // Half of it is what the snapshot holds as well.
+    // Half of the zeroed range is shared with the snapshot.
     assert_eq!(host.call(io::write_zeroes(1, 0, 32), Data::None, &[]).0, Status::SUCCESS);
     adds_up(&node, "deallocating", &[("vm/a", of(0, 32)), ("vm/b", of(0, 10)), db, wide, clone]);
 

@@ -1,4 +1,5 @@
-//! Thin volumes take no space until they are written, and the low-space warning precedes the first failed write.
+//! Thin volumes take no space until they are written, and the low-space warning precedes the first failed
+//! write.
 
 use std::fs;
 

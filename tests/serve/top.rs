@@ -1,4 +1,4 @@
-//! `ashlar top` beside a host that reads.
+//! `ashlar top` while a host reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

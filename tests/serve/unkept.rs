@@ -1,4 +1,4 @@
-//! Changes that the node could not keep, because the disk with its data directory is full.
+//! Changes that the node cannot persist because the disk with its data directory is full.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ use super::small::Small;
 
 const MIB: u64 = 1 << 20;
 
-/// Makes a volume of `size_bytes` larger until that is refused. Its size then.
+/// Grows a volume from `size_bytes` until a resize fails. Returns its final size in bytes.
 fn grow_until_refused(node: &Node, name: &str, mut size_bytes: u64) -> u64 {
     for nth in 0..1000 {
         let larger = UpdateVolumeRequest { size_bytes: Some(size_bytes + MIB), ..Default::default() };
@@ -21,7 +21,7 @@ fn grow_until_refused(node: &Node, name: &str, mut size_bytes: u64) -> u64 {
                 return size_bytes;
             }
         }
-        // The database has room in itself, which something has to fill.
+        // Use up the free space inside the database file.
         let _ = node.client.create_volume(&volume(&format!("{name}-{nth}"), Backing::Null, Some(MIB)));
     }
     panic!("the database did not grow")
@@ -43,7 +43,7 @@ fn a_volume_that_was_not_made_larger_has_the_size_it_had() {
     let sizes = ["log", "image"].map(|name| grow_until_refused(&node, name, 64 * MIB));
     fs::remove_file(ballast).unwrap();
 
-    // Hosts are told of sizes with the next change.
+    // Hosts learn the sizes with the next change.
     node.client.create_volume(&volume("other", Backing::Null, Some(MIB))).unwrap();
     let mut host = node.connect("t");
     for (nsid, size_bytes) in (1..).zip(sizes) {

@@ -9,7 +9,7 @@ use ashlar_perf::client::{Data, fabrics, io};
 use super::node::{Place, TRANSFER_BYTES, done};
 
 const BLOCKS: u32 = TRANSFER_BYTES as u32 / 512;
-/// Three places, 2 MiB apart: one in each lane.
+/// Three offsets, 2 MiB apart: one in each lane.
 const LBAS: [u64; 3] = [0, 4096, 8192];
 
 #[test]

@@ -41,7 +41,8 @@ fn write_until_full(writer: &mut Writer, from: u64) -> u64 {
     mib
 }
 
-/// Lets another file fill the file system, optionally restarts the node, and frees the space.
+/// Fills the file system with another file, optionally restarts the node, frees the space, and checks that
+/// the node recovers.
 fn assert_recovers(small: &Small, place: Place, replicas: u8, restarts: bool) {
     let (bench, mut node) = start_on(small, place, replicas);
     let mut writer = Writer::new(&node);
@@ -85,7 +86,7 @@ fn a_full_ext4_under_both_replicas_is_survived() {
     assert_recovers(&small, place, 2, false);
 }
 
-/// Slots are not preallocated there, so a write runs out of space and the group is reopened.
+/// tmpfs does not preallocate slots, so a write runs out of space and the group is reopened.
 #[test]
 fn a_full_tmpfs_is_survived() {
     let place = Place::new();

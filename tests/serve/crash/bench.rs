@@ -1,4 +1,5 @@
-//! A node with one device file, a group `db` with one volume of that name, and the books of that volume.
+//! A test fixture: a node with one device file, a group `db` with one volume of that name, and the volume's
+//! ledger.
 
 use std::path::Path;
 use std::process::Command;
@@ -13,31 +14,31 @@ use super::load::{Load, Shared, verify, verify_cut};
 use super::random::Random;
 use crate::node::{Node, Place, volume};
 
-/// The least size of a device.
+/// The minimum device size.
 pub const DEVICE_BYTES: u64 = 1 << 30;
 /// The target of all volumes.
 pub const TARGET: &str = "vm";
 
-/// A node's directory and what its volume must hold.
+/// A node's directory and the expected contents of its volume.
 pub struct Bench {
     pub place: Place,
     pub ledger: Shared,
     pub random: Random,
-    /// What is set in the environment of its nodes.
+    /// Environment variables for the node process.
     environment: Vec<(&'static str, String)>,
-    /// Over how many reactors the volume is spread.
+    /// Number of lanes over which the volume is striped.
     lanes: Option<u8>,
 }
 
 impl Bench {
-    /// A directory whose node makes itself a device file, `disk0`.
+    /// Creates a directory whose node creates its own device file, `disk0`.
     pub fn new(seed: u64, blocks: u64) -> Self {
         let place = Place::new();
         let disk = place.path("disk0");
         Self::with_disk(seed, blocks, place, &disk)
     }
 
-    /// The same with a device file that lies somewhere else.
+    /// Creates a fixture in `place` with its device file at `disk`.
     pub fn with_disk(seed: u64, blocks: u64, place: Place, disk: &Path) -> Self {
         let text = std::fs::read_to_string(place.config()).unwrap();
         let device = format!("[[device]]\nfile = {disk:?}\nsize = \"{DEVICE_BYTES}\"\n");
@@ -46,32 +47,32 @@ impl Bench {
         Self { place, ledger, random: Random::new(seed), environment: Vec::new(), lanes: None }
     }
 
-    /// Has its nodes make a checkpoint after so many bytes.
+    /// Makes the node write a checkpoint every `bytes` bytes.
     pub fn with_checkpoints_of(mut self, bytes: u64) -> Self {
         self.environment.push(("ASHLAR_TEST_CHECKPOINT_BYTES", bytes.to_string()));
         self
     }
 
-    /// Spreads its volume over so many lanes: where there are several reactors, most are not where the devices are.
+    /// Stripes the volume over `lanes` lanes. With several reactors, most lanes are remote from the devices.
     pub fn spread(mut self, lanes: u8) -> Self {
         self.lanes = Some(lanes);
         self.ledger.lock().unwrap().spread();
         self
     }
 
-    /// The command that starts its node.
+    /// Returns the command that starts the node.
     pub fn command(&self) -> Command {
         let mut command = self.place.command();
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }
 
-    /// Starts its node.
+    /// Starts the node.
     pub fn start(&self) -> Node {
         self.place.start_as(self.command())
     }
 
-    /// Starts its node for the first time, and makes the volume and a target for it.
+    /// Starts the node for the first time, and creates the volume and a target for it.
     pub fn create(&self) -> Node {
         let node = self.start();
         wait_for_devices(&node, 1);
@@ -84,24 +85,25 @@ impl Bench {
         node
     }
 
-    /// A load on the volume.
+    /// Starts a load on the volume.
     pub fn load(&mut self, node: &Node) -> Load {
         Load::start(node.host(TARGET), 1, &self.ledger, self.random.next())
     }
 
-    /// Looks at all of the volume.
+    /// Checks the whole volume against the ledger.
     pub fn verify(&self, node: &Node) {
         verify(node, TARGET, 1, &self.ledger);
     }
 
-    /// Makes a snapshot while a load may run. What it may hold, if it was made.
+    /// Takes a snapshot, possibly under load. Returns its permitted contents and whether the request
+    /// succeeded.
     pub fn snapshot(&self, node: &Node, name: &str) -> (Cut, bool) {
         self.ledger.lock().unwrap().begin_cut();
         let made = node.client.create_snapshot(name);
         (self.ledger.lock().unwrap().end_cut(), made.is_ok())
     }
 
-    /// Looks at all of a snapshot, by a clone that is deleted afterwards.
+    /// Checks a whole snapshot through a temporary clone.
     pub fn verify_snapshot(&self, node: &Node, name: &str, cut: &Cut) {
         node.client.clone_volume(name, "look").unwrap();
         let request = AttachVolumeRequest { volume: "db/look".into(), nsid: Some(2) };
@@ -112,7 +114,7 @@ impl Bench {
     }
 }
 
-/// Waits until the devices of the configuration were added: that goes on after the node is ready.
+/// Waits until `count` configured devices have been added, which continues after the node is ready.
 pub fn wait_for_devices(node: &Node, count: usize) {
     let deadline = std::time::Instant::now() + crate::node::PATIENCE;
     while node.client.devices().unwrap().devices.len() < count {
@@ -121,11 +123,11 @@ pub fn wait_for_devices(node: &Node, count: usize) {
     }
 }
 
-/// kill -9 that comes by itself.
+/// A delayed `kill -9`.
 pub struct Killer(std::thread::JoinHandle<()>);
 
 impl Killer {
-    /// Kills `node` after a while.
+    /// Kills `node` after `wait`.
     pub fn after(node: &Node, wait: Duration) -> Self {
         let id = node.id().to_string();
         Self(std::thread::spawn(move || {
@@ -134,7 +136,7 @@ impl Killer {
         }))
     }
 
-    /// Waits until it has come.
+    /// Waits until the signal has been sent.
     pub fn join(self) {
         self.0.join().expect("it was killed");
     }

@@ -1,4 +1,4 @@
-//! Devices that come, go and are missing, compression that is switched, and an orderly end, all under load.
+//! Adding, removing and losing devices, switching compression, and clean shutdown, all under load.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,11 @@ use crate::node::{Node, PATIENCE};
 
 const BLOCKS: u64 = 2048;
 
-/// Kills while a device is added, and about how long that takes.
+/// Number of kills while a device is being added. `ADDING_MS` is the approximate duration of the addition.
 const KILLS: u32 = 6;
 const ADDING_MS: u64 = 60;
 
-/// How many entries of the log each group recovered replayed, as the node says.
+/// Returns the number of log entries that each recovered group replayed, according to the node's log.
 fn replayed(node: &Node) -> Vec<u64> {
     let log = node.log();
     let lines = log.lines().filter(|line| line.contains("recovered a group"));
@@ -35,7 +35,7 @@ fn an_orderly_end_under_load_leaves_nothing_to_replay() {
     let node = bench.start();
     assert_eq!(replayed(&node), [0]);
     bench.verify(&node);
-    // Against one that was killed, to see that the number is told.
+    // For comparison, kill the node to show that the count is reported.
     let load = bench.load(&node);
     load.wait_for(100);
     node.crash();
@@ -71,7 +71,7 @@ fn a_volume_whose_device_is_missing_is_a_fault_and_comes_back_with_it() {
     assert_eq!(host.read(1, 0, other_block), vec![7; other_block as usize]);
     assert!(node.connect(TARGET).controller.namespace(1).is_err());
     assert!(!disk.exists(), "the file was made anew");
-    // A volume beside it would have to make its group anew.
+    // Adding a volume to the group would require recreating the group.
     for thick in [&[][..], &["--thick"]] {
         let create = [&["volume", "create", "new", "--group", "db", "--size", "8MiB"][..], thick].concat();
         let (code, said) = node.cli(&create);
@@ -109,7 +109,7 @@ fn a_device_is_taken_out_under_load() {
     load.wait_for(900);
     assert!(load.end() >= 900);
     bench.verify(&node);
-    // What the device held is not needed any more.
+    // The removed device's data is no longer needed.
     node.crash();
     std::fs::remove_file(&first).unwrap();
     let node = bench.start();
@@ -119,7 +119,7 @@ fn a_device_is_taken_out_under_load() {
     node.stop();
 }
 
-/// Until the control state has a device, a restart knows nothing of what is on it.
+/// Until the control state records a device, recovery knows nothing about the data on it.
 #[test]
 fn a_device_that_comes_just_before_the_node_is_killed_has_nothing_that_is_missed() {
     let mut bench = Bench::new(8, BLOCKS).with_checkpoints_of(256 << 10);
@@ -129,7 +129,7 @@ fn a_device_that_comes_just_before_the_node_is_killed_has_nothing_that_is_missed
         load.wait_for(200);
         let path = bench.place.path(&format!("more{round}")).to_str().unwrap().to_owned();
         let killer = Killer::after(&node, Duration::from_millis(bench.random.within(0, ADDING_MS)));
-        // Nobody knows whether it was added.
+        // The outcome is unknown: the device may or may not have been added.
         let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false };
         let _ = node.client.add_device(&request);
         killer.join();
@@ -137,7 +137,7 @@ fn a_device_that_comes_just_before_the_node_is_killed_has_nothing_that_is_missed
         load.join();
         node = bench.start();
         bench.verify(&node);
-        // And if it was not, it can be.
+        // If it was not added, a retry must succeed.
         if !node.client.devices().unwrap().devices.iter().any(|device| device.path == request.path) {
             node.client.add_device(&request).unwrap();
         }
@@ -166,7 +166,7 @@ fn compression_is_switched_under_load() {
         assert_eq!(node.client.group("db").unwrap().compression, compression);
         bench.verify(&node);
     }
-    // It does compress: what is alike takes next to nothing.
+    // Compression is in effect: uniform data takes almost no space.
     let stored = |node: &Node| node.client.volume("db").unwrap().space.stored_bytes.unwrap();
     let mut host = node.connect(TARGET);
     let alike = vec![0x42; 8 * BLOCK_BYTES];

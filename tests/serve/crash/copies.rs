@@ -1,4 +1,5 @@
-//! A group with two copies on two devices, one of which goes away, comes back with what it had, or fails under load.
+//! A group with two replicas on two devices, one of which goes missing, returns with stale data, or fails
+//! under load.
 
 use std::fs;
 use std::path::Path;
@@ -17,13 +18,13 @@ use super::ledger::BLOCK_BYTES;
 use crate::node::{Host, Node, TRANSFER_BYTES, volume};
 use crate::small::{Small, set_failing};
 
-/// Blocks of the volume: 8 MiB.
+/// Volume size in blocks: 8 MiB.
 const BLOCKS: u64 = 2048;
 
-/// How long a rebuild may take to begin and to end.
+/// Timeout for a rebuild to start and to finish.
 const REBUILD_MAX: Duration = Duration::from_secs(60);
 
-/// A node's directory with a second device, `second`.
+/// Creates a fixture with an additional device at `second`.
 fn bench(seed: u64, second: &Path) -> Bench {
     let bench = Bench::new(seed, BLOCKS).with_checkpoints_of(1 << 20);
     let text = fs::read_to_string(bench.place.config()).unwrap();
@@ -60,7 +61,7 @@ fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
     }
 }
 
-/// Waits until there are two copies of everything again.
+/// Waits until all data has two replicas again.
 fn wait_until_rebuilt(node: &Node) {
     until(node, "the copies are not made", || !is_degraded(node));
     until(node, "the operation does not end", || {
@@ -71,7 +72,7 @@ fn wait_until_rebuilt(node: &Node) {
     });
 }
 
-/// What a check of the stopped node finds on `devices` with what its control state keeps.
+/// Checks `devices` of the stopped node, using its control state. Returns the exit code and stdout.
 fn checked(bench: &Bench, devices: &[&Path]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
     command.args(["debug", "check", "--data"]).arg(bench.place.data()).arg("--device").args(devices);
@@ -79,7 +80,7 @@ fn checked(bench: &Bench, devices: &[&Path]) -> (i32, String) {
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Load for a while, and kill -9.
+/// Runs a load for a while, then kills the node.
 fn load_and_kill(bench: &mut Bench, node: Node) {
     let load = bench.load(&node);
     load.wait_for(200);
@@ -98,7 +99,7 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     assert!(code == 0 && said.contains("Copies       2\n"), "{said}");
     load_and_kill(&mut bench, node);
 
-    // Without the second device: all is there, and goes on.
+    // Without the second device, all data is readable and writes continue.
     fs::rename(&second, &away).unwrap();
     let node = bench.start();
     bench.verify(&node);
@@ -111,7 +112,7 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     let node = bench.start();
     bench.verify(&node);
 
-    // What it held is old by now. It is brought up to date while hosts write.
+    // The second device is now stale. It is rebuilt while hosts write.
     node.crash();
     fs::rename(&away, &second).unwrap();
     let (code, said) = checked(&bench, &[&first, &second]);
@@ -124,14 +125,14 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     bench.verify(&node);
     node.crash();
 
-    // Now the first is not needed.
+    // The first device is no longer needed.
     fs::rename(&first, &first_away).unwrap();
     let node = bench.start();
     bench.verify(&node);
     assert!(is_degraded(&node));
     load_and_kill(&mut bench, node);
 
-    // The second away and the first back: old data are not served.
+    // With the second device missing and the first one back, stale data must not be served.
     fs::rename(&first_away, &first).unwrap();
     fs::rename(&second, &away).unwrap();
     let node = bench.start();
@@ -197,7 +198,7 @@ fn a_device_that_fails_under_load_is_left_behind() {
         assert!(Instant::now() < end, "the device does not fail: {}", node.log());
         std::thread::sleep(Duration::from_millis(50));
     }
-    // A third device takes its place.
+    // Replace the failed device with a third one.
     assert!(is_degraded(&node));
     load.wait_for(100);
     let third = place.path().join("disk2");
@@ -214,7 +215,7 @@ fn a_device_that_fails_under_load_is_left_behind() {
     node.stop();
 }
 
-/// Changes the control state until its own file has no room left either.
+/// Changes the control state until its database file has no free space left either.
 fn change_until_refused(node: &Node) {
     // The state must grow. Otherwise its file can reuse the blocks that it has, and changes never fail for good.
     let hosts = node.client.status().unwrap().counts.hosts;
@@ -235,8 +236,8 @@ fn repeat_until_refused(change: impl Fn(u64) -> bool) {
     }
 }
 
-/// Before a log goes on without a device the control state has to say so. Where that cannot be written for long, writes fail, but not
-/// for longer.
+/// The control state must record that a log drops a device before the log continues. If the control state
+/// stays unwritable, host writes fail, but only until it is writable again.
 #[test]
 fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     const PIECES: u64 = BLOCKS * BLOCK_BYTES as u64 / TRANSFER_BYTES as u64;
@@ -274,7 +275,7 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     let says_so =
         || node.client.status().unwrap().attention.iter().any(|line| line.contains("db takes no writes"));
     assert!(says_so(), "{}", node.log());
-    // What there is can be read: the group is not closed before it can be opened again.
+    // Existing data stays readable, because the group is not closed until it can be reopened.
     node.wait_until("it is tried again", || node.log().contains("groups are not served yet"));
     let other = (failed + 1) % PIECES;
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
@@ -292,7 +293,8 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     node.stop();
 }
 
-/// Neither an end nor a start of the node waits for that, and each group is served as soon as the control state can be written.
+/// Neither shutdown nor startup waits for the control state to become writable. Each group is served as soon
+/// as it is.
 #[test]
 fn groups_that_a_start_could_not_open_are_served_later() {
     let place = tempfile::tempdir().unwrap();
@@ -322,7 +324,7 @@ fn groups_that_a_start_could_not_open_are_served_later() {
     node.stop();
 }
 
-/// While one goes on by the control state no other of its kind begins.
+/// While the control state lists an operation as running, no other operation of that kind can start.
 #[test]
 fn an_operation_ends_as_soon_as_that_can_be_kept() {
     let place = tempfile::tempdir().unwrap();
@@ -341,7 +343,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     }
     drop(host);
     let state = |id: u64| node.client.operation(id).unwrap().state;
-    // A check takes a while at the rate that it keeps to. One that ends before nothing can be kept any more is no use.
+    // The rate-limited check takes a while. Retry if it finishes before the control state becomes unwritable.
     let (filler, check) = std::iter::repeat_with(|| {
         let filler = control.fill();
         let check = node.client.begin_check(&CheckRequest::default()).unwrap().id;

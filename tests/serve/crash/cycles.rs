@@ -1,4 +1,4 @@
-//! kill -9, again and again.
+//! Repeated `kill -9` under load.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use super::ledger::Cut;
 use super::load::verify_restored;
 use crate::node::Node;
 
-/// Snapshots kept at a time.
+/// Maximum number of snapshots retained.
 const SNAPSHOTS_MAX: usize = 4;
-/// Blocks of the volume: 8 MiB, so that most are overwritten many times.
+/// Volume size in blocks: 8 MiB, so that most blocks are overwritten many times.
 const BLOCKS: u64 = 2048;
 
-/// Kills and what came before them.
+/// The state carried from one kill cycle to the next.
 struct Cycles {
     bench: Bench,
     snapshots: Vec<(String, Cut)>,
@@ -25,7 +25,7 @@ impl Cycles {
         Self { bench, snapshots: Vec::new(), made: 0 }
     }
 
-    /// Has load on the volume for a while and kills the node.
+    /// Runs a load for a while and kills the node. Returns the number of completed commands.
     fn load_and_kill(&mut self, node: Node) -> u64 {
         let load = self.bench.load(&node);
         let pause = |ms| std::thread::sleep(Duration::from_millis(ms));
@@ -46,7 +46,7 @@ impl Cycles {
                 pause(self.bench.random.below(150));
                 node.crash();
             }
-            // A snapshot that the end of the node races with.
+            // A snapshot that races with the kill.
             2 => {
                 self.made += 1;
                 let wait = Duration::from_micros(self.bench.random.below(20_000));
@@ -64,7 +64,7 @@ impl Cycles {
         load.join()
     }
 
-    /// Starts a node, and kills it before long while it recovers.
+    /// Starts a node and kills it shortly afterwards, during recovery.
     fn kill_at_start(&mut self) {
         let mut child = self.bench.command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         std::thread::sleep(Duration::from_micros(self.bench.random.below(120_000)));
@@ -72,7 +72,7 @@ impl Cycles {
         child.wait().unwrap();
     }
 
-    /// Starts a node, which must have all.
+    /// Starts a node and verifies that no data was lost.
     fn start(&mut self) -> Node {
         let node = self.bench.start();
         let listed = node.client.snapshots(Some("db")).unwrap().snapshots;
@@ -82,7 +82,7 @@ impl Cycles {
         node
     }
 
-    /// So many kills. Returns how many commands had ended.
+    /// Runs `kills` cycles. Returns the number of completed commands.
     fn run(&mut self, kills: u64) -> u64 {
         let mut node = self.bench.create();
         let mut commands = 0;
@@ -96,7 +96,7 @@ impl Cycles {
                 && let Some((name, cut)) = self.snapshots.last()
             {
                 node.client.restore_snapshot(name, true).unwrap();
-                // What was put back stays so.
+                // The restore must survive a crash.
                 if self.bench.random.one_in(2) {
                     node.crash();
                     node = self.bench.start();
@@ -112,12 +112,12 @@ impl Cycles {
     }
 }
 
-/// A number that `scripts/soak` sets.
+/// Returns the number in environment variable `name`, which `scripts/soak` sets, or `otherwise`.
 fn setting(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| text.parse().expect("a number"))
 }
 
-/// Kills the node of `bench`, and says how it went; shown with --nocapture.
+/// Runs the kill cycles on the node of `bench` and prints a summary, visible with `--nocapture`.
 fn kill_again_and_again(bench: impl Fn(u64) -> Bench, seed: u64) {
     let (kills, seed) = (setting("ASHLAR_KILLS", 28), setting("ASHLAR_FIRST_SEED", 0) + seed);
     let began = Instant::now();
@@ -134,7 +134,7 @@ fn no_acknowledged_write_is_lost_by_a_kill() {
 
 #[test]
 fn no_acknowledged_write_is_lost_by_a_kill_while_checkpoints_run() {
-    // Less than what is in flight: one checkpoint follows the other.
+    // The interval is smaller than the data in flight, so checkpoints run back to back.
     kill_again_and_again(|seed| Bench::new(seed, BLOCKS).with_checkpoints_of(256 << 10), 2);
 }
 

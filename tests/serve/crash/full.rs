@@ -1,4 +1,4 @@
-//! A device that is full.
+//! Behaviour on a full device.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,9 +19,9 @@ use crate::small::{Small, set_failing};
 
 const MIB: u64 = 1 << 20;
 const SECTORS: u64 = MIB / 512;
-/// A write may wait for rounds of compaction, which take long without optimisation on a busy machine.
+/// A write may wait for compaction rounds, which are slow in an unoptimized build on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Kills while compaction runs.
+/// Number of kills during compaction.
 const KILLS: u8 = 8;
 
 pub(super) struct Writer {
@@ -45,7 +45,7 @@ impl Writer {
         Self { _controller: controller, queue, nsid, data }
     }
 
-    /// The data of MiB number `mib` in round `round`: no two blocks are alike.
+    /// Stamps the buffer for MiB number `mib` and `round`, so that every block is unique.
     fn stamp(&mut self, mib: u64, round: u8) {
         for (index, block) in self.data.chunks_mut(BLOCK_BYTES).enumerate() {
             block[..8].copy_from_slice(&(mib << 8 | index as u64).to_le_bytes());
@@ -77,7 +77,8 @@ impl Writer {
         assert!(found == self.data, "MiB {mib} is not what was written in round {round}");
     }
 
-    /// Each block is from one of two rounds. Makes it that of the second.
+    /// Asserts that each block of MiB `mib` is from round `before` or `after`. Leaves the buffer stamped for
+    /// `after`.
     fn settle(&mut self, mib: u64, before: u8, after: u8) {
         let found = self.read(mib);
         let [before, after] = [before, after].map(|round| {
@@ -103,7 +104,7 @@ pub(super) fn is_full(status: Status) -> bool {
     (status.sct(), status.sc()) == (0, 0x81)
 }
 
-/// An iSCSI session that has heard all there was to tell it.
+/// Logs in an iSCSI session and clears its pending unit attentions.
 fn log_in(node: &Node) -> Initiator {
     node.client.set_any_host(TARGET, true).unwrap();
     let target = format!("iqn.2026-11.io.ashlar:{TARGET}");
@@ -112,8 +113,9 @@ fn log_in(node: &Node) -> Initiator {
     initiator
 }
 
-/// Initiators are warned of little space by a unit attention, as soon as the node has looked; and a write that finds none says
-/// so in a way by which ESXi and Windows stop a guest rather than fail it.
+/// Asserts that the initiator gets a low-space unit attention once the node has checked its space, and that a
+/// write without space fails with the sense code that makes ESXi and Windows pause a guest rather than fail
+/// it.
 fn initiator_hears_of_it(initiator: &mut Initiator, data: &[u8], lba: u64) {
     const SOFT_THRESHOLD_REACHED: (u8, u16) = (6, 0x3807);
     const SPACE_ALLOCATION_FAILED: (u8, u16) = (7, 0x2707);
@@ -127,7 +129,7 @@ fn initiator_hears_of_it(initiator: &mut Initiator, data: &[u8], lba: u64) {
         std::thread::sleep(Duration::from_millis(20));
     };
     assert_eq!(warned.sense, Some(SOFT_THRESHOLD_REACHED), "{warned:?}");
-    // Less than a MiB may still find room.
+    // A write smaller than 1 MiB may still fit.
     let refused = data.chunks(64 << 10).enumerate().find_map(|(index, data)| {
         let at = lba as u32 + index as u32 * 128;
         let mut write = [0x2A, 0, 0, 0, 0, 0, 0, 0, 128, 0];
@@ -157,11 +159,11 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     };
     assert!(is_full(status), "{status:?} after {written} MiB");
     assert!(written * MIB > DEVICE_BYTES / 10 * 7, "full after {written} MiB");
-    // It stays so, serves reads, and does not fail for good.
+    // The device stays full, serves reads, and does not fail permanently.
     assert!(is_full(writer.write(written + 5, 1)));
     initiator_hears_of_it(&mut initiator, &writer.data, (written + 10) * SECTORS);
     drop(initiator);
-    // Everybody else is told as well.
+    // Status, metrics and the log also report it.
     let attention = node.client.status().unwrap().attention;
     assert!(attention.iter().any(|line| line.contains("space is low")), "{attention:?}");
     assert!(node.metrics().contains("ashlar_space_low 1\n"), "{}", node.metrics());
@@ -171,7 +173,7 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     }
     assert!(node.client.status().unwrap().counts.connections > 0);
 
-    // A restart of a full node serves it as well.
+    // A full node also serves the volume after a restart.
     drop(writer);
     node.crash();
     let node = bench.start();
@@ -179,7 +181,7 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     writer.verify(0, 1);
     writer.verify(written - 1, 1);
 
-    // A third of each segment is left.
+    // Leave one third of each segment live.
     let (kept, freed): (Vec<u64>, Vec<u64>) = (0..written).partition(|mib| mib % 3 == 0);
     freed.iter().for_each(|&mib| writer.unmap(mib));
     let mut rounds: BTreeMap<u64, u8> = kept.into_iter().map(|mib| (mib, 1)).collect();
@@ -199,7 +201,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     let bench = Bench::new(17, 1);
     let node = bench.start();
     wait_for_devices(&node, 1);
-    // Whoever asks for too much is told what there is.
+    // The error for an oversized request states the maximum size.
     let create = |size: &str| node.cli(&["volume", "create", "most", "--size", size, "--thick"]);
     let (code, said) = create("1TiB");
     let largest = said.split_once("ask for a size of ").and_then(|(_, rest)| rest.split_once(" at most"));
@@ -243,7 +245,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
         }
         fill(&node);
     }
-    // Its snapshot would have to be kept beside what overwrites it.
+    // A snapshot would need space in addition to the data that overwrites it.
     refused(&["snapshot", "create", "thick@full"]);
     assert_eq!(node.client.volume("thick").unwrap().space.reserved_bytes, Some(0));
 
@@ -257,7 +259,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     node.stop();
 }
 
-/// Snapshots and volumes can be deleted however full the device is, and give back what they held.
+/// Snapshots and volumes can be deleted however full the device is, and their space is reclaimed.
 #[test]
 fn what_is_deleted_on_a_full_device_gives_its_space_back() {
     let bench = Bench::new(29, 1);
@@ -297,7 +299,8 @@ fn what_is_deleted_on_a_full_device_gives_its_space_back() {
     node.stop();
 }
 
-/// Two devices fill with what has been overwritten, as all do in time: what is live fits one of them all the same.
+/// Two devices fill up with overwritten data, as all devices eventually do. The live data still fits on one
+/// of them.
 #[test]
 fn a_device_is_taken_out_where_only_compaction_makes_room() {
     let bench = Bench::new(23, 1);
@@ -368,7 +371,7 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
     writer.verify(0, 1);
     drop(writer);
 
-    // The operator has removed the cause, and says so.
+    // The operator removes the cause and adds the device again.
     set_failing(&disk, false);
     let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap()]);
     assert_eq!(code, 0, "{said}\n{}", node.log());
@@ -377,7 +380,7 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
     (0..end).for_each(|mib| writer.verify(mib, 1));
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());
 
-    // The next time a restart does.
+    // After the second failure, a restart brings the device back.
     end = write_until_it_fails(&mut writer, &disk, end);
     wait_for_device(&node, DeviceState::Failed);
     node.crash();
@@ -391,7 +394,7 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
     node.stop();
 }
 
-/// To take it back it would have to be closed, with what has not been moved yet.
+/// Bringing the device back would require closing it while it still holds data that has not been moved.
 #[test]
 fn a_device_that_is_being_emptied_is_not_taken_back() {
     let place = Place::new();
@@ -425,7 +428,7 @@ fn a_device_that_is_being_emptied_is_not_taken_back() {
     node.wait_until("the drain has ended", || state() != DeviceState::Draining);
     if let Err(refusal) = early {
         assert!(refusal.to_string().contains("is being moved"), "{refusal}");
-        // The segment that the log was writing when it failed stays on it.
+        // The log segment that was open at the failure stays on the device.
         assert_eq!(state(), DeviceState::Failed, "{}", node.log());
         add(&disk).unwrap();
     }
@@ -463,8 +466,8 @@ pub(super) fn write_when_there_is_space(
     }
 }
 
-/// Overwrites what is there until the node is killed, some times; `rounds` says which round each MiB is from. Space is
-/// gained by compaction meanwhile.
+/// Repeatedly overwrites existing data until the node is killed, while compaction reclaims space. `rounds`
+/// maps each MiB to the round that last wrote it.
 fn kill_while_space_is_gained(bench: &Bench, mut node: Node, mut rounds: BTreeMap<u64, u8>) {
     let mut random = Random::new(8);
     let there: Vec<u64> = rounds.keys().copied().collect();

@@ -1,4 +1,4 @@
-//! Several groups, on all reactors of the node, over one device.
+//! Several groups, spread over all reactors of the node, on one device.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,16 +12,16 @@ use super::ledger::{BLOCK_BYTES, Ledger};
 use super::load::{Load, Shared, verify};
 use crate::node::{Node, TRANSFER_BYTES, volume};
 
-/// Volumes, each in a group of its own.
+/// Volume names. Each volume has its own group.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-/// Blocks of each: 4 MiB.
+/// Size of each volume in blocks: 4 MiB.
 const BLOCKS: u64 = 1024;
 const KILLS: u64 = 10;
-/// What a volume takes that is deleted, in chunks of a device.
+/// Size of the deleted volume, in device chunks.
 const CHUNKS: u64 = 6;
 const CHUNK_BYTES: u64 = 16 << 20;
 
-/// kill -9 while the last log-structured volume of a group goes, of which something else stays.
+/// Kills the node while it deletes the last log-structured volume of a group that also has another volume.
 #[test]
 fn a_group_that_was_half_deleted_takes_volumes_again() {
     let bench = Bench::new(62, BLOCKS).with_checkpoints_of(1 << 20);
@@ -43,7 +43,7 @@ fn a_group_that_was_half_deleted_takes_volumes_again() {
         node.client.detach_volume(&format!("t{kill}"), "db/log").unwrap();
         let client = node.client.clone();
         let deletion = std::thread::spawn(move || client.delete_volume("db/log"));
-        // It is gone from the state before it goes from the devices.
+        // The volume is removed from the control state before it is removed from the devices.
         node.wait_until("the volume is gone", || node.client.volume("db/log").is_err());
         node.crash();
         let _ = deletion.join().unwrap();
@@ -83,14 +83,14 @@ fn groups_of_all_reactors_survive_kills() {
         node = bench.start();
         verify_all(&node, &ledgers);
     }
-    // Where there are several reactors, several have groups.
+    // With several reactors, the groups are spread over more than one.
     let log = node.log();
     let cores = std::thread::available_parallelism().unwrap().get();
     for reactor in 0..cores.min(2) {
         let reactor = format!("reactor={}", cores - 1 - reactor);
         assert!(log.contains(&reactor), "no group with {reactor}: {log}");
     }
-    // What is deleted of one reactor leaves the others alone.
+    // Deleting a group on one reactor does not affect the others.
     node.client.detach_volume(TARGET, "b").unwrap();
     node.client.delete_volume("b").unwrap();
     node.crash();

@@ -1,9 +1,10 @@
-//! What a volume must hold: what was acknowledged, and what may have happened besides. It outlives the node.
+//! The expected contents of a volume: acknowledged changes, and unacknowledged ones that may have taken
+//! effect. The ledger outlives the node.
 //!
-//! The unit of account is a block of 4 KiB. At most one change of a block is in flight, and no read meanwhile. A change
-//! that was never answered has happened to a block as a whole or not at all; the first look after a restart settles
-//! which, and from then on that is what the block must hold. A write has happened to all of its blocks or to none, unless the
-//! volume lies in several lanes.
+//! The ledger tracks 4 KiB blocks. A block has at most one change in flight, and no read concurrent with it.
+//! An unacknowledged change is atomic per block. The first read after a restart determines its outcome, which
+//! is binding from then on. A write is atomic across all of its blocks, unless the volume spans several
+//! lanes.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,21 +16,21 @@ use super::random::Random;
 pub const SECTOR_BYTES: usize = 512;
 pub const BLOCK_BYTES: usize = 4096;
 pub const SECTORS: usize = BLOCK_BYTES / SECTOR_BYTES;
-/// The longest access, in blocks.
+/// Maximum I/O size, in blocks.
 pub const BLOCKS_MAX: u64 = 16;
 
-/// The number of the write that each sector of a block comes from; 0 for zeros.
+/// For each sector of a block, the sequence number of the write that it holds, or 0 for zeros.
 pub type Content = [u64; SECTORS];
 
-/// What each block of a snapshot may hold.
+/// The permitted contents of each block of a snapshot.
 pub type Cut = Vec<Vec<Content>>;
 
 #[derive(Clone, Copy, Default)]
 struct Block {
     known: Content,
-    /// What a change in flight makes of it.
+    /// The contents after the change in flight.
     pending: Option<Content>,
-    /// The number of that change, if it is a write.
+    /// The sequence number of that change, if it is a write.
     writer: Option<u64>,
     readers: u16,
 }
@@ -46,7 +47,7 @@ pub enum Kind {
 #[derive(Clone, Debug)]
 pub struct Op {
     pub kind: Kind,
-    /// Sectors of the volume.
+    /// The affected sectors of the volume.
     pub sectors: Range<u64>,
     sequence: u64,
 }
@@ -64,18 +65,18 @@ impl Op {
 #[derive(Clone)]
 pub struct Ledger {
     blocks: Vec<Block>,
-    /// Tells the data of one test from another's.
+    /// Distinguishes this test's data from that of other tests.
     run: u64,
     sequence: u64,
     cut: Option<Cut>,
-    /// Whether the volume lies in one lane.
+    /// True if the volume has a single lane.
     is_whole: bool,
-    /// Of writes that were under way when the node was killed, whether they have happened.
+    /// For each write in flight at a kill, whether it took effect.
     happened: HashMap<u64, bool>,
 }
 
 impl Ledger {
-    /// Of a new volume of so many blocks, which is all zeros.
+    /// Creates the ledger of a new, zero-filled volume of `blocks` blocks.
     pub fn new(blocks: u64, run: u64) -> Self {
         Self {
             blocks: vec![Block::default(); blocks as usize],
@@ -87,7 +88,7 @@ impl Ledger {
         }
     }
 
-    /// The volume lies in several lanes: writes may happen in part.
+    /// Marks the volume as spanning several lanes, so that writes may be partly applied.
     pub fn spread(&mut self) {
         self.is_whole = false;
     }
@@ -96,7 +97,7 @@ impl Ledger {
         self.blocks.len() as u64
     }
 
-    /// Chooses the next command, if it finds blocks that are free for one.
+    /// Chooses a random command. Returns `None` if it conflicts with a command in flight.
     pub fn plan(&mut self, random: &mut Random) -> Option<Op> {
         let kind = match random.below(100) {
             0..10 => Kind::Read,
@@ -107,7 +108,7 @@ impl Ledger {
         let count = if random.one_in(4) { random.within(2, BLOCKS_MAX) } else { 1 };
         let first = random.below(self.blocks() - count + 1);
         let mut sectors = first * SECTORS as u64..(first + count) * SECTORS as u64;
-        // A part of a block, or a run that begins or ends within one. Space is given back by whole blocks only.
+        // Sometimes start or end within a block. Deallocation frees only whole blocks.
         if kind != Kind::Deallocate && random.one_in(6) {
             sectors.start += random.below(SECTORS as u64);
             sectors.end -= random.below((sectors.end - sectors.start).min(SECTORS as u64));
@@ -115,7 +116,7 @@ impl Ledger {
         self.claim(kind, sectors)
     }
 
-    /// Begins a command where no other is in the way.
+    /// Registers a command as in flight. Returns `None` if it conflicts with another one.
     pub fn claim(&mut self, kind: Kind, sectors: Range<u64>) -> Option<Op> {
         let op = Op { kind, sectors, sequence: self.sequence + 1 };
         let busy = |block: &Block| block.pending.is_some() || (kind != Kind::Read && block.readers > 0);
@@ -145,12 +146,12 @@ impl Ledger {
         Some(op)
     }
 
-    /// What `op` writes.
+    /// Fills `payload` with the data that `op` writes.
     pub fn fill(&self, op: &Op, payload: &mut [u8]) {
         fill_sectors(&mut payload[..op.bytes()], op.sectors.start, op.sequence, self.run);
     }
 
-    /// `op` has succeeded; `data`: what it read.
+    /// Records that `op` succeeded. For a read, checks the returned `data`.
     pub fn done(&mut self, op: &Op, data: &[u8]) -> Result<(), Fault> {
         for index in op.blocks() {
             let block = &mut self.blocks[index];
@@ -170,8 +171,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Compares what is in the volume from block `first` on with what may be there, and settles what was open. No
-    /// command may be under way any more.
+    /// Checks `data`, read starting at block `first`, against the permitted contents, and resolves pending
+    /// changes. No command may be in flight.
     pub fn settle(&mut self, first: u64, data: &[u8]) -> Result<(), Fault> {
         for (index, bytes) in (first as usize..).zip(data.chunks(BLOCK_BYTES)) {
             let block = self.blocks[index];
@@ -190,18 +191,19 @@ impl Ledger {
         Ok(())
     }
 
-    /// Begins to note what a snapshot made now may hold.
+    /// Starts recording the permitted contents of a snapshot that is about to be taken.
     pub fn begin_cut(&mut self) {
         let may = |block: &Block| [Some(block.known), block.pending].into_iter().flatten().collect();
         self.cut = Some(self.blocks.iter().map(may).collect());
     }
 
-    /// The snapshot was made, or was not.
+    /// Stops recording and returns the permitted contents, whether or not the snapshot was created.
     pub fn end_cut(&mut self) -> Cut {
         self.cut.take().expect("a cut was begun")
     }
 
-    /// The volume was put back to the snapshot `cut`; the next look settles which of the possible it is.
+    /// Checks `data`, read starting at block `first` after a restore to `cut`, and adopts it as the expected
+    /// contents.
     pub fn restored(&mut self, cut: &Cut, first: u64, data: &[u8]) -> Result<(), Fault> {
         for (index, bytes) in (first as usize..).zip(data.chunks(BLOCK_BYTES)) {
             let known = one_of(bytes, index, &cut[index], self.run)?;
@@ -210,7 +212,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Compares what a clone of `cut` holds from block `first` on.
+    /// Checks `data`, read from a clone of `cut` starting at block `first`.
     pub fn check_cut(&self, cut: &Cut, first: u64, data: &[u8]) -> Result<(), Fault> {
         for (index, bytes) in (first as usize..).zip(data.chunks(BLOCK_BYTES)) {
             one_of(bytes, index, &cut[index], self.run)?;
@@ -223,7 +225,7 @@ fn known(sequence: u64) -> Known {
     if sequence == 0 { Known::Zeros } else { Known::Written(sequence) }
 }
 
-/// Which of `may` a block holds; the fault is that against the first.
+/// Returns the entry of `may` that the block matches, or else the mismatch against the first entry.
 fn one_of(bytes: &[u8], index: usize, may: &[Content], run: u64) -> Result<Content, Fault> {
     let check = |content: &Content| {
         let first = (index * SECTORS) as u64;

@@ -1,4 +1,4 @@
-//! A load that goes on until the node is gone, or until it is told to end.
+//! A load generator that runs until the node dies or the load is stopped.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -14,13 +14,13 @@ use super::ledger::{BLOCK_BYTES, BLOCKS_MAX, Cut, Kind, Ledger, Op, SECTOR_BYTES
 use super::random::Random;
 use crate::node::{Host, Node, PATIENCE};
 
-/// Commands in flight; [`Host`]'s queue takes so many.
+/// Number of commands in flight, equal to the queue depth of [`Host`].
 const DEPTH: usize = 16;
 
-/// What hosts and the test share of a ledger.
+/// A ledger shared between the hosts and the test.
 pub type Shared = Arc<Mutex<Ledger>>;
 
-/// A load under way.
+/// A running load.
 pub struct Load {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,
@@ -28,7 +28,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Changes and reads what `ledger` keeps the books of: namespace `nsid` of `options`' target.
+    /// Starts random I/O on namespace `nsid` of the target in `options`, tracked in `ledger`.
     pub fn start(options: HostOptions, nsid: u32, ledger: &Shared, seed: u64) -> Self {
         let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (stopped, count, ledger) = (Arc::clone(&stop), Arc::clone(&done), Arc::clone(ledger));
@@ -54,7 +54,7 @@ impl Load {
         Self { stop, done, thread }
     }
 
-    /// Waits until so many commands have ended.
+    /// Waits until `commands` commands have completed.
     pub fn wait_for(&self, commands: u64) {
         let deadline = Instant::now() + PATIENCE;
         while self.done.load(Ordering::Relaxed) < commands {
@@ -63,13 +63,13 @@ impl Load {
         }
     }
 
-    /// Ends it once what is in flight is answered. Returns how many commands have ended.
+    /// Stops the load and drains the commands in flight. Returns the number of completed commands.
     pub fn end(self) -> u64 {
         self.stop.store(true, Ordering::Release);
         self.join()
     }
 
-    /// Waits for the end of a load whose node is gone. Returns how many commands have ended.
+    /// Waits for the load to exit after its node has died. Returns the number of completed commands.
     pub fn join(self) -> u64 {
         if let Err(panic) = self.thread.join() {
             std::panic::resume_unwind(panic);
@@ -85,7 +85,7 @@ struct Running<'a> {
 }
 
 impl Running<'_> {
-    /// Issues what fits, and takes what has ended. True if something has.
+    /// Fills the queue if `more` is true, and processes completions. Returns true if any command completed.
     fn turn(
         &mut self,
         queue: &mut Queue,
@@ -120,7 +120,7 @@ impl Running<'_> {
     }
 }
 
-/// The command for `op`.
+/// Builds the NVMe command for `op`. `special` sets FUA on a write and DEAC on Write Zeroes.
 fn command(nsid: u32, op: &Op, special: bool) -> (ashlar_nvmeof::wire::Sqe, Data) {
     let blocks = (op.bytes() / SECTOR_BYTES) as u32;
     let (first, bytes) = (op.sectors.start, op.bytes() as u32);
@@ -137,19 +137,19 @@ fn command(nsid: u32, op: &Op, special: bool) -> (ashlar_nvmeof::wire::Sqe, Data
     }
 }
 
-/// Dataset Management, Deallocate, one range.
+/// Builds a Dataset Management command that deallocates one range.
 pub fn deallocate(nsid: u32) -> ashlar_nvmeof::wire::Sqe {
     let mut sqe = fabrics::command(ashlar_nvmeof::wire::sqe::io::DATASET_MANAGEMENT, nsid);
     sqe.cdw11 = U32::new(1 << 2);
     sqe
 }
 
-/// The list of ranges of a [`deallocate`].
+/// Encodes the range list of a [`deallocate`] command for `op`.
 fn range(op: &Op) -> [u8; 16] {
     range_of(op.sectors.start, (op.bytes() / SECTOR_BYTES) as u32)
 }
 
-/// One range of blocks of a namespace.
+/// Encodes one Dataset Management range of logical blocks.
 pub fn range_of(first: u64, blocks: u32) -> [u8; 16] {
     let mut range = [0; 16];
     range[4..8].copy_from_slice(&blocks.to_le_bytes());
@@ -157,7 +157,7 @@ pub fn range_of(first: u64, blocks: u32) -> [u8; 16] {
     range
 }
 
-/// Reads all blocks of a namespace of `node` and has `look` compare them, from a block on.
+/// Reads all blocks of a namespace, and passes each piece to `look` with the number of its first block.
 fn read_all(
     node: &Node,
     target: &str,
@@ -176,19 +176,19 @@ fn read_all(
     }
 }
 
-/// Every acknowledged write is there, every other happened to a block as a whole or not at all.
+/// Asserts that every acknowledged write is present, and that every other write is atomic per block.
 pub fn verify(node: &Node, target: &str, nsid: u32, ledger: &Shared) {
     let mut ledger = ledger.lock().expect("no other thread panics");
     read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.settle(first, data));
 }
 
-/// A clone holds what the snapshot `cut` may hold.
+/// Asserts that a clone matches the permitted contents of the snapshot `cut`.
 pub fn verify_cut(node: &Node, target: &str, nsid: u32, ledger: &Shared, cut: &Cut) {
     let ledger = ledger.lock().expect("no other thread panics");
     read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.check_cut(cut, first, data));
 }
 
-/// The volume was put back to the snapshot `cut`: it holds that, and is known to from now on.
+/// Asserts that the restored volume matches the snapshot `cut`, and updates the ledger to its contents.
 pub fn verify_restored(node: &Node, target: &str, nsid: u32, ledger: &Shared, cut: &Cut) {
     let mut ledger = ledger.lock().expect("no other thread panics");
     read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.restored(cut, first, data));

@@ -1,9 +1,9 @@
-//! Log-structured volumes of a real process that is killed: every acknowledged write is there afterwards, every other
-//! has happened to a block of 4 KiB as a whole or not at all, and snapshots hold what they held.
+//! Crash tests of log-structured volumes that kill a real process. Afterwards every acknowledged write is
+//! present, every other write is atomic per 4 KiB block, and snapshots are unchanged.
 //!
-//! `ledger` keeps the books over all of a volume's nodes, `load` makes the load and compares, `cycles` kills,
-//! `changes` changes devices and policies meanwhile, `full` runs out of space, `groups` has
-//! several groups on several reactors, `backing` fills the file system under devices and grows them.
+//! `ledger` tracks a volume's expected contents across restarts, `load` generates and verifies I/O, `cycles`
+//! kills the node, `changes` changes devices and policies under load, `full` runs out of space, `groups` runs
+//! several groups on several reactors, and `backing` fills the file system under devices and grows them.
 
 mod backing;
 mod bench;

@@ -1,5 +1,5 @@
-//! The generator of the tests' choices (SplitMix64). The same seed makes the same choices; when they take effect is up
-//! to the machine.
+//! The tests' pseudorandom number generator (SplitMix64). A seed determines the choices, but their timing
+//! depends on the machine.
 
 pub struct Random(u64);
 
@@ -16,17 +16,17 @@ impl Random {
         x ^ (x >> 31)
     }
 
-    /// A number below `limit`.
+    /// Returns a number below `limit`.
     pub fn below(&mut self, limit: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(limit)) >> 64) as u64
     }
 
-    /// A number from `first` to `last`.
+    /// Returns a number in `first..=last`.
     pub fn within(&mut self, first: u64, last: u64) -> u64 {
         first + self.below(last - first + 1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability 1/`n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }

@@ -1,17 +1,19 @@
-//! What hosts are known to send, replayed against a running node from scripts, byte by byte.
+//! Replays command sequences that real hosts are known to send, byte for byte, from scripts against a running
+//! node.
 //!
-//! A line is a command, or one of these; `#` begins a comment:
+//! Each script line has one of these forms, and `#` starts a comment:
 //!
 //! ```text
-//! host NAME IQN                        an initiator that logs in, and takes its unit attentions
-//! crash                                the node is killed and started again, and all log in again
+//! host NAME IQN                        logs in an initiator and clears its unit attentions
+//! crash                                kills and restarts the node, and logs all initiators in again
 //! NAME LUN reset                       LOGICAL UNIT RESET
 //! NAME LUN CDB [out DATA] [in BYTES] -> ANSWER [DATA]
 //! ```
 //!
-//! A CDB is hexadecimal bytes. `DATA` are such bytes as well, `00*512` for many of one, `naa:1` for the NAA designator of
-//! LUN 1, `group:1` for the number of its target port group, and in what is expected `..` for any byte. What came back must begin with them. `ANSWER` is `good`, `conflict`, or a
-//! sense key with its additional codes: `e/1d/00`.
+//! A CDB is a list of hexadecimal bytes. So is `DATA`, which also allows `00*512` for a repeated byte,
+//! `naa:1` for the NAA designator of LUN 1, `group:1` for the number of its target port group and, in
+//! expected data, `..` for any byte. The returned data must start with the expected bytes. `ANSWER` is
+//! `good`, `conflict`, or a sense key with its additional sense code and qualifier: `e/1d/00`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,11 +25,11 @@ use super::node::{Node, Place, volume};
 
 const VOLUME_BYTES: u64 = 64 << 20;
 
-/// The status of a target that asks for another try soon.
+/// The SCSI status with which a target requests a retry.
 const BUSY: u8 = 8;
 const BUSY_RETRIES_MAX: u32 = 100;
 
-/// A script on its way.
+/// The state of a running script.
 struct Replay {
     place: Place,
     node: Option<Node>,
@@ -38,7 +40,8 @@ struct Replay {
 }
 
 impl Replay {
-    /// A node with a target of two volumes, of the engine or served as they are.
+    /// Starts a node with a target of two volumes: log-structured if `engine` is true, and pass-through
+    /// otherwise.
     fn begin(engine: bool) -> Self {
         let place = Place::new();
         let disk = place.path("disk0");
@@ -46,7 +49,7 @@ impl Replay {
         let device = format!("[[device]]\nfile = {disk:?}\nsize = \"1GiB\"\n");
         std::fs::write(place.config(), text + &device).unwrap();
         let node = place.start();
-        // Of the engine, both are of one group.
+        // Both log-structured volumes belong to one group.
         let names = if engine { ["vm/one", "vm/two"] } else { ["one", "two"] };
         for name in names {
             if engine {
@@ -96,7 +99,7 @@ impl Replay {
                 let take = take.first().map_or(0, |bytes| bytes.parse().expect("a number of bytes"));
                 let lun = lun.parse().expect("a LUN");
                 let mut ended = self.host(name).command(lun, &cdb, &out, take);
-                // As hosts do.
+                // Retry on BUSY, as hosts do.
                 for _ in 0..BUSY_RETRIES_MAX {
                     if ended.status != BUSY {
                         break;
@@ -111,7 +114,7 @@ impl Replay {
         }
     }
 
-    /// The sum of a metric over all its labels.
+    /// Returns the sum of a metric over all its labels.
     fn sum(&self, name: &str) -> u64 {
         let metrics = self.node.as_ref().expect("it runs").metrics();
         let labelled = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{'));
@@ -123,7 +126,7 @@ impl Replay {
         self.hosts.get_mut(name).expect("a host of the script")
     }
 
-    /// One word of data: bytes, each unless any will do.
+    /// Expands one word of data into bytes. `None` matches any byte.
     fn word(&self, word: &str) -> Vec<Option<u8>> {
         let byte = |text: &str| match text {
             ".." => None,
@@ -154,7 +157,7 @@ impl Replay {
     }
 }
 
-/// The words before and behind one; all and none where it is not there.
+/// Splits `words` into those before and after `at`. If `at` is absent, the second part is empty.
 fn split<'a, 'b>(words: &'a [&'b str], at: &str) -> (&'a [&'b str], &'a [&'b str]) {
     match words.iter().position(|word| *word == at) {
         Some(at) => (&words[..at], &words[at + 1..]),
@@ -171,7 +174,8 @@ fn describe(ended: &Ended) -> String {
     }
 }
 
-/// The unit's designator of a type (SPC-4, section 7.8.6), of vital product data: 3 NAA, 5 target port group.
+/// Returns the logical unit's VPD designator of type `kind` (SPC-4, section 7.8.6): 3 for NAA, 5 for target
+/// port group.
 fn designator(host: &mut Initiator, lun: u16, kind: u8) -> Vec<u8> {
     let page = host.command(lun, &[0x12, 1, 0x83, 1, 0, 0], &[], 256).data;
     let mut rest = &page[4..];
@@ -184,7 +188,7 @@ fn designator(host: &mut Initiator, lun: u16, kind: u8) -> Vec<u8> {
 fn replay(script: &str, engine: bool) {
     let mut replay = Replay::begin(engine);
     for (number, line) in script.lines().enumerate() {
-        // Shown where the test fails.
+        // Printed only if the test fails.
         println!("line {}: {line}", number + 1);
         replay.line(line);
     }
@@ -192,19 +196,19 @@ fn replay(script: &str, engine: bool) {
     replay.node.take().expect("it runs").stop();
 }
 
-/// All that the test below writes, from LUN 1 to the same place of LUN 2.
+/// Copies everything that the test below writes from LUN 1 to the same offset of LUN 2.
 const CLONE: &str = "esx1 2 83 00 00 00 00 00 00 00 00 00 00 00 00 6c 00 00 out 02 10 00 40 00*4 00 00 00 1c 00*4 \
     e4 00 00 00 01 03 00 10 naa:1 00*6 02 00 e4 00 00 00 01 03 00 10 naa:2 00*6 02 00 \
     02 00 00 18 00 00 00 01 00 00 08 00 00*8 00*8 -> good";
 
-/// EXTENDED COPY from one volume to another of its group refers to what is there.
+/// EXTENDED COPY between two volumes of a group shares the existing blocks.
 #[test]
 fn a_clone_in_another_volume_takes_no_space() {
     const MIB: u64 = 1 << 20;
     let mut replay = Replay::begin(true);
     replay.line("host esx1 iqn.1998-01.com.vmware:esx1");
     for part in 1..=16 {
-        // No zeros: those need not be mapped.
+        // Avoid zeros, which need not be mapped.
         let (high, low) = ((part - 1) / 2, (part - 1) % 2 * 0x80);
         replay.line(&format!(
             "esx1 1 2a 00 00 00 {high:02x} {low:02x} 00 00 80 00 out {part:02x}*65536 -> good"
@@ -213,7 +217,7 @@ fn a_clone_in_another_volume_takes_no_space() {
     let takes = |replay: &Replay, mapped| {
         let node = replay.node.as_ref().expect("it runs");
         node.wait_until("what is mapped is told", || replay.sum("ashlar_volume_logical_bytes") == mapped);
-        // What is shared is found out a little later.
+        // Shared bytes are accounted with a short delay.
         let live = || replay.sum("ashlar_group_stored_bytes") + replay.sum("ashlar_group_shared_bytes");
         node.wait_until("it lives once", || (MIB..MIB * 9 / 8).contains(&live()));
     };
