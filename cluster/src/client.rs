@@ -17,22 +17,22 @@ use crate::api::{
 use crate::patience::waited_for;
 use crate::state::{Refusal, RefusalKind};
 
-/// Where a node's API listens unless configured otherwise.
+/// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
-/// Longest wait for a connection.
+/// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest reply that is read, in bytes.
+/// Maximum size of a response, in bytes.
 const REPLY_BYTES_MAX: u64 = 1 << 30;
 
-/// A request that did not succeed, with the exit code of the command line.
+/// A failed request, with the exit code for the command line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{refusal}")]
 pub struct ClientError {
-    /// 1 failed, 2 used wrongly, 3 not found, 4 refused, 5 no node answered.
+    /// 1 failure, 2 usage error, 3 not found, 4 refused, 5 no response from a node.
     pub exit_code: u8,
-    /// What was asked, why not, what was not lost, what to do next.
+    /// The request, the cause, what was preserved, and the suggested action.
     pub refusal: Box<Refusal>,
-    /// Whether a change that was asked for may have been made all the same, or may still be.
+    /// True if the outcome is unknown: the requested change may have been applied, or may be applied later.
     pub may_be_made: bool,
 }
 
@@ -41,14 +41,14 @@ pub const EXIT_NO_NODE: u8 = 5;
 
 impl From<Refusal> for ClientError {
     fn from(refusal: Refusal) -> Self {
-        // A node that has not heard of its own in time does not say that nothing was changed.
+        // After an internal timeout, the node does not claim that nothing was changed.
         let may_be_made =
             refusal.kind == RefusalKind::Unavailable && refusal.not_lost != Refusal::NOTHING_CHANGED;
         ClientError { exit_code: refusal.kind.exit_code(), refusal: Box::new(refusal), may_be_made }
     }
 }
 
-/// What a request yields.
+/// The result of a request.
 pub type Reply<T> = Result<T, ClientError>;
 
 /// A client of one node.
@@ -59,12 +59,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client of the node at `address`: `HOST:PORT` or `http://HOST:PORT`. Nothing is sent yet.
+    /// Creates a client for the node at `address` (`HOST:PORT` or `http://HOST:PORT`). Does not connect yet.
     pub fn new(address: &str) -> Self {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .timeout_connect(Some(CONNECT_TIMEOUT))
-            // A node is reached directly; a proxy set for the web must not see its API.
+            // Connect directly: API traffic must not pass through a configured web proxy.
             .proxy(None)
             .max_redirects(0)
             .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
@@ -74,7 +74,7 @@ impl Client {
         Client { agent: config.into(), base }
     }
 
-    /// Where requests go, as a URL without a path.
+    /// Returns the base URL of requests, without a path.
     pub fn base(&self) -> &str {
         &self.base
     }
@@ -174,8 +174,8 @@ impl Client {
         self.delete(&format!("/v1/snapshots/{}", segment(name)))
     }
 
-    /// `GET /v1/snapshots/{name}/diff`: where a volume changed since snapshot `from`, up to `to` or until now, from an
-    /// offset in bytes on. `volume` is its name within its group.
+    /// `GET /v1/snapshots/{name}/diff`: returns the extents that changed between snapshot `from` and snapshot
+    /// `to` (or the live volume), starting at `offset_bytes`. `volume` is the name within the group.
     pub fn diff(
         &self,
         from: &str,
@@ -197,7 +197,7 @@ impl Client {
         self.get("/v1/devices")
     }
 
-    /// `GET /v1/devices/{device}`: by identity or path
+    /// `GET /v1/devices/{device}`: by UUID or path
     pub fn device(&self, device: &str) -> Reply<DeviceView> {
         self.get(&format!("/v1/devices/{}", segment(device)))
     }
@@ -207,7 +207,8 @@ impl Client {
         self.send(Method::POST, "/v1/devices", request)
     }
 
-    /// `DELETE /v1/devices/{device}`: yields the operation that moves what it holds, or nothing when it is forgotten.
+    /// `DELETE /v1/devices/{device}`: returns the drain operation, or `None` if the device record was
+    /// removed.
     pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
         let path = format!("/v1/devices/{}?force={force}", segment(device));
         let body = self.request(Method::DELETE, &path, Vec::new())?;
@@ -224,14 +225,14 @@ impl Client {
         self.get(&format!("/v1/operations/{number}"))
     }
 
-    /// `DELETE /v1/operations/{number}`: ends it early.
+    /// `DELETE /v1/operations/{number}`: cancels the operation.
     pub fn stop_operation(&self, number: u64) -> Reply<OperationView> {
         let path = format!("/v1/operations/{number}");
         let body = self.request(Method::DELETE, &path, Vec::new())?;
         self.parse(&path, &body)
     }
 
-    /// `POST /v1/checks`: yields the operation that verifies.
+    /// `POST /v1/checks`: returns the check's operation.
     pub fn begin_check(&self, request: &CheckRequest) -> Reply<OperationView> {
         self.send(Method::POST, "/v1/checks", request)
     }
@@ -287,7 +288,7 @@ impl Client {
         self.delete(&format!("/v1/targets/{}/hosts/{}", segment(target), segment(host)))
     }
 
-    /// `PATCH /v1/targets/{name}` with `any_host` alone.
+    /// `PATCH /v1/targets/{name}` with only `any_host`.
     pub fn set_any_host(&self, target: &str, any_host: bool) -> Reply<TargetView> {
         self.update_target(target, &UpdateTargetRequest { any_host: Some(any_host), listen: None })
     }
@@ -346,7 +347,7 @@ impl Client {
         self.request(Method::DELETE, path, Vec::new()).map(drop)
     }
 
-    /// Sends a request and yields the body of a successful reply.
+    /// Sends a request and returns the body of a successful response.
     fn request(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
         let changes = method != Method::GET;
         let mut builder = Request::builder().method(method).uri(format!("{}{path}", self.base));
@@ -384,7 +385,7 @@ impl Client {
             .map_err(|e| self.garbled(path, &format!("its answer cannot be read: {e}")))
     }
 
-    /// The error when no reply came. A change may or may not have been made if the request was sent.
+    /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
     fn unanswered(&self, error: &ureq::Error, changes: bool) -> ClientError {
         let never_sent = matches!(
             error,
@@ -416,8 +417,8 @@ impl Client {
     }
 }
 
-/// `text` as one segment of a path: everything but unreserved characters percent-encoded (RFC 3986,
-/// section 2.3).
+/// Encodes `text` as one path segment, percent-encoding all but unreserved characters (RFC 3986, section
+/// 2.3).
 fn segment(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -443,7 +444,7 @@ mod tests {
 
     #[test]
     fn no_node_is_exit_code_5() {
-        // A port that was free a moment ago and that nobody listens on.
+        // A port that was just free, so it has no listener.
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let client = Client::new(&format!("127.0.0.1:{port}"));
         let error = client.status().unwrap_err();

@@ -1,11 +1,11 @@
-//! Metrics in the text format that Prometheus reads.
+//! Metrics in the Prometheus text format.
 
 use prometheus_client::registry::Registry;
 
 /// Content type of [`render`]'s text.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// All metrics of `registry` as OpenMetrics text.
+/// Renders all metrics of `registry` as OpenMetrics text.
 pub fn render(registry: &Registry) -> String {
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, registry).expect("writing to a string cannot fail");

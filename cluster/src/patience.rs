@@ -1,22 +1,22 @@
-//! How long a node may take to answer, and how long a client waits for it.
+//! Request timeouts of the server and the client.
 
 use std::time::Duration;
 
-/// Longest time for most requests.
+/// Timeout of most requests.
 const ORDINARY: Duration = Duration::from_secs(30);
 
-/// The same where the maps of a group may have to be saved before: of some TiB that takes minutes.
+/// Timeout of requests that may first have to persist a group's maps, which takes minutes for several TiB.
 const SAVING: Duration = Duration::from_secs(15 * 60);
 
-/// What a client waits beyond that, so that it hears why.
+/// Extra time that a client waits, so that it receives the server's timeout error.
 const BEYOND: Duration = Duration::from_secs(30);
 
-/// The longest time in which a request for `path` is answered.
+/// Returns the server's timeout for a request to `path`.
 pub fn answered_within(path: &str) -> Duration {
     if path == "/v1/clones" || path.ends_with("/restore") { SAVING } else { ORDINARY }
 }
 
-/// How long a client waits for the answer.
+/// Returns the client's timeout for a request to `path`.
 pub fn waited_for(path: &str) -> Duration {
     answered_within(path) + BEYOND
 }

@@ -1,4 +1,4 @@
-//! The API through its client: every request, every refusal's exit code, restarts.
+//! Tests of the API through its client: every request, the exit code of every error, and restarts.
 
 mod common;
 
@@ -102,11 +102,11 @@ fn the_node_completes_and_refuses_images() {
     refused(client.create_volume(&image("full", "/full/disk.raw")), 1, RefusalKind::NoSpace);
     let body = "{\"name\":\"full\",\"backing\":{\"type\":\"image\",\"path\":\"/full/disk.raw\"}}";
     assert!(server.json("POST", "/v1/volumes", body).starts_with("HTTP/1.1 507"));
-    // The state machine's refusals come before the node has opened anything ...
+    // The state machine rejects these before the node opens anything ...
     refused(client.create_volume(&image("lab", "/srv/none.raw")), 4, RefusalKind::Exists);
     refused(client.create_volume(&image("lab2", "/srv/disk.raw")), 4, RefusalKind::InUse);
     assert_eq!(server.notes().prepared, 4);
-    // ... and what it had opened is closed when they come after.
+    // ... and if it rejects a command later, the node closes what it opened.
     let odd = CreateVolumeRequest { block_size_bytes: Some(4096), ..image("odd", "/srv/odd.raw") };
     server.notes().images.insert("/srv/odd.raw".into(), 512 * 3);
     refused(client.create_volume(&odd), 2, RefusalKind::Invalid);
@@ -156,7 +156,7 @@ fn targets_from_creation_to_deletion() {
 
     client.detach_volume("vmware", "logs").unwrap();
     refused(client.detach_volume("vmware", "logs"), 3, RefusalKind::NotFound);
-    // A host that has not looked again would take it for the one that was there.
+    // The number is not reused: a host that has not rescanned would mistake the volume for the detached one.
     client.create_volume(&memory("other")).unwrap();
     let attached = client.attach_volume("vmware", &attach("other")).unwrap();
     assert_eq!(attached.namespaces.iter().map(|n| n.nsid).collect::<Vec<_>>(), [1, 3]);
@@ -217,7 +217,7 @@ fn chap_secrets_go_in_and_never_come_out() {
         (created.chap, created.iqn.as_deref()),
         (ChapMode::OneWay, Some("iqn.1991-05.com.microsoft:win1"))
     );
-    // The node at hand has a session of this initiator in every target.
+    // The fake node reports a session of this initiator in every target.
     assert_eq!(created.sessions, 0);
     let target = client.create_target(&target("t")).unwrap();
     let session = &target.sessions[0];
@@ -351,7 +351,7 @@ fn a_node_that_starts_or_drains_takes_reservations_only() {
         assert_eq!(client.volume("db").unwrap().name, "db");
         let generation =
             server.control.state().volumes()[&volume].reservation.as_ref().map_or(0, |r| r.generation);
-        // From a thread without any runtime, as a reactor is.
+        // Submit from a thread without a tokio runtime, like a reactor.
         let save = Action::SetReservation { volume, generation: generation + 1, blob: vec![1, 2, 3] };
         let done = block_on(server.control.submit(save)).unwrap();
         assert_eq!(done.state.volumes()[&volume].reservation.as_ref().unwrap().generation, generation + 1);
@@ -554,7 +554,7 @@ fn the_document_describes_every_request_of_the_client() {
     check_references(&document, &document);
     for (name, schema) in document["components"]["schemas"].as_object().unwrap() {
         for (field, property) in schema["properties"].as_object().into_iter().flatten() {
-            // An optional object has its description beside the reference to it.
+            // An optional object has its description next to the reference.
             let described =
                 property["description"].is_string() || property["oneOf"][0]["description"].is_string();
             assert!(described, "{name}.{field} is not described: {property}");
@@ -562,7 +562,7 @@ fn the_document_describes_every_request_of_the_client() {
     }
 }
 
-/// Every `$ref` of the document points to something in it.
+/// Checks that every `$ref` of the document resolves within it.
 fn check_references(document: &serde_json::Value, node: &serde_json::Value) {
     use serde_json::Value;
     match node {

@@ -1,4 +1,4 @@
-//! What a broken or malicious client may send to the API's port, and that others go on meanwhile.
+//! Tests that broken or malicious API clients are rejected and do not affect other clients.
 
 mod common;
 
@@ -9,7 +9,7 @@ use ashlar_cluster::api::ErrorBody;
 use ashlar_cluster::http::{BODY_BYTES_MAX, CONNECTIONS_MAX};
 use common::Server;
 
-/// The status code and the explanation of a reply.
+/// Parses the status code and error body of a response.
 #[track_caller]
 fn refused(reply: &str) -> (u16, ErrorBody) {
     let (head, body) = reply.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no reply: {reply:?}"));
@@ -54,7 +54,7 @@ fn bad_bodies_are_explained() {
 fn bodies_of_another_type_are_refused() {
     let server = Server::start();
     let body = "{\"name\":\"a\",\"size_bytes\":512,\"backing\":{\"type\":\"memory\"}}";
-    // What a form on a web page can send without asking.
+    // Content types that a web form can send without a CORS preflight.
     for kind in [
         "text/plain",
         "application/x-www-form-urlencoded",
@@ -80,12 +80,12 @@ fn large_bodies_are_refused_announced_or_not() {
     assert_eq!(status, 413);
     assert!(error.error.why.contains("65536 bytes"), "{error:?}");
 
-    // Announced as 8 EiB, and not one byte of it sent.
+    // A declared length of 8 EiB, with no body sent.
     let head = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\n";
     let reply = server.raw(format!("{head}content-length: 9223372036854775807\r\n\r\n"));
     assert_eq!(refused(&reply).0, 413);
 
-    // In chunks, with the end never in sight.
+    // A chunked body that never ends.
     let mut stream = server.connect();
     stream.write_all(format!("{head}transfer-encoding: chunked\r\n\r\n").as_bytes()).unwrap();
     let chunk = format!("1000\r\n{}\r\n", "x".repeat(0x1000));

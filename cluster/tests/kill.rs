@@ -1,7 +1,7 @@
-//! A process that is killed while it changes the control state, again and again.
+//! Repeatedly kills a process while it changes the control state.
 //!
-//! The parent runs this very test program as a child, which creates volumes and says which ones have
-//! been acknowledged. Whatever it said before it was killed must be there afterwards.
+//! The parent runs this test program as a child, which creates volumes and prints each acknowledgement. Every
+//! change acknowledged before the kill must exist afterwards.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -33,7 +33,7 @@ fn create(index: u64) -> Command {
     Command { time_ms: index, action: Action::CreateVolume(new) }
 }
 
-/// The child: does nothing when it is run as a test of its own.
+/// The child process. Does nothing when run as an ordinary test.
 #[test]
 fn child() {
     let Some(path) = std::env::var_os(FILE_OF_CHILD) else { return };
@@ -70,7 +70,7 @@ fn what_was_acknowledged_survives_kills() {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut acknowledged = 0;
         let parse = |line: String| line.rsplit_once("acknowledged ").and_then(|(_, n)| n.parse::<u64>().ok());
-        // Lets it work for a while, different in each round, and kills it at whatever it is doing.
+        // Let the child run for a different time in each round, then kill it at an arbitrary point.
         while acknowledged < total + 5 {
             let line = lines.next().expect("the child lives").unwrap();
             acknowledged = parse(line).unwrap_or(acknowledged);

@@ -1,4 +1,4 @@
-//! Devices, groups, snapshots, clones and operations through the API, over an engine that only keeps count.
+//! Tests of devices, groups, snapshots, clones and operations through the API, with a fake engine.
 
 mod common;
 
@@ -36,7 +36,7 @@ fn refused<T: std::fmt::Debug>(reply: Result<T, ClientError>, exit_code: u8, why
     error
 }
 
-/// A server with two disks, one of them a device.
+/// Starts a server with two disks, one of which is added as a device.
 fn start() -> (Server, Client) {
     let server = Server::start();
     let client = server.client();
@@ -55,7 +55,7 @@ fn a_volume_needs_a_device_and_nothing_else() {
     assert!(error.refusal.next.contains("ashlar device add"), "{error:?}");
     let reply = server.json("POST", "/v1/devices", r#"{"path":"/srv/disk0","size_bytes":68719476736}"#);
     assert!(reply.starts_with("HTTP/1.1 201"), "{reply}");
-    // A volume is log-structured and thin unless it says otherwise.
+    // A volume is log-structured and thin by default.
     let reply = server.json("POST", "/v1/volumes", r#"{"name":"db","size_bytes":1048576}"#);
     assert!(reply.starts_with("HTTP/1.1 201"), "{reply}");
     let volume = client.volume("db").unwrap();
@@ -97,7 +97,7 @@ fn devices_from_addition_to_removal() {
     assert_eq!((draining.state, draining.operation), (DeviceState::Draining, Some(1)));
     assert_eq!(client.operation(1).unwrap(), operation);
 
-    // The engine has moved everything.
+    // The engine has migrated all data.
     let finish = Action::FinishOperation { operation: 1, failure: None };
     common::block_on(server.control.submit(finish)).unwrap();
     let ended = client.operations().unwrap().operations;
@@ -198,7 +198,7 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(client.group("vm").unwrap().snapshots, 2);
     assert_eq!(client.status().unwrap().counts.snapshots, 3);
 
-    // A reply does not wait for ever for what snapshots take, nothing else waits for it at all, and what is known is told.
+    // A slow space query times out, blocks no other request, and does not hide the values that are known.
     {
         let mut engine = server.engine();
         let db =
@@ -233,7 +233,7 @@ fn others_do_not_wait_while_a_snapshot_is_made_ready_for_a_clone() {
         let client = client.clone();
         move || client.clone_volume("vm@a", "copy").unwrap()
     });
-    // Whether the clone was asked for before does not matter: it ends after this in any case.
+    // The clone request may or may not have arrived yet. Either way it completes after this one.
     client.create_volume(&log("other")).unwrap();
     assert!(!cloning.is_finished() && client.volume("vm/copy").is_err());
     server.engine().settling = false;

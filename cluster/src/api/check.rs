@@ -1,4 +1,4 @@
-//! Verifying groups: bodies of requests and replies.
+//! Request and response bodies for integrity checks of groups.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,72 +6,74 @@ use uuid::Uuid;
 
 use super::OperationState;
 
-/// Asks for a check.
+/// Request to start an integrity check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CheckRequest {
-    /// The group to verify; all where it is left out.
+    /// The group to verify. All groups are verified if it is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<String>,
 }
 
-/// What a check has found so far.
+/// Results of an integrity check so far.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckView {
-    /// The number of its operation.
+    /// Number of the check's operation.
     pub operation: u64,
-    /// Whether it goes on.
+    /// State of that operation.
     pub state: OperationState,
-    /// Whether nothing was found damaged, or nothing that is still so, and the check has not failed.
+    /// True if no unrepaired corruption was found and the check has not failed.
     pub sound: bool,
-    /// Group by group.
+    /// Statistics per group.
     pub groups: Vec<CheckedGroupView>,
-    /// What is damaged.
+    /// The corruptions found.
     pub damages: Vec<DamageView>,
-    /// How much more is damaged, beyond what is told one by one.
+    /// Number of further corruptions that are not listed.
     pub more_damages: u64,
 }
 
-/// What was verified of a group.
+/// Check statistics of one group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckedGroupView {
     /// The group.
     pub group: String,
-    /// Blocks of 4 KiB, each once however many volumes, snapshots and copies hold it.
+    /// Number of 4 KiB blocks verified. A block counts once, however many volumes, snapshots and replicas
+    /// hold it.
     pub blocks: u64,
-    /// Pages of the maps of volumes.
+    /// Number of volume map pages verified.
     pub pages: u64,
-    /// Bytes that were read, of all copies.
+    /// Bytes read, summed over all replicas.
     pub read_bytes: u64,
-    /// Segments whose count of what lives in them was verified; those that changed meanwhile are left out.
+    /// Number of segments whose live-data count was verified. Segments that changed during the check are
+    /// skipped.
     pub counted_segments: u64,
 }
 
-/// Something that is damaged.
+/// One corruption found by a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DamageView {
-    /// All of it in a sentence, and what can be done.
+    /// Human-readable description and suggested action.
     pub what: String,
     /// The group.
     pub group: String,
-    /// The volume; null where only snapshots are left of it, or where it is none's.
+    /// The affected volume; null if only its snapshots remain or the data belongs to no volume.
     pub volume: Option<String>,
-    /// The earliest snapshot that holds it; null where only the volume itself does.
+    /// The earliest snapshot that references the data; null if only the live volume does.
     pub snapshot: Option<String>,
-    /// Whether the volume as it is holds it.
+    /// Whether the live volume references the data.
     pub in_volume: bool,
-    /// The first block of 4 KiB of the volume that is concerned.
+    /// First affected 4 KiB block of the volume.
     pub first_block: Option<u64>,
-    /// The last one: the same, unless it is a page of the volume's map.
+    /// Last affected block. Equals `first_block` unless a page of the volume's map is corrupt.
     pub last_block: Option<u64>,
-    /// The device that it lies on.
+    /// The device that stores the data.
     pub device: Option<Uuid>,
-    /// The slot of the device.
+    /// The slot on that device.
     pub slot: Option<u32>,
     /// The segment.
     pub segment: Option<u32>,
-    /// Where in the segment, in bytes.
+    /// Offset in the segment, in bytes.
     pub byte: Option<u32>,
-    /// Whether it was made again from another copy.
+    /// Whether the data was repaired from another replica.
     pub mended: bool,
 }

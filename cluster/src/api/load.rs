@@ -1,4 +1,4 @@
-//! What a node is doing.
+//! Load statistics of a node.
 
 use ashlar_env::counts::Latencies;
 use serde::{Deserialize, Serialize};
@@ -6,62 +6,62 @@ use utoipa::ToSchema;
 
 use super::IoCountersView;
 
-/// What the node has done since it was started: two of these tell what it does in between.
+/// Cumulative counters since node startup. The difference between two samples gives rates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadView {
     /// Milliseconds since the node was started.
     pub uptime_ms: u64,
-    /// Its reactors, in order.
+    /// Statistics per reactor, ordered by number.
     pub reactors: Vec<ReactorLoadView>,
-    /// The volumes that are served, in the order of their names.
+    /// Statistics per served volume, ordered by name.
     pub volumes: Vec<VolumeLoadView>,
 }
 
-/// How a reactor has spent its time.
+/// Time accounting of a reactor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReactorLoadView {
-    /// Its number.
+    /// Reactor number.
     pub number: u32,
-    /// Nanoseconds at work.
+    /// Nanoseconds spent working.
     pub busy_ns: u64,
-    /// Nanoseconds on the watch for work, without any: a processor that looks busy and could do more.
+    /// Nanoseconds spent polling without finding work. The CPU appears busy but has spare capacity.
     pub polling_ns: u64,
     /// Nanoseconds asleep.
     pub asleep_ns: u64,
-    /// Connections of hosts that it serves now.
+    /// Number of host connections that the reactor currently serves.
     pub connections: u64,
 }
 
-/// What hosts have done to a volume.
+/// Host I/O statistics of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeLoadView {
-    /// Its name.
+    /// Volume name.
     pub name: String,
-    /// How often, and how much.
+    /// Command and byte counters.
     pub io: IoCountersView,
-    /// Reads by how long they took in the node, limits included and the network not; the shortest first.
+    /// Histogram of read latency in the node. Includes QoS throttling and excludes the network.
     #[serde(default)]
     pub read_latency: LatencyView,
-    /// Writes by how long they took.
+    /// Histogram of write latency.
     #[serde(default)]
     pub write_latency: LatencyView,
 }
 
-/// Operations by how long they took.
+/// A latency histogram.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LatencyView {
-    /// Microseconds that they took together.
+    /// Sum of all latencies, in microseconds.
     pub total_us: u64,
-    /// How many there were, the quickest first.
+    /// Buckets in order of increasing latency.
     pub counts: Vec<LatencyCountView>,
 }
 
-/// Operations that took about as long as each other.
+/// One bucket of a latency histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LatencyCountView {
-    /// They took less than this many microseconds, and two thirds of it at least.
+    /// Exclusive upper bound, in microseconds. Latencies in the bucket are at least 2/3 of this value.
     pub below_us: u64,
-    /// How many there were.
+    /// Number of operations in the bucket.
     pub count: u64,
 }
 

@@ -1,7 +1,7 @@
-//! What travels over `/v1`: the types shared by server and client.
+//! Request and response types of `/v1`, shared by server and client.
 //!
-//! Requests hold names as plain text, so that a bad one is answered with a sentence that says what is
-//! wrong with it. Sizes are bytes, times are milliseconds since 1970 UTC, and both say so in their names.
+//! Requests carry names as plain strings, so that an invalid name gets an error that explains the problem.
+//! Sizes are in bytes and times in milliseconds since 1970 UTC. Field names end in the unit.
 
 mod check;
 mod load;

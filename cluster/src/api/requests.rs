@@ -1,4 +1,4 @@
-//! Bodies of requests.
+//! Request bodies.
 
 use core::net::SocketAddr;
 
@@ -13,32 +13,32 @@ use crate::state::{AnaState, Backing, ChapSecret, Compression, QosChange, QosLim
 pub struct CreateVolumeRequest {
     /// `name`, or `group/name`. Each part is 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub name: String,
-    /// What holds the data; by default the log-structured engine, thin.
+    /// Backing store; by default a thin log-structured volume.
     #[serde(default = "thin")]
     pub backing: Backing,
-    /// Size in bytes; rounded up to a multiple of the block size. May be left out for an image, which has a
+    /// Size in bytes, rounded up to a multiple of the block size. Optional for an image, which has its own
     /// size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
     /// Logical block size in bytes, 512 or 4096. By default the image's, or 512.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_size_bytes: Option<u32>,
-    /// Whether hosts may only read.
+    /// Whether the volume is read-only for hosts.
     #[serde(default)]
     pub read_only: bool,
-    /// How the blocks of its group are compressed; by default as the group is, or not at all. For log-structured
-    /// volumes only.
+    /// Compression of the volume's group; by default the existing group's setting, otherwise none.
+    /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// On how many devices its group keeps everything, 1 to 3; by default as many as the group has, or one. For
-    /// log-structured volumes only, and fixed when the group is made.
+    /// Replica count of the volume's group, 1 to 3; by default that of the existing group, otherwise 1.
+    /// Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u8>,
-    /// Over how many reactors its group is spread, 1 to 16; by default as the group is, or one. For log-structured volumes
-    /// only, and fixed when the group is made.
+    /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
+    /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lanes: Option<u8>,
-    /// What all hosts together may do to it; by default as much as there can be.
+    /// QoS limits, shared by all hosts; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
     /// Serve an image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
@@ -51,20 +51,20 @@ fn thin() -> Backing {
     Backing::Log { thick: false }
 }
 
-/// A change of a volume: its size, its name or its limits, one at a time.
+/// An update of a volume. One request changes only one of size, name and limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateVolumeRequest {
     /// New size in bytes; rounded up to a multiple of the block size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Whether the volume may become smaller, which loses what is beyond the new end.
+    /// Whether the volume may shrink. Data beyond the new end is lost.
     #[serde(default)]
     pub allow_shrink: bool,
     /// New name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// What changes of its limits; in force at once, for what waits, too.
+    /// Changes to the QoS limits. They apply immediately, including to queued commands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<QosChange>,
 }
@@ -82,23 +82,23 @@ pub struct CreateTargetRequest {
     /// these are replaced, and a suffix keeps the result unique. Read the IQN from the reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
-    /// Where it may be reached, as `ADDRESS:PORT`; empty means every address the node listens on.
+    /// Listen addresses, as `ADDRESS:PORT`; empty means every address the node listens on.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub listen: Vec<SocketAddr>,
-    /// Whether every host may connect. A fresh target lets no one in unless this is set.
+    /// Whether any host may connect. Unless this is set, a new target admits no host.
     #[serde(default)]
     pub any_host: bool,
 }
 
-/// A change of a target; what is left out stays.
+/// An update of a target. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateTargetRequest {
     /// Whether every host may connect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub any_host: Option<bool>,
-    /// Where it may be reached; empty means every address the node listens on.
+    /// Listen addresses; empty means every address the node listens on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<String>>)]
     pub listen: Option<Vec<SocketAddr>>,
@@ -110,12 +110,12 @@ pub struct UpdateTargetRequest {
 pub struct AttachVolumeRequest {
     /// Name of the volume.
     pub volume: String,
-    /// Namespace id and LUN, from 1; by default the next one that is free.
+    /// Namespace id and LUN, from 1; by default the next free number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nsid: Option<u32>,
 }
 
-/// A host to let in.
+/// A host to allow on a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AllowHostRequest {
@@ -143,48 +143,48 @@ pub struct CreateHostRequest {
     /// iSCSI initiator name, as in `/etc/iscsi/initiatorname.iscsi` on Linux.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
-    /// CHAP secret that the host has to know to log in over iSCSI, 12 to 255 visible ASCII characters; nothing is asked
-    /// without it. No reply holds it.
+    /// CHAP secret that authenticates the host at iSCSI login, 12 to 255 visible ASCII characters. Without
+    /// it, no authentication is required. Never returned in a response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub chap_secret: Option<ChapSecret>,
-    /// CHAP secret that the target has to know (mutual CHAP); another than `chap_secret`, which it needs. The user name
-    /// is the target's iSCSI name. No reply holds it.
+    /// CHAP secret that authenticates the target (mutual CHAP). Requires `chap_secret` and must differ from
+    /// it. The user name is the target's iSCSI name. Never returned in a response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub mutual_chap_secret: Option<ChapSecret>,
     /// User name that goes with `chap_secret`; by default the host's iSCSI name. Hosts may share one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chap_user: Option<String>,
-    /// What it may do to all volumes together; by default as much as there can be.
+    /// QoS limits of the host, across all volumes; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
 }
 
-/// A change of a host.
+/// An update of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateHostRequest {
-    /// What changes of its limits; in force at once, for what waits, too.
+    /// Changes to the QoS limits. They apply immediately, including to queued commands.
     #[serde(default)]
     pub limits: QosChange,
-    /// Its NVMe host NQN, if it has none.
+    /// NVMe host NQN, for a host that has none yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nqn: Option<String>,
-    /// Its iSCSI initiator name, if it has none.
+    /// iSCSI initiator name, for a host that has none yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<String>,
 }
 
-/// New CHAP secrets or a new CHAP user name of a host; what is left out stays.
+/// New CHAP secrets or a new CHAP user name for a host. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ChapRequest {
-    /// What the host has to know, 12 to 255 visible ASCII characters. No reply holds it.
+    /// Secret that authenticates the host, 12 to 255 visible ASCII characters. Never returned in a response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub chap_secret: Option<ChapSecret>,
-    /// What the target has to know (mutual CHAP). No reply holds it.
+    /// Secret that authenticates the target (mutual CHAP). Never returned in a response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, write_only)]
     pub mutual_chap_secret: Option<ChapSecret>,
@@ -193,7 +193,7 @@ pub struct ChapRequest {
     pub chap_user: Option<String>,
 }
 
-/// A volume whose disk is to be served again as it is now.
+/// Request to bring a pass-through volume back online with the current contents of its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReopenVolumeRequest {

@@ -1,33 +1,34 @@
-//! Scrubbing, as replies have it.
+//! Scrub status in responses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How far reading and verifying what rests on the devices has come.
+/// Progress of scrubbing, which reads and verifies the data at rest on the devices.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ScrubView {
-    /// Whether a pass is under way.
+    /// Whether a pass is in progress.
     pub running: bool,
-    /// Bytes that this pass has done; 0 while there is none.
+    /// Bytes scrubbed in the current pass; 0 if no pass is running.
     pub done_bytes: u64,
-    /// Bytes that it does in all; 0 while there is none.
+    /// Total bytes of the current pass; 0 if no pass is running.
     pub total_bytes: u64,
-    /// Milliseconds since the last pass ended; null where none has since the node was started.
+    /// Milliseconds since the last pass ended; null if none has ended since node startup.
     pub ended_age_ms: Option<u64>,
-    /// What is damaged as far as is known: found by this pass or the last one, and still there.
+    /// Number of known corruptions that the current or previous pass found and that still exist.
     pub damaged: u64,
 }
 
 impl ScrubView {
-    /// This and another group's: the last pass is that of either which ended later.
+    /// Merges the status of another group. The more recently ended pass counts as the last one.
     #[must_use]
     pub fn with_group(self, other: Self) -> Self {
         let ended_age_ms = self.ended_age_ms.into_iter().chain(other.ended_age_ms).min();
         Self { ended_age_ms, ..self.with_lane(other) }
     }
 
-    /// This and another lane's of the same group: a pass has ended when it has in all lanes.
+    /// Merges the status of another lane of the same group. A pass is complete only once it has ended in all
+    /// lanes.
     #[must_use]
     pub fn with_lane(self, other: Self) -> Self {
         Self {

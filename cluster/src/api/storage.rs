@@ -1,4 +1,4 @@
-//! Devices, groups, snapshots and operations: bodies of requests and replies.
+//! Request and response bodies for devices, groups, snapshots and operations.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -7,39 +7,39 @@ use uuid::Uuid;
 use super::ScrubView;
 use crate::state::{Compression, DeviceState, Operation};
 
-/// Space, in bytes; null where it is not known, as for volumes that are served as they are.
+/// Space usage in bytes. A field is null if unknown, as for pass-through volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct SpaceView {
-    /// What is written and not deallocated, as hosts see it.
+    /// Data written and not deallocated, as seen by hosts.
     pub logical_bytes: Option<u64>,
-    /// What of that is stored, after compression; without what is counted as shared.
+    /// Stored size of that data after compression, excluding shared data.
     pub stored_bytes: Option<u64>,
-    /// What is stored and held by snapshots or clones as well.
+    /// Stored data that snapshots or clones also reference.
     pub shared_bytes: Option<u64>,
-    /// What compression saved.
+    /// Space saved by compression.
     pub compressed_bytes: Option<u64>,
-    /// What stored data takes on devices. Of a group: everything, all copies, with headers and what compaction has yet to
-    /// give back. Of a volume: all copies of what it alone stores.
+    /// Device space used. For a group: all replicas, including headers and space that compaction has not yet
+    /// reclaimed. For a volume: all replicas of its exclusive data.
     pub physical_bytes: Option<u64>,
-    /// What thick volumes have space for beside what they alone store: nobody else gets it.
+    /// Space reserved exclusively for thick volumes, in addition to their exclusive stored data.
     pub reserved_bytes: Option<u64>,
 }
 
-/// Space of a device, in bytes; null where it is not known.
+/// Space usage of a device in bytes. A field is null if unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct DeviceSpaceView {
-    /// What is taken, compaction's debt included.
+    /// Space in use, including space that compaction has not yet reclaimed.
     pub used_bytes: Option<u64>,
-    /// What is kept for checkpoints and compaction.
+    /// Space reserved for checkpoints and compaction.
     pub reserved_bytes: Option<u64>,
-    /// What can still be taken. With what is taken and kept this is the device, but for what describes it: less than a
-    /// hundredth, and at most a slot of 16 MiB at its end.
+    /// Space available for allocation. Used, reserved and free space add up to the device size, except for
+    /// device metadata (less than 1 %) and at most one 16 MiB slot at the end.
     pub free_bytes: Option<u64>,
 }
 
-/// The way that I/O takes to a device.
+/// The I/O backend of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceRoad {
@@ -47,27 +47,27 @@ pub enum DeviceRoad {
     File,
     /// io_uring on the block device.
     Block,
-    /// io_uring, which hands NVMe commands to the kernel's driver.
+    /// io_uring passthrough of NVMe commands to the kernel driver.
     Passthrough,
-    /// An NVMe controller that the node drives itself, over VFIO.
+    /// The node's user-space NVMe driver, over VFIO.
     Vfio,
 }
 
-/// How a device is reached.
+/// The backend in use for a device, with the fallback reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceRoute {
-    /// The way that I/O takes.
+    /// The I/O backend.
     pub road: DeviceRoad,
-    /// Why it is not a shorter one, where there is one.
+    /// Why a more direct backend is not used, if one exists.
     pub detour: Option<String>,
 }
 
-/// A run of bytes of a volume.
+/// A contiguous byte range of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExtentView {
-    /// Where it begins, in bytes.
+    /// Start offset in bytes.
     pub offset_bytes: u64,
-    /// How long it is, in bytes.
+    /// Length in bytes.
     pub length_bytes: u64,
 }
 
@@ -77,10 +77,10 @@ pub struct ExtentView {
 pub struct AddDeviceRequest {
     /// Absolute path of a block device or a file.
     pub path: String,
-    /// Size in bytes, for a file that is not there and is to be made.
+    /// Size in bytes of the file to create, if the path does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// Whether what the disk holds may be overwritten.
+    /// Whether existing data on the disk may be overwritten.
     #[serde(default)]
     pub force: bool,
 }
@@ -88,29 +88,29 @@ pub struct AddDeviceRequest {
 /// A disk of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviceView {
-    /// Identity; also stands on the disk itself.
+    /// UUID; also stored on the disk itself.
     pub id: Uuid,
     /// Absolute path on the node.
     pub path: String,
     /// Size in bytes.
     pub size_bytes: u64,
-    /// What it is used for.
+    /// Lifecycle state.
     pub state: DeviceState,
     /// When it was added, in milliseconds since 1970 UTC.
     pub added_ms: u64,
-    /// Space on it.
+    /// Space usage.
     #[serde(default)]
     pub space: DeviceSpaceView,
-    /// The way that I/O takes to it; absent while it is not open.
+    /// The I/O backend; absent while the device is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub road: Option<DeviceRoad>,
-    /// Why I/O takes no shorter way; absent where there is none.
+    /// Why a more direct backend is not used; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detour: Option<String>,
-    /// Why it failed, or cannot be used now; absent when all is well.
+    /// Why the device failed or is currently unusable; absent if it is healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
-    /// The operation that moves what it holds, while it is being drained.
+    /// The drain operation, while the device is being drained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<u64>,
 }
@@ -122,11 +122,11 @@ pub struct DeviceList {
     pub devices: Vec<DeviceView>,
 }
 
-/// A change of a group's policy; what is left out stays.
+/// An update of a group's policy. Omitted fields are unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateGroupRequest {
-    /// How blocks are compressed from now on.
+    /// Compression of future writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
 }
@@ -135,17 +135,17 @@ fn one() -> u8 {
     1
 }
 
-/// A volume group: what snapshots are of.
+/// A volume group: the unit of snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeGroupView {
     /// Name.
     pub name: String,
     /// How blocks are compressed.
     pub compression: Compression,
-    /// On how many devices everything is kept.
+    /// Number of replicas, each on a different device.
     #[serde(default = "one")]
     pub copies: u8,
-    /// Over how many reactors its log-structured volumes are spread.
+    /// Number of reactors that its log-structured volumes are striped over.
     #[serde(default = "one")]
     pub lanes: u8,
     /// Whether its data is accessible and fully replicated.
@@ -159,7 +159,7 @@ pub struct VolumeGroupView {
     /// Space of the group, snapshots included.
     #[serde(default)]
     pub space: SpaceView,
-    /// How far scrubbing has come; absent where it is turned off, or nothing of the group is log-structured.
+    /// Scrub progress; absent if scrubbing is disabled or the group has no log-structured data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
 }
@@ -171,7 +171,7 @@ pub struct GroupList {
     pub groups: Vec<VolumeGroupView>,
 }
 
-/// A snapshot to make.
+/// A snapshot to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateSnapshotRequest {
@@ -179,22 +179,22 @@ pub struct CreateSnapshotRequest {
     pub name: String,
 }
 
-/// How a group is put back to its latest snapshot.
+/// Options for restoring a group to its latest snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSnapshotRequest {
-    /// Whether volumes may be attached. Hosts must not have them in use.
+    /// Whether to restore even if volumes are attached. Hosts must not be using them.
     #[serde(default)]
     pub force: bool,
 }
 
-/// A volume to make from what a snapshot holds.
+/// A volume to clone from a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloneVolumeRequest {
     /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
     pub from: String,
-    /// Name of the clone: `group/name` in the snapshot's group, or `name` alone, which is put into that group.
+    /// Name of the clone: `group/name` with the snapshot's group, or just `name`, which implies that group.
     pub name: String,
 }
 
@@ -207,67 +207,67 @@ pub struct SnapshotView {
     pub group: String,
     /// Sequence number within the group: a later snapshot has a larger one.
     pub id: u64,
-    /// When it was made, in milliseconds since 1970 UTC.
+    /// Creation time, in milliseconds since 1970 UTC.
     pub created_ms: u64,
     /// The volumes it holds.
     pub volumes: Vec<SnapshotVolumeView>,
     /// Names of the volumes that were cloned from it.
     pub clones: Vec<String>,
-    /// Bytes that come back when it is deleted; null where not known.
+    /// Bytes that deleting the snapshot would free; null if unknown.
     #[serde(default)]
     pub exclusive_bytes: Option<u64>,
-    /// Bytes that volumes or other snapshots hold as well; null where not known.
+    /// Bytes shared with volumes or other snapshots; null if unknown.
     #[serde(default)]
     pub shared_bytes: Option<u64>,
 }
 
-/// A volume as a snapshot holds it.
+/// A volume within a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotVolumeView {
-    /// The volume's present name.
+    /// The volume's current name.
     pub volume: String,
-    /// The volume's identity.
+    /// The volume's UUID.
     pub volume_id: Uuid,
     /// Its size in bytes when the snapshot was made.
     pub size_bytes: u64,
 }
 
-/// Snapshots, in the order of their groups' names, the oldest first.
+/// Snapshots, ordered by group name and then oldest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotList {
     /// The snapshots.
     pub snapshots: Vec<SnapshotView>,
 }
 
-/// Where a volume changed between two moments.
+/// The extents of a volume that changed between two points in time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DiffView {
-    /// The volume's present name.
+    /// The volume's current name.
     pub volume: String,
-    /// The earlier moment, `group@snapshot`.
+    /// The earlier snapshot, `group@snapshot`.
     pub from: String,
-    /// The later moment, `group@snapshot`; null for now.
+    /// The later snapshot, `group@snapshot`; null for the live volume.
     pub to: Option<String>,
-    /// Extents in which it may differ, in order.
+    /// Extents that may differ, ordered by offset.
     pub extents: Vec<ExtentView>,
-    /// Where to go on, in bytes, if there is more.
+    /// Byte offset at which to continue, if there are more results.
     pub next_offset_bytes: Option<u64>,
 }
 
-/// What an operation has come to.
+/// State of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationState {
-    /// It goes on.
+    /// In progress.
     Running,
-    /// It did what it was to do.
+    /// Completed successfully.
     Done,
-    /// It did not.
+    /// Ended without success.
     Failed,
 }
 
 impl OperationState {
-    /// What `operation` has come to.
+    /// Returns the state of `operation`.
     pub(crate) fn of(operation: &Operation) -> Self {
         match (operation.is_running(), &operation.failure) {
             (true, _) => Self::Running,
@@ -276,7 +276,7 @@ impl OperationState {
         }
     }
 
-    /// The word on the command line and in JSON.
+    /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             OperationState::Running => "running",
@@ -286,29 +286,29 @@ impl OperationState {
     }
 }
 
-/// Long work with progress.
+/// A long-running operation and its progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationView {
     /// Number.
     pub id: u64,
-    /// What it does, for people, e.g. `drain device /dev/nvme1n1`.
+    /// Human-readable description, e.g. `drain device /dev/nvme1n1`.
     pub what: String,
-    /// What it has come to.
+    /// Current state.
     pub state: OperationState,
     /// When it began, in milliseconds since 1970 UTC.
     pub started_ms: u64,
     /// When it ended, in milliseconds since 1970 UTC; null while it runs.
     pub ended_ms: Option<u64>,
-    /// Bytes done; null where not known.
+    /// Bytes processed; null if unknown.
     pub done_bytes: Option<u64>,
-    /// Bytes to be done in all, as far as is known.
+    /// Total bytes to process, as far as known.
     pub total_bytes: Option<u64>,
     /// Why it failed; absent unless it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }
 
-/// Operations that run, and those that ended last, by number.
+/// Running and recently ended operations, ordered by number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationList {
     /// The operations.

@@ -1,4 +1,4 @@
-//! Bodies of replies.
+//! Response bodies.
 
 use core::net::SocketAddr;
 
@@ -10,20 +10,20 @@ use uuid::Uuid;
 use super::{DeviceRoad, ScrubView, SpaceView};
 use crate::state::{AnaState, Backing, QosLimits, Refusal};
 
-/// Where a node is in its life.
+/// Lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It is opening what it had and takes no changes yet.
+    /// The node is opening its existing storage and does not accept changes yet.
     Starting,
-    /// It serves.
+    /// The node is serving.
     Ready,
-    /// It was told to stop and finishes what is in flight.
+    /// The node is shutting down and completing in-flight requests.
     Draining,
 }
 
 impl Phase {
-    /// The phase as it is written in JSON.
+    /// Returns the name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Phase::Starting => "starting",
@@ -56,21 +56,21 @@ impl Health {
     }
 }
 
-/// Health in one look.
+/// Health summary of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StatusView {
-    /// The node that answers.
+    /// The responding node.
     pub node: NodeView,
     /// Health of the worst group; at best `degraded` while a device is missing or has failed.
     pub health: Health,
-    /// How many objects there are.
+    /// Object counts.
     pub counts: CountsView,
     /// Sum over all volumes.
     pub capacity: CapacityView,
-    /// How far scrubbing has come in all groups; absent where it is turned off, or there is nothing to scrub.
+    /// Scrub progress over all groups; absent if scrubbing is disabled or there is nothing to scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
-    /// What needs attention, one sentence each; empty when all is well.
+    /// Warnings, one sentence each; empty if there are none.
     pub attention: Vec<String>,
 }
 
@@ -81,9 +81,9 @@ pub struct NodeView {
     pub id: Uuid,
     /// Name.
     pub name: String,
-    /// Release it runs.
+    /// Software version.
     pub version: String,
-    /// Where it is in its life.
+    /// Lifecycle phase.
     pub phase: Phase,
     /// Milliseconds since it was started.
     pub uptime_ms: u64,
@@ -107,7 +107,7 @@ pub struct NodeView {
     pub state_hash: String,
 }
 
-/// How many objects there are.
+/// Object counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CountsView {
     /// Volumes.
@@ -131,18 +131,19 @@ pub struct CountsView {
     pub sessions: u64,
 }
 
-/// Space.
+/// Capacity and usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CapacityView {
-    /// Bytes that hosts are promised: the sum of all volumes' sizes.
+    /// Provisioned capacity in bytes: the sum of all volume sizes.
     pub provisioned_bytes: u64,
-    /// Bytes of all devices that take data.
+    /// Capacity in bytes of all devices that accept data.
     #[serde(default)]
     pub device_bytes: u64,
-    /// Bytes of them that are taken; null where not known.
+    /// Bytes used on those devices; null if unknown.
     #[serde(default)]
     pub used_bytes: Option<u64>,
-    /// Of these, bytes of what has been overwritten, deleted or given up: compaction makes them free when they are needed.
+    /// Reclaimable part of the used bytes: overwritten, deleted or unmapped data that compaction frees on
+    /// demand.
     #[serde(default)]
     pub stale_bytes: u64,
 }
@@ -150,7 +151,7 @@ pub struct CapacityView {
 /// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeView {
-    /// Identity; stays when the volume is renamed.
+    /// UUID; unchanged by a rename.
     pub id: Uuid,
     /// Name.
     pub name: String,
@@ -164,41 +165,41 @@ pub struct VolumeView {
     pub rounded_up_from_bytes: Option<u64>,
     /// Logical block size in bytes.
     pub block_size_bytes: u32,
-    /// What holds the data.
+    /// Backing store.
     pub backing: Backing,
-    /// Whether hosts may only read.
+    /// Whether the volume is read-only for hosts.
     pub read_only: bool,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The snapshot it was cloned from, `group@snapshot`; absent when it is no clone.
+    /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
     /// Number of snapshots that hold it.
     #[serde(default)]
     pub snapshots: u64,
-    /// Space it takes.
+    /// Space usage.
     #[serde(default)]
     pub space: SpaceView,
-    /// What all hosts together may do to it; what is absent is unlimited.
+    /// QoS limits, shared by all hosts. An absent field means unlimited.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
     /// Where it is attached.
     pub attached: Vec<AttachmentView>,
-    /// The way that I/O takes to its image; absent where it has none, or that is not open.
+    /// The I/O backend of its image; absent if it has no image or the image is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub road: Option<DeviceRoad>,
-    /// Why I/O takes no shorter way; absent where there is none.
+    /// Why a more direct backend is not used; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detour: Option<String>,
-    /// What hosts did to it since the node started; absent while the node does not serve it.
+    /// Host I/O counters since node startup; absent while the volume is not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io: Option<IoCountersView>,
-    /// Why the node cannot serve it; absent when all is well.
+    /// Why the node cannot serve the volume; absent if there is no fault.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
 }
 
-/// One place where a volume is attached.
+/// An attachment of a volume to a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AttachmentView {
     /// Name of the target.
@@ -207,12 +208,12 @@ pub struct AttachmentView {
     pub nsid: u32,
 }
 
-/// What hosts did to a volume since the node started.
+/// Host I/O counters of a volume since node startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct IoCountersView {
-    /// Commands that read.
+    /// Read commands.
     pub reads: u64,
-    /// Commands that wrote.
+    /// Write commands.
     pub writes: u64,
     /// Bytes read.
     pub read_bytes: u64,
@@ -220,7 +221,7 @@ pub struct IoCountersView {
     pub written_bytes: u64,
     /// Flush commands.
     pub flushes: u64,
-    /// Commands that deallocated or wrote zeroes.
+    /// Deallocate and write-zeroes commands.
     pub deallocates: u64,
     /// Commands that failed.
     pub errors: u64,
@@ -266,13 +267,13 @@ pub struct TargetView {
     pub any_host: bool,
     /// Names of the hosts that may connect.
     pub hosts: Vec<String>,
-    /// Where it may be reached, as configured; empty means every address the node listens on.
+    /// Configured listen addresses; empty means every address the node listens on.
     #[schema(value_type = Vec<String>)]
     pub listen: Vec<SocketAddr>,
-    /// Where it is reached on this node over NVMe/TCP.
+    /// Effective NVMe/TCP addresses on this node.
     #[schema(value_type = Vec<String>)]
     pub nvme_addresses: Vec<SocketAddr>,
-    /// Where it is reached on this node over iSCSI.
+    /// Effective iSCSI addresses on this node.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub iscsi_addresses: Vec<SocketAddr>,
@@ -318,7 +319,7 @@ pub struct GroupView {
 pub struct ControllerView {
     /// Controller id (CNTLID).
     pub controller_id: u16,
-    /// NQN the host gave.
+    /// NQN presented by the host.
     pub host_nqn: String,
     /// Name of the host, if it is a known one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -336,7 +337,7 @@ pub struct SessionView {
     pub tsih: u16,
     /// Initiator session identifier (ISID), 12 hexadecimal digits.
     pub isid: String,
-    /// iSCSI name the host gave.
+    /// iSCSI name presented by the host.
     pub initiator: String,
     /// Name of the host, if it is a known one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -354,21 +355,21 @@ pub struct TargetList {
     pub targets: Vec<TargetView>,
 }
 
-/// How a host and a target prove to each other who they are.
+/// CHAP authentication mode between a host and a target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChapMode {
-    /// Not at all.
+    /// No authentication.
     #[default]
     None,
-    /// The host proves it.
+    /// The target authenticates the host.
     OneWay,
-    /// Both prove it.
+    /// Host and target authenticate each other.
     Mutual,
 }
 
 impl ChapMode {
-    /// The mode as it is written in JSON.
+    /// Returns the name used in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             ChapMode::None => "none",
@@ -395,13 +396,13 @@ pub struct HostView {
     pub targets: Vec<String>,
     /// Number of its controllers that are connected now.
     pub controllers: u64,
-    /// What is asked of it when it logs in over iSCSI.
+    /// CHAP mode required at iSCSI login.
     #[serde(default)]
     pub chap: ChapMode,
     /// The CHAP user name that it must send; absent without CHAP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chap_user: Option<String>,
-    /// What it may do to all volumes together; what is absent is unlimited.
+    /// QoS limits of the host, across all volumes. An absent field means unlimited.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
     /// Number of its iSCSI sessions now.
@@ -418,12 +419,12 @@ pub struct HostList {
     pub hosts: Vec<HostView>,
 }
 
-/// Body of every reply that is not a success.
+/// Body of every error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
-    /// What went wrong.
+    /// The error.
     pub error: ErrorView,
 }
 
-/// What was asked, why not, what was not lost, what to do next.
+/// An error: the request, the cause, what was preserved, and the suggested action.
 pub type ErrorView = Refusal;

@@ -17,10 +17,10 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(begin)).routes(routes!(show))
 }
 
-/// Verify what log-structured volumes and their snapshots hold, beside their hosts
+/// Verify log-structured volumes and their snapshots, concurrently with host I/O
 ///
-/// Every block is read from every copy and held against its checksum. The reply names the operation; the same check that
-/// goes on already is not begun again.
+/// Reads every replica of every block and verifies its checksum. Returns the operation. If the same check is
+/// already running, no second one is started.
 #[utoipa::path(
     post, path = "/v1/checks", operation_id = "begin_check",
     tag = "operations", request_body = CheckRequest,
@@ -36,7 +36,7 @@ async fn begin(
     let group = optional(request.group.as_deref(), Name::parse, "verify a group")?;
     let done = control.submit(Action::CheckGroups { group: group.clone() }).await?;
     let live = control.live(&done.state).await;
-    // It may have ended already.
+    // The operation may have ended already.
     let kind = OperationKind::CheckGroups { group };
     let is_it = |operation: &&Operation| operation.kind == kind;
     let operation = done.state.operations().values().rev().find(is_it);
@@ -44,7 +44,7 @@ async fn begin(
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }
 
-/// What a check has found so far
+/// Get the results of a check so far
 #[utoipa::path(
     get, path = "/v1/checks/{number}", operation_id = "show_check",
     tag = "operations",
@@ -56,7 +56,7 @@ async fn show(
     ApiPath(number): ApiPath<u64>,
 ) -> Result<Json<CheckView>, ApiError> {
     let what = format!("show what operation {number} found");
-    // Asked for first: what has ended has found all.
+    // Read the state before the results, so that a check reported as ended has complete results.
     let state = control.state();
     let operation = state.find_operation(number).map_err(|reason| reason.refuse(what.clone()))?;
     let Some(found) = control.node().storage().checked(number).await else {

@@ -23,7 +23,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(show_operation, stop_operation))
 }
 
-/// The device that `text` names, by its identity or by its path.
+/// Looks up a device by UUID or path.
 fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state::Device, Refusal> {
     let found = match Uuid::parse_str(text) {
         Ok(id) => state.find_device(id).map_err(|reason| reason.refuse(what))?,
@@ -35,7 +35,7 @@ fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state
     Ok(found)
 }
 
-/// All devices
+/// List devices
 #[utoipa::path(
     get, path = "/v1/devices", operation_id = "list_devices",
     tag = "devices", responses((status = 200, body = DeviceList))
@@ -48,7 +48,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
     Json(DeviceList { devices })
 }
 
-/// One device
+/// Get a device
 #[utoipa::path(
     get, path = "/v1/devices/{device}", operation_id = "show_device",
     tag = "devices",
@@ -65,7 +65,7 @@ async fn show(
     Ok(Json(device_view(&state, &live, found)))
 }
 
-/// Give the node a disk, or use one again that is known and was missing, or had failed
+/// Add a disk, or bring a known device that was missing or failed back online
 #[utoipa::path(
     post, path = "/v1/devices", operation_id = "add_device",
     tag = "devices", request_body = AddDeviceRequest,
@@ -89,15 +89,16 @@ async fn add(
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct RemoveParams {
-    /// Whether data that is nowhere else may be given up, for a device that failed or is missing.
+    /// Whether to accept the loss of data that has no other replica. For failed or missing devices.
     #[serde(default)]
     force: bool,
 }
 
-/// Move what a device holds to others, and close it; or forget one that is closed
+/// Drain and close a device, or remove the record of a closed one
 ///
-/// A device that is in use, or failed, is drained: the reply names the operation, and the device is closed at its end.
-/// One that was drained is forgotten; so is one that failed or is missing, with what it holds, where `force` says so.
+/// An active or failed device is drained: the response names the operation, and the device is closed when it
+/// completes. A drained device is removed from the list. With `force`, a failed or missing device is removed
+/// from the list and its data is abandoned.
 #[utoipa::path(
     delete, path = "/v1/devices/{device}", operation_id = "remove_device",
     tag = "devices",
@@ -124,7 +125,7 @@ async fn remove(
         && is_given_up
         && let Some(why) = control.live(&state).await.storage.faults.remove(&id)
     {
-        // It may never come back: from now on it is one that failed.
+        // A missing device may never return, so mark it as failed.
         control.submit(Action::FailDevice { device: id, why }).await?;
         has_failed = true;
     }
@@ -134,14 +135,14 @@ async fn remove(
     }
     let done = control.submit(Action::DrainDevice { device: id }).await?;
     let live = control.live(&done.state).await;
-    // It may have ended already.
+    // The operation may have ended already.
     let drains = |operation: &&state::Operation| operation.kind.drained() == Some(id);
     let operation = done.state.operations().values().rev().find(drains);
     let operation = operation.expect("the state that was answered with holds the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
 }
 
-/// Operations that run, and those that ended last
+/// List running and recently ended operations
 #[utoipa::path(
     get, path = "/v1/operations", tag = "operations", responses((status = 200, body = OperationList))
 )]
@@ -152,7 +153,7 @@ async fn list_operations(State(control): State<ControlHandle>) -> Json<Operation
     Json(OperationList { operations })
 }
 
-/// One operation
+/// Get an operation
 #[utoipa::path(
     get, path = "/v1/operations/{number}", tag = "operations",
     params(("number" = u64, Path, description = "Number of the operation")),
@@ -169,7 +170,7 @@ async fn show_operation(
     Ok(Json(operation_view(&live, operation)))
 }
 
-/// End an operation early that can be ended: a check
+/// Cancel an operation (only checks can be cancelled)
 #[utoipa::path(
     delete, path = "/v1/operations/{number}", tag = "operations",
     params(("number" = u64, Path, description = "Number of the operation")),

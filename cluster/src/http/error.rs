@@ -1,4 +1,4 @@
-//! Refusals as replies.
+//! Conversion of errors to HTTP responses.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use crate::api::ErrorBody;
 use crate::state::Refusal;
 
-/// A refusal on its way to the client.
+/// An error response.
 #[derive(Debug)]
 pub struct ApiError {
     status: StatusCode,
@@ -15,7 +15,7 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// A refusal under a status of its own, where its kind's would be too coarse.
+    /// Creates an error with an explicit status, for cases where the status of its kind is too coarse.
     pub fn with_status(status: StatusCode, refusal: Refusal) -> Self {
         ApiError { status, refusal }
     }

@@ -1,4 +1,4 @@
-//! Reads requests, and answers unreadable ones in the form of every other error.
+//! Request extractors that report malformed requests in the API's standard error format.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::error::ApiError;
 use super::slots::Slot;
 use crate::state::{Refusal, RefusalKind};
 
-/// Largest body of a request, in bytes.
+/// Maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
-/// Longest wait for a body to arrive.
+/// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A body in JSON.
+/// A JSON request body.
 #[derive(Debug)]
 pub struct ApiJson<T>(pub T);
 
@@ -31,7 +31,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
             let refusal = Refusal::new(RefusalKind::Invalid, what.clone(), why).next("see /v1/openapi.json");
             Err(ApiError::with_status(status, refusal))
         };
-        // A page in a browser can send any other type to this port without asking.
+        // CSRF protection: a web page can send other content types to this port without a CORS preflight.
         if !is_json(request.headers()) {
             let why = "the body must be sent with the header `content-type: application/json`";
             return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, why.into());
@@ -74,7 +74,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
     }
 }
 
-/// The innermost cause, which is what the JSON parser says.
+/// Returns the innermost cause, which is the JSON parser's message.
 fn cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
@@ -83,7 +83,7 @@ fn cause(error: &dyn std::error::Error) -> String {
     innermost.to_string()
 }
 
-/// The length of the body, if the client says it beforehand.
+/// Returns the `Content-Length` in bytes, if the client sent one.
 fn announced_bytes(headers: &axum::http::HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
@@ -93,7 +93,7 @@ fn is_json(headers: &axum::http::HeaderMap) -> bool {
     value.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
 }
 
-/// Parameters in the path.
+/// Path parameters.
 #[derive(Debug)]
 pub struct ApiPath<T>(pub T);
 
@@ -112,7 +112,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for ApiPath
     }
 }
 
-/// Parameters after the question mark.
+/// Query parameters.
 #[derive(Debug)]
 pub struct ApiQuery<T>(pub T);
 

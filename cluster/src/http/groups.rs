@@ -16,7 +16,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update))
 }
 
-/// All volume groups
+/// List volume groups
 #[utoipa::path(
     get, path = "/v1/groups", operation_id = "list_groups",
     tag = "groups", responses((status = 200, body = GroupList))
@@ -35,7 +35,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<V
     Ok(Json(volume_group_view(&state, &live, name, group)))
 }
 
-/// One volume group
+/// Get a volume group
 #[utoipa::path(
     get, path = "/v1/groups/{name}", operation_id = "show_group",
     tag = "groups",
@@ -50,7 +50,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change how a group's data is stored from now on
+/// Change a group's storage policy for future writes
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,

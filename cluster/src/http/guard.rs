@@ -1,4 +1,4 @@
-//! What every request passes: whom it is addressed to, how long it may take, what is counted.
+//! Middleware for all requests: `Host` header validation, timeout and metrics.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::patience::answered_within;
 use crate::service::ControlHandle;
 use crate::state::{Refusal, RefusalKind};
 
-/// What is needed to judge a request, and to count it.
+/// State of the middleware.
 #[derive(Clone)]
 pub struct Guard {
     pub control: ControlHandle,
-    /// By which names the node may be asked, beside addresses and `localhost`.
+    /// Host names accepted in addition to IP addresses and `localhost`.
     pub names: Arc<[String]>,
 }
 
-/// Checks, times and counts one request.
+/// Validates one request, enforces its timeout and records it in the metrics.
 pub async fn guard(State(Guard { control, names }): State<Guard>, request: Request, next: Next) -> Response {
     let method = label(request.method());
     let what = format!("{method} {}", request.uri().path());
@@ -56,7 +56,7 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
     };
     if let Some(slot) = slot {
         slot.await_client();
-        // Clients that send one request after another are never idle, and would hold their slots for good.
+        // Clients that send back-to-back requests are never idle and would hold their slots indefinitely.
         if slot.is_contended() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
@@ -65,8 +65,8 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
     response
 }
 
-/// Whom the client believes to talk to, without the port. `None` where it does not say: HTTP/1.0 has no such header, and no
-/// browser speaks it.
+/// Returns the `Host` header without the port, or `None` if it is absent. HTTP/1.0 has no such header, but
+/// browsers do not use that version.
 fn asked(headers: &HeaderMap) -> Option<&str> {
     let host = headers.get(header::HOST)?.to_str().unwrap_or_default();
     let name = match host.rsplit_once(':') {
@@ -76,8 +76,8 @@ fn asked(headers: &HeaderMap) -> Option<&str> {
     Some(name.strip_prefix('[').and_then(|name| name.strip_suffix(']')).unwrap_or(name))
 }
 
-/// Whether `host` is this node. A page in a browser may have had its own name point here since it was loaded: what it then
-/// sends comes with that name.
+/// Returns true if `host` names this node. Defends against DNS rebinding: a web page can point its own name
+/// at this node after loading, but its requests still carry that name.
 fn is_own(host: &str, names: &[String]) -> bool {
     let is_it = |name: &str| host.eq_ignore_ascii_case(name);
     host.parse::<IpAddr>().is_ok() || is_it("localhost") || names.iter().any(|name| is_it(name))

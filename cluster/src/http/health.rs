@@ -1,4 +1,4 @@
-//! Status for people, health for supervisors, metrics for Prometheus.
+//! Status, health check and Prometheus metrics endpoints.
 
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(metrics))
 }
 
-/// Health of the node in one look
+/// Get the node's health summary
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
 async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let state = control.state();
@@ -35,7 +35,7 @@ async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     Json(status_view(&state, &live, control.node().phase()))
 }
 
-/// What the node has done since it was started, by reactor and volume
+/// Get cumulative load counters per reactor and volume
 #[utoipa::path(get, path = "/v1/load", tag = "status", responses((status = 200, body = LoadView)))]
 async fn load(State(control): State<ControlHandle>) -> Json<LoadView> {
     Json(load_of(&control).await)
@@ -47,7 +47,7 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     load_view(&state, &live)
 }
 
-/// Whether the node is alive: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)
+/// Liveness check: 503 if a reactor has not answered for 2 s (120 s during startup and shutdown)
 #[utoipa::path(
     get, path = "/healthz", tag = "status",
     responses((status = 200, body = String), (status = 503, body = String))
@@ -66,13 +66,13 @@ async fn healthz(State(control): State<ControlHandle>) -> impl IntoResponse {
         if !is_ready {
             break;
         }
-        // The pause grows with the wait: a healthy reactor answers within the first.
+        // Back off in proportion to the wait. A healthy reactor answers during the first sleep.
         tokio::time::sleep((waited / 8).max(Duration::from_millis(1))).await;
     }
     (StatusCode::OK, "ok\n".to_owned())
 }
 
-/// Whether the node takes I/O and changes: 503 while it starts or drains
+/// Readiness check: 503 while the node is starting or draining
 #[utoipa::path(
     get, path = "/readyz", tag = "status",
     responses((status = 200, body = String), (status = 503, body = String))
@@ -83,7 +83,7 @@ async fn readyz(State(control): State<ControlHandle>) -> impl IntoResponse {
     (code, format!("{}\n", phase.as_str()))
 }
 
-/// Metrics in the OpenMetrics text format; where the data path hangs, without what was done to volumes
+/// Get metrics in OpenMetrics text format; volume I/O counters are omitted if the data path hangs
 #[utoipa::path(get, path = "/metrics", tag = "status", responses((status = 200, body = String)))]
 async fn metrics(State(control): State<ControlHandle>) -> impl IntoResponse {
     ([(header::CONTENT_TYPE, CONTENT_TYPE)], control.render_metrics().await)

@@ -28,7 +28,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<H
     Ok(Json(host_view(&state, &live, host)))
 }
 
-/// All hosts
+/// List hosts
 #[utoipa::path(
     get, path = "/v1/hosts", operation_id = "list_hosts",
     tag = "hosts", responses((status = 200, body = HostList))
@@ -39,7 +39,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
     Json(HostList { hosts: state.hosts().values().map(|host| host_view(&state, &live, host)).collect() })
 }
 
-/// One host
+/// Get a host
 #[utoipa::path(
     get, path = "/v1/hosts/{name}", operation_id = "show_host",
     tag = "hosts",
@@ -88,7 +88,7 @@ async fn create(
     Ok((StatusCode::CREATED, view(&control, &name, &what).await?))
 }
 
-/// Change the limits of a host, or give it the name that it lacks for one of the protocols
+/// Change a host's QoS limits, or add its missing NQN or IQN
 #[utoipa::path(
     patch, path = "/v1/hosts/{name}", operation_id = "update_host",
     tag = "hosts", request_body = UpdateHostRequest,
@@ -108,7 +108,7 @@ async fn update(
     let nqn = optional(request.nqn.as_deref(), Nqn::parse, &what)?;
     let iqn = optional(request.iqn.as_deref(), Iqn::parse, &what)?;
     if nqn.is_some() || iqn.is_some() {
-        // Who is told that the limits cannot be is told that nothing was changed.
+        // Validate the limits before the name is set, because their error states that nothing was changed.
         let state = control.state();
         let limits = state.find_host(&host).and_then(|found| found.limits.changed(&request.limits));
         limits.map_err(|reason| reason.refuse(&what))?;
@@ -134,9 +134,9 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Give a host new CHAP secrets or a new CHAP user name
+/// Set a host's CHAP secrets or CHAP user name
 ///
-/// They are asked for at the next login; sessions that the host has stay.
+/// The new credentials apply from the next login. Existing sessions stay connected.
 #[utoipa::path(
     put, path = "/v1/hosts/{name}/chap", tag = "hosts", request_body = ChapRequest,
     params(("name" = String, Path, description = "Name of the host")),
@@ -159,7 +159,7 @@ async fn set_chap(
     view(&control, &host, &what).await
 }
 
-/// Ask a host for no CHAP any more
+/// Disable CHAP for a host
 #[utoipa::path(
     delete, path = "/v1/hosts/{name}/chap", tag = "hosts",
     params(("name" = String, Path, description = "Name of the host")),

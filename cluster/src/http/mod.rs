@@ -1,8 +1,8 @@
-//! The HTTP side of a node: `/v1`, health and metrics.
+//! The HTTP server of a node: `/v1`, health checks and metrics.
 //!
-//! The port may face anybody, so whatever a client sends or withholds is bounded:
+//! The port may be exposed to untrusted clients, so every resource that a client can hold is bounded:
 //!
-//! | What | Bound |
+//! | Resource | Bound |
 //! |---|---|
 //! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts the longest idle one |
 //! | requests in progress | 3/4 of the connections, then 503; status and health checks are exempt |
@@ -12,9 +12,9 @@
 //! | a client that does not read its reply | 15 s without progress |
 //! | a connection | 10 min |
 //!
-//! A page in a browser cannot use it behind the operator's back: bodies must be JSON by their content
-//! type, which browsers do not send elsewhere without asking, and the node answers to its own names
-//! and addresses only, so that a page's own name, made to point here, does not reach it.
+//! Two rules keep web pages from using the API. Bodies must have the JSON content type, which browsers do not
+//! send cross-origin without a CORS preflight. The node also accepts only its own names and addresses in the
+//! `Host` header, which defeats DNS rebinding.
 
 mod checks;
 mod devices;
@@ -69,7 +69,7 @@ pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdo
 )]
 struct Document;
 
-/// All routes, and the document that describes them.
+/// Returns all routes with their OpenAPI document.
 fn routes() -> OpenApiRouter<ControlHandle> {
     let mut routes = OpenApiRouter::with_openapi(Document::openapi())
         .merge(health::routes())
@@ -99,7 +99,7 @@ fn describe_responses(document: &mut utoipa::openapi::OpenApi) {
     }
 }
 
-/// The OpenAPI 3.1 document of this release, as `/v1/openapi.json` serves it.
+/// Returns the OpenAPI 3.1 document served at `/v1/openapi.json`.
 pub fn openapi_json() -> String {
     let (_, document) = routes().split_for_parts();
     document.to_pretty_json().expect("the document has string keys and no fallible values")
@@ -135,12 +135,12 @@ async fn no_such_method(method: Method, uri: Uri) -> ApiError {
     ApiError::with_status(StatusCode::METHOD_NOT_ALLOWED, refusal.next("see /v1/openapi.json"))
 }
 
-/// The name, or the refusal of `what` that says what is wrong with it.
+/// Returns the parsed name, or converts its parse error to an error for the request `what`.
 fn parse<T>(name: Result<T, NameError>, what: &str) -> Result<T, Refusal> {
     name.map_err(|e| Refusal::new(RefusalKind::Invalid, what, e.to_string()))
 }
 
-/// [`parse`] of a name that may be left out.
+/// Parses an optional name, with errors as in [`parse`].
 fn optional<T>(
     text: Option<&str>,
     parser: impl Fn(&str) -> Result<T, NameError>,

@@ -1,4 +1,4 @@
-//! Accepts connections and feeds them to the routes, with a bound on everything a client may hold.
+//! The accept loop and connection handling, with bounds on all resources that a client can hold.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -22,33 +22,33 @@ use super::slots::{Slot, Slots};
 use crate::service::ControlPlane;
 use crate::state::{Refusal, RefusalKind};
 
-/// Most connections that are served at once, on a machine with enough descriptors and memory.
+/// Maximum number of concurrent connections, given enough file descriptors and memory.
 pub const CONNECTIONS_MAX: usize = 256;
-/// Connections in the kernel's backlog per slot. Evictions work through so many in less than 1 s.
+/// Length of the listen backlog per slot. Eviction clears a backlog of this length in less than 1 s.
 const BACKLOG_PER_SLOT: usize = 16;
-/// Largest head of a request, in bytes.
+/// Maximum size of a request head, in bytes.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Most headers of a request.
+/// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
-/// Longest wait for a request's head, hence longest idle time of a connection.
+/// Timeout for receiving a request head, and therefore the idle timeout of a connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time without progress while a reply is sent.
+/// Timeout for a response write that makes no progress.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest life of a connection.
+/// Maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
-/// Longest wait for requests in flight when the server stops.
+/// Timeout for in-flight requests during shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after the kernel could not hand a connection over, e.g. for lack of file descriptors.
+/// Delay after a failed `accept`, e.g. for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Least time between two warnings about that.
+/// Minimum interval between warnings about a failed `accept`.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Stops a server from any thread. Dropping it does, too.
+/// Stops a server from any thread. Dropping the trigger also stops the server.
 #[derive(Debug)]
 pub struct ShutdownTrigger(watch::Sender<bool>);
 
 impl ShutdownTrigger {
-    /// Has the server finish the requests in flight, for at most 5 s, and return.
+    /// Tells the server to complete in-flight requests, for at most 5 s, and then return.
     pub fn stop(&self) {
         self.0.send_replace(true);
     }
@@ -60,12 +60,12 @@ pub struct Shutdown(watch::Receiver<bool>);
 
 impl Shutdown {
     async fn wait(mut self) {
-        // An error means that the trigger is gone.
+        // An error means that the trigger was dropped.
         let _ = self.0.wait_for(|stop| *stop).await;
     }
 }
 
-/// A trigger and what it triggers.
+/// Creates a shutdown trigger and its receiver.
 pub fn shutdown() -> (ShutdownTrigger, Shutdown) {
     let (sender, receiver) = watch::channel(false);
     (ShutdownTrigger(sender), Shutdown(receiver))
@@ -75,7 +75,7 @@ pub fn shutdown() -> (ShutdownTrigger, Shutdown) {
 ///
 /// # Errors
 ///
-/// A refusal that says who is in the way: `InUse` for a port that is taken.
+/// Explains why the address cannot be bound. The kind is `InUse` if the port is taken.
 pub fn bind(address: SocketAddr) -> Result<TcpListener, Refusal> {
     TcpListener::bind(address).map_err(|e| {
         let what = format!("serve the API on {address}");
@@ -97,17 +97,17 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, Refusal> {
     })
 }
 
-/// Runs the control plane on this thread until `shutdown`, and the API on another, so that a busy control
-/// task delays no health check. `names`: those of the node, by which it may be asked. `connections_max`: at
-/// least 2.
+/// Runs the control plane on this thread until `shutdown`. The API runs on another thread, so that a busy
+/// control task does not delay health checks. `names` lists the accepted host names. `connections_max` must
+/// be at least 2.
 ///
-/// Then it stops accepting, finishes the requests in flight, carries out what is in the control
-/// plane's queue, and returns. The store is closed when it returns.
+/// On shutdown, stops accepting connections, completes in-flight requests and drains the control plane's
+/// queue. The store is closed on return.
 ///
 /// # Errors
 ///
-/// The operating system refuses the listener or a runtime, or the control plane has failed. The node
-/// cannot be controlled then and should stop.
+/// Fails if the listener or a runtime cannot be set up, or if the control plane fails. The node can then no
+/// longer be managed and should stop.
 pub fn serve(
     listener: TcpListener,
     plane: ControlPlane,
@@ -126,7 +126,8 @@ pub fn serve(
         TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?
     };
     let router = router(plane.handle(), names.into());
-    // Either side ends the other by dropping its end. The plane ends first only by a panic.
+    // Either side stops the other by dropping its end of the channel. The control plane ends first only if it
+    // panics.
     let (mut api_end, plane_end) = tokio::sync::oneshot::channel::<()>();
     let api = std::thread::Builder::new().name("api".into()).spawn(move || {
         api_runtime.block_on(async move {
@@ -175,7 +176,7 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Sl
 
 /// Serves one connection until either side ends it, or it is evicted.
 async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: Arc<Slot>) {
-    // Replies are sent whole; waiting for more would only delay them.
+    // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
     let (routes, of_requests) = (TowerToHyperService::new(router), Arc::clone(&slot));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
@@ -216,7 +217,7 @@ impl<S> Impatient<S> {
         Impatient { stream, deadline: None }
     }
 
-    /// Passes on what a write yielded, and keeps the time while it waits.
+    /// Returns the outcome of a write, or a timeout error if it has been pending for too long.
     fn watch<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.deadline = None;
@@ -285,7 +286,7 @@ mod tests {
         let error = near.write_all(&[2; 1]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), WRITE_TIMEOUT.as_secs());
-        // What was written before the peer stopped is its to read.
+        // The peer can still read the data written before it stalled.
         let mut received = [0; 64];
         far.read_exact(&mut received).await.unwrap();
         assert_eq!(received, [1; 64]);

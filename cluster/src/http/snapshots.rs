@@ -26,9 +26,10 @@ use crate::state::{
     VolumeId, VolumeName,
 };
 
-/// Longest wait for what snapshots take, before a reply is made without it: longer than the engine takes to say what it knows.
+/// Timeout for snapshot space usage, after which the response omits it. Longer than the engine needs to
+/// report the values that it already has.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most extents of one reply.
+/// Maximum number of extents in one response.
 const EXTENTS_MAX: usize = 4096;
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -44,11 +45,11 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct ListParams {
-    /// The group whose snapshots are listed; by default all groups'.
+    /// The group whose snapshots are listed; by default all groups.
     group: Option<String>,
 }
 
-/// Snapshots
+/// List snapshots
 #[utoipa::path(
     get, path = "/v1/snapshots", operation_id = "list_snapshots",
     tag = "snapshots", params(ListParams),
@@ -71,7 +72,7 @@ async fn list(
     let groups: Vec<_> = state.groups().iter().filter(is_listed).collect();
     let ids = |group: &Group| group.snapshots.keys().copied().collect();
     let asked: Vec<_> = groups.iter().map(|(_, group)| space(&control, group, ids(group), end)).collect();
-    // Together, so that none waits for the time that another takes.
+    // Query all groups concurrently, so that a slow one does not delay the others.
     let spaces = join(asked).await;
     let mut snapshots = Vec::new();
     for ((name, group), space) in groups.into_iter().zip(spaces) {
@@ -81,7 +82,7 @@ async fn list(
     Ok(Json(SnapshotList { snapshots }))
 }
 
-/// What snapshots take; what is not found out by `end` is left out.
+/// Returns the space usage of `snapshots`, or an empty map if it is not available by `end`.
 async fn space(
     control: &ControlHandle,
     group: &Group,
@@ -103,7 +104,7 @@ async fn view(
     Ok(Json(snapshot_view(state, &name.group, snapshot, space.get(&snapshot.id))))
 }
 
-/// One snapshot
+/// Get a snapshot
 #[utoipa::path(
     get, path = "/v1/snapshots/{name}", operation_id = "show_snapshot",
     tag = "snapshots",
@@ -119,7 +120,7 @@ async fn show(
     view(&control, &control.state(), &name, &what).await
 }
 
-/// Cut a group: all its volumes as they are at one moment
+/// Create a crash-consistent snapshot of all volumes of a group
 #[utoipa::path(
     post, path = "/v1/snapshots", operation_id = "create_snapshot",
     tag = "snapshots", request_body = CreateSnapshotRequest,
@@ -138,7 +139,7 @@ async fn create(
     Ok((StatusCode::CREATED, view(&control, &done.state, &name, &what).await?))
 }
 
-/// Delete a snapshot that no volume was cloned from
+/// Delete a snapshot that has no clones
 #[utoipa::path(
     delete, path = "/v1/snapshots/{name}", operation_id = "delete_snapshot",
     tag = "snapshots",
@@ -154,7 +155,7 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Returns the identities by which the storage engine knows a snapshot: its group's and its own.
+/// Returns the group id and snapshot id that identify a snapshot in the storage engine.
 fn engine_ids(
     control: &ControlHandle,
     name: &SnapshotName,
@@ -165,7 +166,7 @@ fn engine_ids(
     Ok((state.groups()[&name.group].id, found.1.id))
 }
 
-/// Put the volumes of a group's latest snapshot back to what it holds
+/// Restore a group's volumes to its latest snapshot
 #[utoipa::path(
     post, path = "/v1/snapshots/{name}/restore", operation_id = "restore_snapshot",
     tag = "snapshots", request_body = RestoreSnapshotRequest,
@@ -192,18 +193,18 @@ async fn restore(
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct DiffParams {
-    /// The volume's name within its group; may be left out where the snapshot holds one volume.
+    /// The volume's name within its group. Optional if the snapshot has only one volume.
     volume: Option<String>,
-    /// The later moment: a later snapshot of the same group, `group@snapshot`. By default now.
+    /// A later snapshot of the same group, `group@snapshot`. By default the live volume.
     to: Option<String>,
-    /// Where to begin in the volume, in bytes.
+    /// Start offset in the volume, in bytes.
     #[serde(default)]
     offset_bytes: u64,
-    /// Most extents to answer with, 1 to 4096.
+    /// Maximum number of extents to return, 1 to 4096.
     extents_max: Option<usize>,
 }
 
-/// Where a volume changed since a snapshot, or between two
+/// List the extents of a volume that changed since a snapshot, or between two snapshots
 #[utoipa::path(
     get, path = "/v1/snapshots/{name}/diff", operation_id = "diff_snapshot",
     tag = "snapshots",
@@ -264,7 +265,7 @@ async fn diff(
     }))
 }
 
-/// Make a volume from what a snapshot holds
+/// Clone a volume from a snapshot
 #[utoipa::path(
     post, path = "/v1/clones", operation_id = "clone_volume",
     tag = "snapshots", request_body = CloneVolumeRequest,

@@ -31,7 +31,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(set_ana_state))
 }
 
-/// The target as it is now, or a refusal of `what`.
+/// Returns the current view of a target, or an error for the request `what`.
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<TargetView>, ApiError> {
     let state = control.state();
     let target = state.find_target(name).map_err(|reason| reason.refuse(what))?;
@@ -39,7 +39,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<T
     Ok(Json(target_view(&state, &live, target)))
 }
 
-/// All targets
+/// List targets
 #[utoipa::path(
     get, path = "/v1/targets", operation_id = "list_targets",
     tag = "targets", responses((status = 200, body = TargetList))
@@ -50,7 +50,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
     Json(TargetList { targets: state.targets().values().map(|t| target_view(&state, &live, t)).collect() })
 }
 
-/// One target
+/// Get a target
 #[utoipa::path(
     get, path = "/v1/targets/{name}", operation_id = "show_target",
     tag = "targets",
@@ -92,7 +92,7 @@ async fn create(
     Ok((StatusCode::CREATED, view(&control, &name, &what).await?))
 }
 
-/// Change who may connect to a target, or where
+/// Change a target's access control or listen addresses
 #[utoipa::path(
     patch, path = "/v1/targets/{name}", operation_id = "update_target",
     tag = "targets", request_body = UpdateTargetRequest,
@@ -108,7 +108,7 @@ async fn update(
 ) -> Result<Json<TargetView>, ApiError> {
     let what = format!("change target {name}");
     let target = parse(Name::parse(&name), &what)?;
-    // Where before who: if the addresses are refused, nobody has been let in yet.
+    // Set the addresses before the access control, so that no host is admitted if they are rejected.
     match request {
         UpdateTargetRequest { any_host: None, listen: None } => {
             let why = "the request changes nothing";
@@ -196,7 +196,7 @@ async fn detach(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Let a host connect
+/// Allow a host to connect
 #[utoipa::path(
     post, path = "/v1/targets/{name}/hosts", operation_id = "allow_host",
     tag = "targets", request_body = AllowHostRequest,
@@ -217,7 +217,7 @@ async fn allow(
     view(&control, &target, &what).await
 }
 
-/// No longer let a host connect
+/// Revoke a host's access
 #[utoipa::path(
     delete, path = "/v1/targets/{name}/hosts/{host}", operation_id = "deny_host",
     tag = "targets",

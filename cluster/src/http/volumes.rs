@@ -37,7 +37,7 @@ fn note_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> 
     Json(VolumeView { rounded_up_from_bytes, ..view })
 }
 
-/// All volumes
+/// List volumes
 #[utoipa::path(
     get, path = "/v1/volumes", operation_id = "list_volumes",
     tag = "volumes", responses((status = 200, body = VolumeList))
@@ -49,7 +49,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
 }
 
-/// One volume
+/// Get a volume
 #[utoipa::path(
     get, path = "/v1/volumes/{name}", operation_id = "show_volume",
     tag = "volumes",
@@ -83,7 +83,7 @@ async fn create(
 ) -> Result<(StatusCode, Json<VolumeView>), ApiError> {
     let what = format!("create volume {}", request.name);
     let size_bytes = match request.backing {
-        // An image is served in the size that it has.
+        // An image keeps its actual size, without rounding.
         Backing::Image { .. } => request.size_bytes,
         _ => request.size_bytes.map(|size_bytes| round_up_to_block(size_bytes, request.block_size_bytes)),
     };
@@ -143,14 +143,14 @@ async fn update(
             return Err(Refusal::new(RefusalKind::Invalid, what, why).into());
         }
     };
-    // The identity is looked up first: a rename changes what the name stands for.
+    // Look up the id first, because a rename invalidates the name.
     let found = control.state().find_volume(&volume).map(|volume| volume.id);
     let id = found.map_err(|reason: Reason| reason.refuse(action.describe()))?;
     let done = control.submit(action).await?;
     Ok(note_rounding(view(&control, &done, id).await?, requested_bytes))
 }
 
-/// Serve a disk again that failed, or lost writes when it was taken away, as it is now
+/// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
 #[utoipa::path(
     post, path = "/v1/volumes/{name}/reopen", operation_id = "reopen_volume",
     tag = "volumes", request_body = ReopenVolumeRequest,

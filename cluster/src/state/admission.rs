@@ -5,7 +5,8 @@
 
 use super::{Action, Reason, RefusalKind, State};
 
-/// Most SCSI target ports of a node. Reservations tell ports apart by a relative identifier of 16 bits.
+/// Maximum number of SCSI target ports of a node. Reservations identify ports by a 16-bit relative
+/// identifier.
 const TARGET_PORTS_MAX: usize = u16::MAX as usize;
 
 impl State {

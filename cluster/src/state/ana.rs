@@ -79,7 +79,8 @@ mod tests {
     use crate::state::Action;
     use crate::state::testing::*;
 
-    /// Targets `t` and `u`, and for each number `N` a group `gN` of that number with volumes `a` and `b`.
+    /// Builds targets `t` and `u`, and for each number `N` a group `gN` of that number with volumes `a` and
+    /// `b`.
     fn bench(numbers: &[u32]) -> State {
         let mut state = State::default();
         run(&mut state, ["t", "u"].map(|target| Action::CreateTarget(new_target(target))));

@@ -1,17 +1,17 @@
-//! The one entry through which the state changes.
+//! The single entry point for state changes.
 
 use super::{Action, Command, Event, Name, NodeIdentity, Reason, Refusal, RefusalKind, State};
 
-/// What a rule yields: the events of the change it made, or why it made none.
+/// Result of a rule: the events of its change, or the reason for rejecting it.
 ///
-/// Every rule checks first and changes afterwards, so a refusal leaves the state as it was.
+/// Every rule validates before it mutates, so an error leaves the state unchanged.
 pub(super) type Outcome = Result<Vec<Event>, Reason>;
 
 impl State {
-    /// Carries `command` out.
+    /// Applies `command` and returns the resulting events.
     ///
-    /// A command that asks for what already holds succeeds without events. On a refusal the state is
-    /// unchanged, [`State::applied`] included.
+    /// A command whose effect is already in place succeeds without events. On error the state is unchanged,
+    /// including [`State::applied`].
     pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, Refusal> {
         let events = self.dispatch(command).map_err(|reason| reason.refuse(command.action.describe()))?;
         self.applied += 1;
@@ -99,14 +99,14 @@ impl State {
         Ok(vec![Event::NodeNamed { name: name.clone() }])
     }
 
-    /// Counts a change that discovery may show, and says so.
+    /// Increments the discovery generation counter and returns the event for it.
     pub(super) fn discovery_changed(&mut self) -> Event {
         self.discovery_generation += 1;
         Event::DiscoveryChanged { generation: self.discovery_generation }
     }
 }
 
-/// The refusal that an object does not exist, with the nearest existing name as advice.
+/// Builds a not-found error that suggests the closest existing name.
 pub(super) fn no_such<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
     let reason = Reason::new(RefusalKind::NotFound, format!("there is no {what} {name}"));
     match nearest(name, existing) {
@@ -115,7 +115,7 @@ pub(super) fn no_such<'a>(what: &str, name: &str, existing: impl Iterator<Item =
     }
 }
 
-/// The existing name that differs from `name` in the fewest letters, if that is at most a third of it.
+/// Returns the existing name closest to `name`, if the edit distance is at most 1/3 of the length of `name`.
 fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     const COMPARED_MAX: usize = 10_000;
     // A comparison takes time in proportion to the product of the two lengths.
@@ -131,7 +131,7 @@ fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'
         .map(|(_, candidate)| candidate)
 }
 
-/// Letters to insert, delete or replace to turn `a` into `b`.
+/// Returns the Levenshtein distance between `a` and `b`.
 fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, letter_a) in a.bytes().enumerate() {

@@ -1,4 +1,4 @@
-//! What holds in every state, checked when one is read and, in debug builds, after every command.
+//! State invariants, checked when a state is loaded and, in debug builds, after every command.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::model::{AnaState, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS, Target};
 use super::volume::{check_backing, check_geometry};
 use super::{FORMAT_VERSION, State};
 
-/// Turns a broken rule into the sentence that says so.
+/// Returns the message built by `rule` as an error unless `holds` is true.
 pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(rule()) }
 }

@@ -1,4 +1,4 @@
-//! What holds between devices, operations, snapshots and clones in every state.
+//! Invariants between devices, operations, snapshots and clones.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Devices: the disks that were given to the node for log-structured volumes.
+//! Devices: the disks that store the node's log-structured volumes.
 
 use std::collections::BTreeSet;
 
@@ -10,31 +10,32 @@ use super::model::{Backing, IMAGE_PATH_BYTES_MAX};
 use super::operation::OperationKind;
 use super::{DiskIdentity, Event, Group, Name, NewDevice, Reason, RefusalKind, State, Volume};
 
-/// Most devices of a cluster.
+/// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
-/// Smallest device, in bytes: room for a few chunks and their headers.
+/// Minimum device size in bytes: enough for a few chunks and their headers.
 pub const DEVICE_BYTES_MIN: u64 = 1 << 30;
-/// Longest reason that is kept of a failure, in bytes.
+/// Maximum length of a stored failure reason, in bytes.
 pub const FAILURE_BYTES_MAX: usize = 1024;
 
-/// What a device is used for.
+/// Lifecycle state of a device.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceState {
-    /// It takes data.
+    /// The device accepts new data.
     Active,
-    /// What it holds is being moved to other devices.
+    /// The device's data is being migrated to other devices.
     Draining,
-    /// It failed a write: nothing more is written to it. What it held is repaired elsewhere where there is a copy.
+    /// A write failed, and the device is no longer written. Its data is rebuilt elsewhere if a replica
+    /// exists.
     Failed,
-    /// It holds nothing any more and is closed: it may be pulled.
+    /// The device is empty and closed, and can be unplugged.
     Removed,
 }
 
 impl DeviceState {
-    /// The word on the command line and in JSON.
+    /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             DeviceState::Active => "active",
@@ -49,7 +50,7 @@ impl DeviceState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
-    /// Identity; also stands on the disk itself.
+    /// UUID; also stored on the disk itself.
     pub id: Uuid,
     /// Absolute path on the node: a block device or a file; or `pci:` and the address of an NVMe controller.
     pub path: String,
@@ -57,12 +58,12 @@ pub struct Device {
     pub size_bytes: u64,
     /// When it was added, in milliseconds since 1970 UTC.
     pub added_ms: u64,
-    /// What it is used for.
+    /// Lifecycle state.
     pub state: DeviceState,
-    /// Why it failed, once it has.
+    /// The cause, if the device has failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// How the disk is told from a copy of it, which has the same superblock.
+    /// Distinguishes the disk from a block-level copy, which has the same superblock.
     #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
     pub identity: DiskIdentity,
     /// Whether another disk was found at `path`.
@@ -74,7 +75,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// Whether the node has it open.
+    /// Returns true unless the device has been drained and closed.
     pub fn is_open(&self) -> bool {
         self.state != DeviceState::Removed
     }
@@ -85,16 +86,16 @@ impl Device {
     }
 }
 
-/// What the path of a disk begins with that names an NVMe controller of the node's own.
+/// Path prefix of NVMe controllers that use the node's user-space driver.
 const PCI_PREFIX: &str = "pci:";
 
-/// Whether a path names a disk wherever the node runs.
+/// Returns true if `path` does not depend on the node's working directory.
 pub(super) fn is_absolute(path: &str) -> bool {
     path.starts_with('/') || path.starts_with(PCI_PREFIX)
 }
 
-/// Whether two paths name the same disk, as far as that is seen without looking at it: a controller alone is its first
-/// namespace, and `/dev/ng0n1` is the disk `/dev/nvme0n1`.
+/// Returns true if two paths name the same disk, judging by their text only. A controller without a namespace
+/// means its first namespace, and `/dev/ng0n1` is the same disk as `/dev/nvme0n1`.
 pub fn is_same_disk(one: &str, other: &str) -> bool {
     fn plain(path: &str) -> (&str, &str) {
         if path.starts_with(PCI_PREFIX) {
@@ -106,7 +107,7 @@ pub fn is_same_disk(one: &str, other: &str) -> bool {
     one == other || plain(one) == plain(other)
 }
 
-/// Checks a device's path and size as far as that is possible without looking at it.
+/// Validates a device's path and size without accessing the device.
 pub(super) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
     let invalid = |why: String| Err(Reason::new(RefusalKind::Invalid, why));
     if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
@@ -120,7 +121,7 @@ pub(super) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
     Ok(())
 }
 
-/// The first characters of a reason, as many as are kept.
+/// Truncates a failure reason to [`FAILURE_BYTES_MAX`] at a character boundary.
 pub(super) fn shortened(why: &str) -> String {
     let end = (0..=why.len().min(FAILURE_BYTES_MAX)).rev().find(|end| why.is_char_boundary(*end));
     why[..end.unwrap_or(0)].to_owned()
@@ -134,13 +135,13 @@ impl State {
         })
     }
 
-    /// The device at `path`; one that was displaced or removed only where there is no other.
+    /// Returns the device at `path`. Returns a displaced or removed device only if there is no other.
     pub fn device_at(&self, path: &str) -> Option<&Device> {
         let at = self.devices.values().filter(|device| is_same_disk(&device.path, path));
         at.min_by_key(|device| (device.displaced, !device.is_open()))
     }
 
-    /// The paths of all disks in use: devices that are open, and images.
+    /// Returns the paths of all disks in use: open devices and images.
     pub fn disks(&self) -> impl Iterator<Item = &str> {
         let devices = self.devices.values().filter(|device| device.claims_path()).map(|device| &*device.path);
         let images = self.volumes.values().filter_map(|volume| match &volume.backing {
@@ -150,7 +151,7 @@ impl State {
         devices.chain(images)
     }
 
-    /// Checks that no device that is open and no volume has the disk at `path`.
+    /// Checks that no open device and no volume uses the disk at `path`.
     pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
         if self.device_at(path).is_some_and(Device::claims_path) {
             return Err(Reason::new(RefusalKind::InUse, format!("{path} is a device of this node"))
@@ -166,17 +167,17 @@ impl State {
         Ok(())
     }
 
-    /// Devices that take data.
+    /// Returns the devices that accept new data.
     pub fn active_devices(&self) -> impl Iterator<Item = &Device> {
         self.devices.values().filter(|device| device.state == DeviceState::Active)
     }
 
-    /// Volumes whose data lies on devices.
+    /// Returns the log-structured volumes.
     pub fn log_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.values().filter(|volume| volume.backing.is_log())
     }
 
-    /// Groups that have something on devices. What these hold of others is being deleted.
+    /// Returns the groups that have data on the devices. Data of any other group is pending deletion.
     pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         let with_volumes: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
         let is_there = move |(name, group): &(&Name, &Group)| {
@@ -232,7 +233,7 @@ impl State {
         Ok(vec![Event::DeviceAdded { device: new.id }])
     }
 
-    /// The volume that serves `path` as it is.
+    /// Returns the pass-through volume at `path`.
     pub(super) fn image_at(&self, path: &str) -> Option<&Volume> {
         self.volumes
             .values()
@@ -268,7 +269,7 @@ impl State {
         Ok(vec![Event::DeviceDraining { device: id, operation }])
     }
 
-    /// The end of a drain: the device is empty, or stays what it was.
+    /// Completes a drain. The device becomes removed, or returns to its previous state if the drain `failed`.
     pub(super) fn drained(&mut self, id: Uuid, failed: bool) -> Option<Event> {
         let device = self.devices.get_mut(&id).filter(|device| device.state == DeviceState::Draining)?;
         device.state = match (failed, &device.failure) {
@@ -303,13 +304,13 @@ impl State {
         Ok(vec![Event::DeviceGrown { device: id }])
     }
 
-    /// Nothing changes here: the node follows the event.
+    /// Emits the event for a hot-removed device. The state itself does not change.
     pub(super) fn lose_device(&self, id: Uuid) -> Outcome {
         self.find_device(id)?;
         Ok(vec![Event::DeviceLost { device: id }])
     }
 
-    /// `again`: one that failed takes data as if it had not.
+    /// Brings a device back online. With `again`, a failed device becomes active.
     pub(super) fn reopen_device(&mut self, id: Uuid, again: bool) -> Outcome {
         if !self.find_device(id)?.is_open() {
             return Err(Reason::new(RefusalKind::Conflict, "it was removed, and holds nothing"));
@@ -321,7 +322,7 @@ impl State {
         Ok(vec![Event::DeviceReopened { device: id }])
     }
 
-    /// What is nowhere else when a device is gone, for people.
+    /// Describes the data that would be lost with a device, for an error message.
     fn lost_with_a_device(&self) -> String {
         const NAMED_MAX: usize = 5;
         let groups: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();

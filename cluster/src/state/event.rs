@@ -1,4 +1,4 @@
-//! What a command changed, for the node to carry into its reactors.
+//! Events that describe the effects of a command, for the node to apply to its reactors.
 
 use uuid::Uuid;
 
@@ -6,11 +6,11 @@ use super::group::GroupId;
 use super::model::{AnaState, Backing, Volume, VolumeId};
 use super::name::{Name, VolumeName};
 
-/// One change. Events of one command are in the order in which they must be carried out; the state
-/// they are handed out with already contains all of them.
+/// One change. The events of a command must be handled in order. The state that is delivered with them
+/// already reflects all of them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Who may connect to the target changed. Hosts that no longer may must be disconnected.
+    /// The target's access control changed. Hosts that lost access must be disconnected.
     AccessChanged {
         /// The target.
         target: Name,
@@ -26,23 +26,23 @@ pub enum Event {
         /// The new state.
         state: AnaState,
     },
-    /// The state counts as the newest, though it was restored from a backup.
+    /// A state restored from a backup was accepted as current.
     CaughtUp,
     /// A disk was added, and is open.
     DeviceAdded {
         /// Its identity.
         device: Uuid,
     },
-    /// A device holds nothing that is needed any more, and must be closed.
+    /// A device no longer holds live data and must be closed.
     DeviceClosed {
         /// Its identity.
         device: Uuid,
     },
-    /// What a device holds is to be moved to others.
+    /// A device's data must be migrated to other devices.
     DeviceDraining {
         /// Its identity.
         device: Uuid,
-        /// The operation that does it.
+        /// The drain operation.
         operation: u64,
     },
     /// The recorded location of a disk has changed.
@@ -60,61 +60,61 @@ pub enum Event {
         /// Its identity.
         device: Uuid,
     },
-    /// A device that was closed is no longer listed.
+    /// The record of a closed device was removed.
     DeviceForgotten {
         /// The identity it had.
         device: Uuid,
     },
-    /// What the engine must know of a log was kept.
+    /// Recovery metadata of a lane was persisted.
     LaneNoted {
         /// The group.
         group: GroupId,
-        /// The lane's number in it.
+        /// The lane's index in the group.
         lane: u16,
     },
-    /// A device was taken away; what it holds cannot be served until it is back.
+    /// A device was hot-removed. Its data cannot be served until it returns.
     DeviceLost {
         /// The device.
         device: Uuid,
     },
-    /// A device is there again, and in use.
+    /// A device is back online.
     DeviceReopened {
         /// The device.
         device: Uuid,
     },
-    /// The disk that a volume serves as it is was let go of.
+    /// The disk of a pass-through volume was hot-removed and closed.
     VolumeLost {
         /// The volume.
         volume: VolumeId,
     },
-    /// The disk that a volume serves as it is is there again, and in use.
+    /// The disk of a pass-through volume is back online.
     VolumeReopened {
         /// The volume.
         volume: VolumeId,
     },
-    /// Groups are to be verified.
+    /// An integrity check must be started.
     CheckBegan {
-        /// The operation that does it.
+        /// The check's operation.
         operation: u64,
         /// The group; `None` for all.
         group: Option<GroupId>,
     },
-    /// Copies that are missing are to be made.
+    /// Missing replicas must be rebuilt.
     RebuildBegan {
-        /// The operation that does it.
+        /// The rebuild operation.
         operation: u64,
     },
-    /// What some host would be told by the discovery subsystem may have changed.
+    /// The discovery log may have changed for at least one host.
     DiscoveryChanged {
         /// The new generation counter of the discovery log.
         generation: u64,
     },
-    /// What a group's storage is to be like has changed.
+    /// A group's storage policy changed.
     GroupPolicyChanged {
         /// The group.
         group: Name,
     },
-    /// What is asked of a host when it logs in over iSCSI changed, or it got a name. Sessions that it has stay.
+    /// A host's CHAP credentials changed, or it got an NQN or IQN. Existing sessions stay connected.
     HostChanged {
         /// Its name.
         host: Name,
@@ -129,12 +129,12 @@ pub enum Event {
         /// Its name.
         host: Name,
     },
-    /// What a host may do to all volumes together changed.
+    /// A host's QoS limits changed.
     HostLimitsChanged {
         /// Its name.
         host: Name,
     },
-    /// What all hosts together may do to a volume changed.
+    /// A volume's QoS limits changed.
     VolumeLimitsChanged {
         /// Its identity.
         volume: VolumeId,
@@ -157,26 +157,26 @@ pub enum Event {
         /// The volume.
         volume: VolumeId,
     },
-    /// The node got its identity or another name.
+    /// The node was initialized or renamed.
     NodeNamed {
         /// The name.
         name: Name,
     },
-    /// Where the node listens for iSCSI hosts has changed.
+    /// The node's iSCSI listen addresses changed.
     PortalsNoted,
     /// An operation has ended.
     OperationEnded {
         /// Its number.
         operation: u64,
     },
-    /// The reservation state of a volume is saved. The node is not told: it is the one that asked.
+    /// A volume's reservation state was saved. The node is not notified, because it submitted the command.
     ReservationSaved {
         /// The volume.
         volume: VolumeId,
         /// The generation that is saved.
         generation: u64,
     },
-    /// A group was cut.
+    /// A snapshot of a group was created.
     SnapshotCreated {
         /// The group.
         group: Name,
@@ -192,7 +192,7 @@ pub enum Event {
         /// The sequence number it had.
         snapshot: u64,
     },
-    /// Volumes were put back to what a snapshot holds. They may have other sizes.
+    /// Volumes were restored to a snapshot. Their sizes may have changed.
     SnapshotRestored {
         /// The group.
         group: Name,
@@ -213,7 +213,7 @@ pub enum Event {
         /// The subsystem NQN it had.
         nqn: super::name::Nqn,
     },
-    /// Where a target may be reached changed.
+    /// A target's listen addresses changed.
     TargetMoved {
         /// The target.
         target: Name,
@@ -225,23 +225,23 @@ pub enum Event {
     },
     /// A volume was deleted.
     VolumeDeleted {
-        /// What it was.
+        /// The deleted volume.
         volume: Box<Volume>,
         /// The identity of the group it was in.
         group_id: GroupId,
     },
-    /// A volume has another name. Its identity, hence what hosts see, is unchanged.
+    /// A volume was renamed. Its UUID is unchanged, so hosts see no difference.
     VolumeRenamed {
         /// Its identity.
         volume: VolumeId,
         /// The name it had.
         from: VolumeName,
     },
-    /// A volume has another size.
+    /// A volume was resized.
     VolumeResized {
         /// Its identity.
         volume: VolumeId,
-        /// What holds its data.
+        /// Its backing store.
         backing: Backing,
         /// The size it had, in bytes.
         size_bytes_before: u64,

@@ -12,16 +12,15 @@ use super::name::{Name, VolumeName};
 use super::snapshot::Snapshot;
 use super::{Backing, Event, NewVolume, Reason, RefusalKind, State, Volume};
 
-/// Identity of a group for as long as it exists, under whatever name; never used again. The storage engine knows the
-/// group by it.
+/// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct GroupId(pub u64);
 
 impl GroupId {
-    /// The identity of a group whose first volume is `volume`: 64 bits of a UUID derived from the volume's.
+    /// Derives a group id from the group's first volume: 64 bits of a UUID computed from `volume`.
     pub(super) fn of_first(volume: VolumeId) -> Self {
-        // Drawn once; it keeps these identities apart from others that are derived from a volume's.
+        // A fixed random namespace that separates these ids from others derived from a volume's UUID.
         const NAMESPACE: Uuid = Uuid::from_u128(0x6b1f_93d6_0c52_4ed4_9a35_c1f6_5c3b_7a10);
         GroupId(Uuid::new_v5(&NAMESPACE, volume.0.as_bytes()).as_u64_pair().1)
     }
@@ -44,20 +43,21 @@ impl GroupId {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None,
-    /// LZ4, block by block, where it saves at least an eighth.
+    /// LZ4 per block, used if it saves at least 12.5 %.
     Lz4,
-    /// zstd, in the same way: an eighth to a fifth smaller than by LZ4, for twice the work, and more to read.
+    /// zstd per block, under the same rule. 12.5 to 20 % smaller than LZ4, at 2x the CPU cost and with more
+    /// expensive reads.
     Zstd,
 }
 
 impl Compression {
-    /// All there are.
+    /// All variants.
     pub const ALL: [Self; 3] = [Self::None, Self::Lz4, Self::Zstd];
 
-    /// The word on the command line and in JSON.
+    /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             Compression::None => "none",
@@ -67,24 +67,25 @@ impl Compression {
     }
 }
 
-/// What a group's storage is to be like. It holds for what is written from now on.
+/// Storage policy of a group. Changes apply to future writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
     /// How blocks are compressed.
     #[serde(default)]
     pub compression: Compression,
-    /// On how many devices everything is kept, 1 to [`COPIES_MAX`]. Fixed when the group is made.
+    /// Number of replicas, 1 to [`COPIES_MAX`]. Fixed when the group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub copies: u8,
-    /// Over how many reactors its log-structured volumes are spread, 1 to [`LANES_MAX`]. Fixed when the group is made.
+    /// Number of reactors that log-structured volumes are striped over, 1 to [`LANES_MAX`]. Fixed when the
+    /// group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub lanes: u8,
 }
 
-/// Most copies of a group.
+/// Maximum replica count of a group.
 pub const COPIES_MAX: u8 = 3;
-/// Most lanes of a group.
+/// Maximum number of lanes in a group.
 pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
 fn one() -> u8 {
@@ -102,7 +103,7 @@ impl Default for Policy {
     }
 }
 
-/// A volume group. It comes with its first volume and goes with its last.
+/// A volume group. It is created with its first volume and deleted with its last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
@@ -112,28 +113,28 @@ pub struct Group {
     /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
     /// group id in each target: see [`Target::ana_group_id`](super::Target::ana_group_id).
     pub ana_group_id: u32,
-    /// What its storage is to be like.
+    /// Storage policy.
     #[serde(default)]
     pub policy: Policy,
-    /// Its snapshots by the sequence number that the engine gave them: a later one has a larger number.
+    /// Snapshots by the sequence number that the engine assigned. Later snapshots have larger numbers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub snapshots: BTreeMap<u64, Snapshot>,
-    /// The numbers of its lanes that were never written. They take no space and read as zeros. Every other lane
-    /// has data on the devices, and is unavailable if that cannot be reached.
+    /// The numbers of its lanes that were never written. They take no space and read as zeros. Every other
+    /// lane has data on the devices, and is unavailable if that cannot be reached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unwritten_lanes: BTreeSet<u8>,
 }
 
 impl Group {
-    /// What the storage engine calls its lanes: to it each is a group of its own, with one writer. The first has the
-    /// group's identity.
+    /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate
+    /// single-writer group. The first lane has the group's own id.
     pub fn lanes(&self) -> impl Iterator<Item = GroupId> + use<> {
         let first = self.id.0;
         (0..u64::from(self.policy.lanes)).map(move |lane| GroupId(first + lane))
     }
 }
 
-/// States of version 1 had no identities of groups; an upgrade gives them.
+/// Returns the placeholder id for groups in version 1 states. The upgrade assigns real ids.
 fn no_identity() -> GroupId {
     GroupId(0)
 }
@@ -145,9 +146,9 @@ impl State {
             .ok_or_else(|| no_such("group", name.as_str(), self.groups.keys().map(Name::as_str)))
     }
 
-    /// The volumes of a group: that of the group's own name first, then the others in the order of their names.
+    /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
     ///
-    /// Names of one group are not neighbours in the map (`db`, `db-2`, `db/x`), so both places are looked at.
+    /// A group's names are not contiguous in the map (`db`, `db-2`, `db/x`), so this takes two lookups.
     pub fn volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
         let alone = VolumeName::parse(group.as_str()).expect("a name is a volume name");
         let first = VolumeName::parse(&format!("{group}/0")).expect("a group and a name");
@@ -171,7 +172,7 @@ impl State {
         Ok(vec![Event::GroupPolicyChanged { group: name.clone() }])
     }
 
-    /// Checks that a new volume asks for nothing that its group does not have.
+    /// Checks that a new volume's options are compatible with its group's policy.
     pub(super) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
         self.check_copies(new)?;
         self.check_lanes(new)?;
@@ -194,7 +195,7 @@ impl State {
         }
     }
 
-    /// Checks that a new volume's group has, or can have, as many copies as are asked for.
+    /// Checks that a new volume's group has, or can be created with, the requested replica count.
     fn check_copies(&self, new: &NewVolume) -> Result<(), Reason> {
         let Some(copies) = new.copies else { return Ok(()) };
         if !new.backing.is_log() {
@@ -225,7 +226,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks that a new volume's group has, or can have, as many lanes as are asked for, and that each gets something of it.
+    /// Checks that a new volume's group has, or can be created with, the requested lane count, and that the
+    /// volume spans every lane.
     fn check_lanes(&self, new: &NewVolume) -> Result<(), Reason> {
         let name = new.name.group();
         let has = self.groups.get(&name).map(|group| group.policy.lanes);
@@ -251,7 +253,7 @@ impl State {
         check_spread(&new.backing, new.size_bytes.unwrap_or(0), lanes)
     }
 
-    /// Makes the group of the new volume `first` unless it is there. With `lazy`, its lanes start unwritten.
+    /// Creates the group of the new volume `first` unless it exists. With `lazy`, its lanes start unwritten.
     pub(super) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
         if self.groups.contains_key(&name) {
             return;
@@ -264,11 +266,11 @@ impl State {
             .insert(name, Group { id, ana_group_id, policy, snapshots: BTreeMap::new(), unwritten_lanes });
     }
 
-    /// The identity of a group whose first volume is `first`. Zero is no identity.
+    /// Returns an unused id for a group whose first volume is `first`. Never returns 0, which means no id.
     fn free_group_id(&self, first: VolumeId) -> GroupId {
         let mut id = GroupId::of_first(first);
         let apart = u64::from(LANES_MAX);
-        // Its lanes have the numbers that follow.
+        // A group's lanes use the ids that follow its own.
         let is_taken = |id: u64| self.groups.values().any(|group| group.id.0.abs_diff(id) < apart);
         while id.0 == 0 || id.0 > u64::MAX - apart || is_taken(id.0) {
             id.0 = id.0.wrapping_add(apart);
@@ -276,11 +278,11 @@ impl State {
         id
     }
 
-    /// Gives every group of a state of version 1 an identity.
+    /// Assigns an id to every group of a version 1 state.
     pub(super) fn identify_groups(&mut self) {
         let names: Vec<Name> = self.groups.keys().cloned().collect();
         for name in names {
-            // A group without volumes contradicts the state, which the check after this says.
+            // A group without volumes violates an invariant, which the subsequent check reports.
             let first = self.volumes_of(&name).map(|volume| volume.id).min();
             if let Some(first) = first {
                 let id = self.free_group_id(first);
@@ -300,7 +302,7 @@ impl State {
     }
 }
 
-/// Checks that every lane has something of a volume.
+/// Checks that a volume is large enough to have a stripe in every lane.
 pub(super) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Result<(), Reason> {
     let least = STRIPE_BYTES * u64::from(lanes);
     if !backing.is_log() || lanes == 1 || size_bytes >= least {
@@ -311,7 +313,7 @@ pub(super) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Res
     Err(Reason::new(RefusalKind::Invalid, why).next("make it larger, or put it into another group"))
 }
 
-/// The refusal of what only the engine can do for a group.
+/// Builds the error for an operation that requires a group with a log-structured volume.
 fn no_log_volume(group: &Name) -> Reason {
     Reason::new(RefusalKind::Conflict, format!("group {group} has no log-structured volume"))
         .next("images, memory and null volumes are served as they are; `ashlar volume create NAME --size SIZE` makes a log-structured one")

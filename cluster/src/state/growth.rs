@@ -1,18 +1,19 @@
-//! How far the state has grown in what the storage engine keeps data for. Devices remember it: by that a state is known for an older
-//! one that was restored from a backup.
+//! The state generation, which advances with changes that the storage engine stores data for. Devices record
+//! it, so that a rollback to a state restored from a backup can be detected.
 
 use serde::{Deserialize, Serialize};
 
 use super::apply::Outcome;
 use super::{Event, State};
 
-/// Numbers that only grow.
+/// Monotonic generation counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Growth {
-    /// Grows when the state gets a log-structured volume, a snapshot or a device, or such volumes get another size.
+    /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
+    /// restored.
     pub all: u64,
-    /// What that was when it got the last device.
+    /// The value of `all` when the last device was added.
     pub devices: u64,
 }
 
@@ -23,12 +24,12 @@ impl Growth {
 }
 
 impl State {
-    /// How far it has grown.
+    /// Returns the state generation.
     pub fn growth(&self) -> Growth {
         self.growth
     }
 
-    /// Takes note of what `events` have brought.
+    /// Advances the generation if `events` require it.
     pub(super) fn grow(&mut self, events: &[Event]) {
         let has_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
         let grows = |event: &Event| {
@@ -37,7 +38,8 @@ impl State {
                 || matches!(event, Event::VolumeCreated { volume } if self.volumes[volume].backing.is_log())
         };
         if has_device || events.iter().any(grows) {
-            // States of before did not count: by that of all changes an older one is an older one still.
+            // Earlier releases had no generation. Basing it on the command count also detects a rollback to
+            // one of their states.
             self.growth.all = self.applied.max(self.growth.all + 1);
         }
         if has_device {
@@ -45,7 +47,7 @@ impl State {
         }
     }
 
-    /// From now on the state counts as the newest, whatever devices know of another.
+    /// Advances the generation to `growth`, so that the state is accepted as current by the devices.
     pub(super) fn catch_up(&mut self, growth: Growth) -> Outcome {
         if self.growth.all >= growth.all {
             return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! Rules for hosts and for who may connect to what.
+//! Rules for hosts and access control.
 
 use super::apply::{Outcome, no_such};
 use super::chap::check_chap;
@@ -14,7 +14,7 @@ impl State {
             .ok_or_else(|| no_such("host", name.as_str(), self.hosts.keys().map(Name::as_str)))
     }
 
-    /// Whether a host may have these names: no other has.
+    /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
     fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
         if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
             return Err(Reason::new(
@@ -34,7 +34,8 @@ impl State {
         Ok(())
     }
 
-    /// Gives a host the name that it lacks for one of the protocols. One that it has stays: it may be connected by it.
+    /// Adds a host's missing NQN or IQN. An existing name cannot change, because the host may be connected
+    /// under it.
     pub(super) fn name_host(&mut self, name: &Name, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Outcome {
         let host = self.find_host(name)?;
         let nqn = nqn.filter(|nqn| host.nqn.as_ref() != Some(nqn));
@@ -136,7 +137,8 @@ impl State {
         Ok(self.access_changed(target))
     }
 
-    /// Discovery lists to a host only the targets it may connect to, so access is part of it.
+    /// Returns the events for an access change. Discovery changes too, because it lists only the targets that
+    /// a host may connect to.
     fn access_changed(&mut self, target: &Name) -> Vec<Event> {
         vec![Event::AccessChanged { target: target.clone() }, self.discovery_changed()]
     }

@@ -1,5 +1,5 @@
-//! What the storage engine must know of its logs whatever device is away: which replicas do not count, and how new a
-//! checkpoint has to be. A group with one copy needs none of it.
+//! Log recovery metadata that the storage engine needs regardless of which device is missing: the stale
+//! replicas, and the oldest valid checkpoint. Groups with one replica do not need it.
 
 use std::collections::BTreeMap;
 
@@ -9,52 +9,52 @@ use super::apply::Outcome;
 use super::group::GroupId;
 use super::{Event, Reason, RefusalKind, State};
 
-/// Most ends of segments of one lane that are kept: a checkpoint lets go of those before it.
+/// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
 
-/// That a segment of a log ends, without which replicas, and where the log continues.
+/// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneSeal {
     /// The writer's epoch.
     pub epoch: u64,
-    /// Its length in bytes.
+    /// Length of the segment in bytes.
     pub length: u32,
-    /// The replicas that do not count, a bit each.
+    /// Bit mask of the stale replicas.
     pub without: u8,
     /// The segment in which the log continues.
     pub next: u32,
-    /// The replicas of that, a bit each.
+    /// Bit mask of the next segment's replicas.
     pub next_shards: u8,
 }
 
-/// What is kept of a lane: a group's share on one reactor.
+/// Recovery metadata of a lane, which is a group's share on one reactor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LaneRecord {
-    /// The epoch of the last writer that said something.
+    /// The epoch of the last writer that updated this record.
     pub epoch: u64,
-    /// Checkpoints of lower numbers do not count.
+    /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
     pub checkpoint: u64,
     /// The segment at which recovery from that checkpoint begins.
     pub begins: u32,
-    /// Ends of segments from there on, by segment.
+    /// Seal records from that segment on, by segment.
     #[serde(default)]
     pub seals: BTreeMap<u32, LaneSeal>,
 }
 
-/// What the engine says of a lane.
+/// An update of a lane's recovery metadata, submitted by the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum LaneNote {
-    /// A segment ends. The last that is said of one counts.
+    /// A segment was sealed. The latest record for a segment wins.
     Seal {
         /// The segment.
         segment: u32,
-        /// How.
+        /// The seal record.
         seal: LaneSeal,
     },
-    /// Checkpoints before this one do not count any more.
+    /// Checkpoints before this one are obsolete.
     Checkpoint {
         /// The writer's epoch.
         epoch: u64,
@@ -65,12 +65,12 @@ pub enum LaneNote {
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
-    /// The lane is gone for good.
+    /// The lane was permanently deleted.
     Forget,
 }
 
 impl State {
-    /// What is kept of lanes, by group and number.
+    /// Returns the recovery metadata of all lanes, by group and lane index.
     pub fn lanes(&self) -> &BTreeMap<GroupId, BTreeMap<u16, LaneRecord>> {
         &self.lanes
     }

@@ -1,4 +1,4 @@
-//! Limits of volumes and hosts: how much they may do in a second, and at once after a pause.
+//! QoS limits of volumes and hosts: sustained rates and burst sizes.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,66 +6,66 @@ use super::apply::Outcome;
 use super::model::VolumeId;
 use super::{Event, Name, Reason, RefusalKind, State, VolumeName};
 
-/// The most operations a second that a limit may allow, and at once.
+/// Maximum value of an IOPS limit or its burst size.
 pub const LIMIT_IOS_MAX: u64 = 1_000_000_000;
-/// The fewest bytes a second that a limit may allow, and at once: a page.
+/// Minimum value of a bandwidth limit (bytes/s) or its burst size (bytes): one page.
 pub const LIMIT_BYTES_MIN: u64 = 4096;
-/// The most bytes a second that a limit may allow, and at once: 1 TiB.
+/// Maximum value of a bandwidth limit (bytes/s) or its burst size (bytes): 1 TiB.
 pub const LIMIT_BYTES_MAX: u64 = 1 << 40;
 
-/// The limits of a volume or of a host. What is absent is unlimited.
+/// QoS limits of a volume or host. An absent field means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QosLimits {
-    /// Operations a second, 1 to 1 000 000 000.
+    /// IOPS limit, 1 to 1 000 000 000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops_max: Option<u64>,
-    /// Operations at once after a pause; by default as many as in a second.
+    /// Burst size in operations, available after an idle period; by default one second at the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops_burst: Option<u64>,
-    /// Bytes a second, 4 KiB to 1 TiB.
+    /// Bandwidth limit in bytes per second, 4 KiB to 1 TiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_max_bytes: Option<u64>,
-    /// Bytes at once after a pause; by default as many as in a second.
+    /// Burst size in bytes, available after an idle period; by default one second at the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_burst_bytes: Option<u64>,
 }
 
-/// A change of limits: what is left out stays, and 0 takes a limit (or a burst of its own) away.
+/// An update of QoS limits. Omitted fields are unchanged, and 0 removes a limit or an explicit burst size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QosChange {
-    /// Operations a second; 0 for as many as there can be.
+    /// IOPS limit; 0 for unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops_max: Option<u64>,
-    /// Operations at once after a pause; 0 for as many as in a second.
+    /// Burst size in operations; 0 for one second at the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iops_burst: Option<u64>,
-    /// Bytes a second; 0 for as many as there can be.
+    /// Bandwidth limit in bytes per second; 0 for unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_max_bytes: Option<u64>,
-    /// Bytes at once after a pause; 0 for as many as in a second.
+    /// Burst size in bytes; 0 for one second at the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bandwidth_burst_bytes: Option<u64>,
 }
 
 impl QosLimits {
-    /// Whether nothing is limited.
+    /// Returns true if no limit is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Operations a second and at once, where they are limited.
+    /// Returns the IOPS limit and its burst size, if set.
     pub fn ios(&self) -> Option<(u64, u64)> {
         self.iops_max.map(|max| (max, self.iops_burst.unwrap_or(max)))
     }
 
-    /// Bytes a second and at once, where they are limited.
+    /// Returns the bandwidth limit in bytes/s and its burst size in bytes, if set.
     pub fn bytes(&self) -> Option<(u64, u64)> {
         self.bandwidth_max_bytes.map(|max| (max, self.bandwidth_burst_bytes.unwrap_or(max)))
     }
 
-    /// These limits, changed. A limit that is taken away takes its burst along.
+    /// Returns the limits with `change` applied. Removing a limit also removes its burst size.
     pub(crate) fn changed(self, change: &QosChange) -> Result<Self, Reason> {
         let pick = |old: Option<u64>, new: Option<u64>| match new {
             None => old,
@@ -89,7 +89,7 @@ impl QosLimits {
     }
 }
 
-/// Checks that limits are possible.
+/// Validates QoS limits.
 pub(super) fn check_limits(limits: &QosLimits) -> Result<(), Reason> {
     let pairs = [
         ("IOPS", "--iops-max", limits.iops_max, limits.iops_burst, 1, LIMIT_IOS_MAX),

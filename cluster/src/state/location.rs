@@ -11,7 +11,7 @@ use super::device::is_same_disk;
 use super::volume::check_backing;
 use super::{Backing, Event, Reason, RefusalKind, State, VolumeId};
 
-/// Most earlier paths that are recorded of a device.
+/// Maximum number of former paths recorded per device.
 const FORMER_PATHS_MAX: usize = 8;
 
 /// The names under which a disk or file is recognised, independent of its path and its contents.

@@ -1,9 +1,9 @@
 //! The control state as a pure state machine.
 //!
-//! [`State::apply`] turns a state and a [`Command`] into the next state and the [`Event`]s that say
-//! what changed, or into a [`Refusal`] and the very same state. There is no clock, no randomness, no
-//! I/O and no unordered map in here, so equal commands in equal order give equal states on every
-//! machine; [`State::hash`] shows it.
+//! [`State::apply`] turns a state and a [`Command`] into the next state and the [`Event`]s that describe the
+//! change, or returns a [`Refusal`] and leaves the state unchanged. This module uses no clock, randomness,
+//! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
+//! can verify that.
 
 mod admission;
 mod ana;
@@ -85,9 +85,9 @@ impl std::fmt::Display for StateHash {
     }
 }
 
-/// Everything a node or cluster knows about itself apart from data.
+/// All control-plane metadata of a node or cluster.
 ///
-/// The maps can be read; they change through [`State::apply`] alone.
+/// The maps are read-only to callers. Only [`State::apply`] changes them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
@@ -103,16 +103,16 @@ pub struct State {
     devices: BTreeMap<Uuid, Device>,
     #[serde(default)]
     operations: BTreeMap<u64, Operation>,
-    /// The number of the operation that began last.
+    /// The number of the most recently started operation.
     #[serde(default)]
     last_operation: u64,
-    /// How far it has grown in what the engine keeps data for.
+    /// The state generation, for rollback detection.
     #[serde(default, skip_serializing_if = "Growth::is_none")]
     growth: Growth,
-    /// What the engine must know of its logs whatever device is away.
+    /// Log recovery metadata that the engine needs regardless of which device is missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     lanes: BTreeMap<GroupId, BTreeMap<u16, LaneRecord>>,
-    /// Targets that were deleted, those of the last time.
+    /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     deleted_targets: BTreeMap<Name, DeletedTarget>,
     /// iSCSI portal groups by tag, each with the address that is or was its only portal.
@@ -146,7 +146,7 @@ impl Default for State {
     }
 }
 
-/// Why serialized bytes are no state.
+/// Error from decoding a serialized state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// It was written by another release.
@@ -157,99 +157,99 @@ pub enum DecodeError {
         /// The version found.
         found: u64,
     },
-    /// The bytes are damaged or were never a state.
+    /// The bytes are corrupt or are not a serialized state.
     #[error("it cannot be read: {0}")]
     Malformed(String),
-    /// It can be read but contradicts itself.
+    /// The state can be parsed but violates an invariant.
     #[error("it contradicts itself: {0}")]
     Inconsistent(String),
 }
 
 impl State {
-    /// Number of commands that led to this state.
+    /// Returns the number of commands applied to reach this state.
     pub fn applied(&self) -> u64 {
         self.applied
     }
 
-    /// This node's identity, once given.
+    /// Returns this node's identity, once it is initialized.
     pub fn node(&self) -> Option<&NodeIdentity> {
         self.node.as_ref()
     }
 
-    /// Volumes by identity.
+    /// Returns all volumes by id.
     pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
         &self.volumes
     }
 
-    /// Identities of volumes by name, in the order of names.
+    /// Returns the ids of all volumes, ordered by name.
     pub fn volume_names(&self) -> &BTreeMap<VolumeName, VolumeId> {
         &self.volume_names
     }
 
-    /// The volume of this name.
+    /// Looks up a volume by name.
     pub fn volume(&self, name: &VolumeName) -> Option<&Volume> {
         self.volumes.get(self.volume_names.get(name)?)
     }
 
-    /// Volume groups by name.
+    /// Returns all volume groups by name.
     pub fn groups(&self) -> &BTreeMap<Name, Group> {
         &self.groups
     }
 
-    /// Targets by name.
+    /// Returns all targets by name.
     pub fn targets(&self) -> &BTreeMap<Name, Target> {
         &self.targets
     }
 
-    /// Hosts by name.
+    /// Returns all hosts by name.
     pub fn hosts(&self) -> &BTreeMap<Name, Host> {
         &self.hosts
     }
 
-    /// Devices by identity.
+    /// Returns all devices by UUID.
     pub fn devices(&self) -> &BTreeMap<Uuid, Device> {
         &self.devices
     }
 
-    /// Operations that run, and those that ended last, by number.
+    /// Returns running and recently ended operations by number.
     pub fn operations(&self) -> &BTreeMap<u64, Operation> {
         &self.operations
     }
 
-    /// Generation counter of the discovery log: grows whenever what a host would be told may differ.
+    /// Returns the discovery log's generation counter, which advances whenever the log may change for a host.
     pub fn discovery_generation(&self) -> u64 {
         self.discovery_generation
     }
 
-    /// The hosts that `target` lists.
+    /// Returns the hosts on the allow list of `target`.
     pub fn hosts_of<'a>(&'a self, target: &'a Target) -> impl Iterator<Item = &'a Host> {
         target.access.hosts.iter().map(|name| &self.hosts[name])
     }
 
-    /// Whether a host with this NQN may connect to `target`.
+    /// Returns true if a host with this NQN may connect to `target`.
     pub fn may_connect(&self, target: &Target, host_nqn: &str) -> bool {
         let listed = |host: &Host| host.nqn.as_ref().is_some_and(|nqn| nqn.as_str() == host_nqn);
         target.access.any_host || self.hosts_of(target).any(listed)
     }
 
-    /// Whether an initiator of this name, in lower case, may log in to `target`.
+    /// Returns true if the initiator `iqn`, given in lower case, may log in to `target`.
     pub fn may_log_in(&self, target: &Target, iqn: &str) -> bool {
         let listed = |host: &Host| host.iqn.as_ref().is_some_and(|own| own.as_str() == iqn);
         target.access.any_host || self.hosts_of(target).any(listed)
     }
 
-    /// Targets and namespace ids through which `volume` is exported.
+    /// Returns the targets and namespace ids through which `volume` is exported.
     pub fn attachments(&self, volume: VolumeId) -> Vec<(&Name, u32)> {
         self.targets.values().filter_map(|target| Some((&target.name, target.nsid_of(volume)?))).collect()
     }
 
-    /// The canonical serialized form: JSON with fields and keys in one fixed order.
+    /// Returns the canonical serialized form: JSON with fields and keys in a fixed order.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("the state has string keys and no fallible values")
     }
 
-    /// Reads what [`State::encode`] wrote, and checks every invariant. A state of an earlier version is brought up to
-    /// date.
+    /// Decodes the output of [`State::encode`] and checks every invariant. Upgrades a state of an earlier
+    /// format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let malformed = |e: serde_json::Error| DecodeError::Malformed(e.to_string());
         let format_version = version_of(bytes).map_err(malformed)?;
@@ -257,7 +257,7 @@ impl State {
             return Err(DecodeError::Version { found: format_version });
         }
         let mut state: State = serde_json::from_slice(bytes).map_err(malformed)?;
-        // By the keys: whether the volumes agree is checked below, after they were looked up.
+        // Index by map key. The check below verifies that the keys match the volumes' ids.
         state.volume_names = state.volumes.iter().map(|(id, volume)| (volume.name.clone(), *id)).collect();
         if format_version == 1 {
             state.identify_groups();
@@ -268,18 +268,18 @@ impl State {
         Ok(state)
     }
 
-    /// Whether `bytes`, which can be decoded, are of an earlier version.
+    /// Returns true if `bytes`, which must be decodable, have an earlier format version.
     pub fn is_outdated(bytes: &[u8]) -> bool {
         version_of(bytes).is_ok_and(|version| version < u64::from(FORMAT_VERSION))
     }
 
-    /// A hash that is equal for equal states on every machine and in every process.
+    /// Returns a hash that is equal for equal states on every machine and in every process.
     pub fn hash(&self) -> StateHash {
         StateHash(Sha256::digest(self.encode()).into())
     }
 }
 
-/// The version of a serialized state, whatever else it holds.
+/// Returns the format version of a serialized state, ignoring all other fields.
 fn version_of(bytes: &[u8]) -> serde_json::Result<u64> {
     #[derive(Deserialize)]
     struct Versioned {

@@ -1,4 +1,4 @@
-//! The objects of the control state and the rules that always hold between them.
+//! The objects of the control state and their invariants.
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,30 +14,31 @@ use super::name::{Iqn, Name, Nqn, VolumeName};
 use super::port::PortNumbers;
 use super::snapshot::Origin;
 
-/// Version of the state's serialized form. A state of an unknown version is refused, never guessed at.
+/// Version of the state's serialized form. An unknown version is rejected.
 ///
 /// | Version | Change |
 /// |---|---|
 /// | 1 | first form |
 /// | 2 | devices, operations; identity, policy and snapshots of groups; origin of volumes; CHAP of hosts |
-/// | 3 | how far it has grown; targets that were deleted |
+/// | 3 | state generation; deleted targets |
 ///
-/// Earlier versions are read and brought up to date; an earlier release refuses a later one by its number.
+/// Earlier versions are upgraded when read. An earlier release rejects a later version by its number.
 pub const FORMAT_VERSION: u32 = 3;
-/// The oldest version that is read.
+/// The oldest supported format version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 
-/// Most volumes of a cluster.
+/// Maximum number of volumes in a cluster.
 pub const VOLUMES_MAX: usize = 1_000_000;
-/// Most targets of a cluster.
+/// Maximum number of targets in a cluster.
 pub const TARGETS_MAX: usize = 10_000;
-/// Most hosts of a cluster.
+/// Maximum number of hosts in a cluster.
 pub const HOSTS_MAX: usize = 100_000;
-/// Most volumes attached to one target; also the largest namespace id and LUN.
+/// Maximum number of volumes attached to one target; also the largest namespace id and LUN.
 pub const NAMESPACES_PER_TARGET_MAX: u32 = 1024;
-/// The largest number that a volume gets of itself while a lower one is free: some hosts look no further (Windows).
+/// The largest LUN that is assigned automatically while a lower one is free. Some hosts (Windows) scan no
+/// further.
 pub(super) const NUMBER_CHOSEN_MAX: u32 = 254;
-/// Most listen addresses of one target.
+/// Maximum number of listen addresses of one target.
 pub const LISTEN_PER_TARGET_MAX: usize = 32;
 /// Largest volume, in bytes: 1 EiB.
 pub const VOLUME_BYTES_MAX: u64 = 1 << 60;
@@ -48,8 +49,8 @@ pub const IMAGE_PATH_BYTES_MAX: usize = 4096;
 /// Characters of a target's serial number (NVMe Base Specification, Identify Controller, SN).
 pub const SERIAL_CHARS: usize = 20;
 
-/// Identity of a volume for as long as it exists, under whatever name. Namespace identifiers (NGUID,
-/// EUI64, VPD page 83h) are derived from it.
+/// Identifies a volume, and is unchanged by a rename. Namespace identifiers (NGUID, EUI64, VPD page 83h) are
+/// derived from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct VolumeId(pub Uuid);
@@ -60,29 +61,29 @@ impl std::fmt::Display for VolumeId {
     }
 }
 
-/// What holds a volume's data.
+/// The backing store of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Backing {
-    /// An existing file or disk, served as it is.
+    /// Pass-through to an existing file or disk.
     Image {
         /// Absolute path on the node, at most 4096 bytes; or `pci:` and the address of an NVMe controller.
         path: String,
     },
-    /// The log-structured engine, on the node's devices: snapshots, clones, space that comes back.
+    /// The log-structured engine on the node's devices. Supports snapshots, clones and space reclamation.
     Log {
-        /// Whether its whole size is reserved when it is made.
+        /// Whether the full size is reserved at creation.
         #[serde(default)]
         thick: bool,
     },
     /// The node's memory: lost when the node stops. For tests and measurements.
     Memory,
-    /// Nothing: writes are thrown away, reads return zeros. For measurements.
+    /// No storage: writes are discarded and reads return zeros. For measurements.
     Null,
 }
 
 impl Backing {
-    /// Whether the data lies on the node's devices, in the log-structured engine.
+    /// Returns true for a log-structured volume.
     pub fn is_log(&self) -> bool {
         matches!(self, Backing::Log { .. })
     }
@@ -109,13 +110,13 @@ pub enum AnaState {
     /// The best path.
     #[default]
     Optimized,
-    /// A path that works but costs more.
+    /// A usable path with a higher cost.
     NonOptimized,
-    /// No I/O through this path for now.
+    /// The path is temporarily unusable for I/O.
     Inaccessible,
-    /// No I/O through this path ever again.
+    /// The path is permanently unusable for I/O.
     PersistentLoss,
-    /// The state is about to change; the host asks again.
+    /// The state is in transition; the host retries.
     Change,
 }
 
@@ -129,7 +130,7 @@ impl AnaState {
         AnaState::Change,
     ];
 
-    /// The state as it is written on the command line and in JSON.
+    /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
             AnaState::Optimized => "optimized",
@@ -157,7 +158,7 @@ pub struct NodeIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reservation {
-    /// Counts up with each change, so that a late save cannot undo a later one.
+    /// Increases with each change, so that a delayed save cannot overwrite a newer one.
     pub generation: u64,
     /// The target's own encoding; opaque here. At most [`RESERVATION_BYTES_MAX`].
     #[serde(with = "super::hex")]
@@ -176,25 +177,26 @@ pub struct Volume {
     pub size_bytes: u64,
     /// Logical block size in bytes: 512 or 4096.
     pub block_size_bytes: u32,
-    /// What holds its data.
+    /// Backing store.
     pub backing: Backing,
-    /// Whether hosts may only read.
+    /// Whether the volume is read-only for hosts.
     pub read_only: bool,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
     /// Saved reservation state, once a host has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
-    /// What it was cloned from, if it was.
+    /// The source, if the volume is a clone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// What all hosts together may do to it.
+    /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
-    /// Why its image is not served until somebody says so: it failed, or lost writes, and was taken away.
+    /// Why the image stays offline until an operator reopens it: it was hot-removed after a failure or with
+    /// lost writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
-    /// How its image is recognised; no other disk is served in its place.
+    /// Identifies the image's disk, so that no other disk is served in its place.
     #[serde(default, skip_serializing_if = "DiskIdentity::is_unknown")]
     pub identity: DiskIdentity,
     /// Whether another disk was found at the path of its image.
@@ -203,7 +205,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// The volume group it belongs to.
+    /// Returns the name of the volume's group.
     pub fn group(&self) -> Name {
         self.name.group()
     }
@@ -213,13 +215,13 @@ impl Volume {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Access {
-    /// Whether every host may, listed or not.
+    /// Whether any host may connect, listed or not.
     pub any_host: bool,
-    /// Names of the hosts that may.
+    /// Names of the allowed hosts.
     pub hosts: BTreeSet<Name>,
 }
 
-/// What hosts connect to: one NVMe subsystem and one iSCSI target of the same name.
+/// An export: one NVMe subsystem and one iSCSI target of the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
@@ -235,15 +237,16 @@ pub struct Target {
     pub serial: String,
     /// Attached volumes by namespace id and LUN, from 1.
     pub namespaces: BTreeMap<u32, VolumeId>,
-    /// The number that was given last, where it is not the highest in use.
+    /// The most recently assigned namespace id, if it is not the highest in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_number: Option<u32>,
-    /// Hosts were told that no volume here has a volatile cache, and may never flush any: [`State::has_cache`](super::State::has_cache).
+    /// True once hosts were told that there is no volatile write cache, so they may never flush. See
+    /// [`State::has_cache`](super::State::has_cache).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unflushed: bool,
-    /// Who may connect.
+    /// Access control.
     pub access: Access,
-    /// Where this target may be reached; empty means every address the node listens on.
+    /// Listen addresses; empty means every address the node listens on.
     pub listen: BTreeSet<SocketAddr>,
     /// ANA state by volume group, where it is not [`AnaState::Optimized`].
     #[serde(default)]
@@ -251,7 +254,7 @@ pub struct Target {
     /// ANA group ids that differ from the group's number; read them by [`Target::ana_group_id`].
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) ana_group_ids: BTreeMap<GroupId, u32>,
-    /// What SCSI hosts know its ports by, once the node has said where it listens.
+    /// SCSI port identifiers, assigned once the node has recorded its listen addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub numbers: Option<PortNumbers>,
     /// When it was created, in milliseconds since 1970 UTC.
@@ -259,12 +262,12 @@ pub struct Target {
 }
 
 impl Target {
-    /// The namespace id under which `volume` is attached.
+    /// Returns the namespace id under which `volume` is attached.
     pub fn nsid_of(&self, volume: VolumeId) -> Option<u32> {
         self.namespaces.iter().find(|(_, id)| **id == volume).map(|(nsid, _)| *nsid)
     }
 
-    /// The ANA state of `group` in this target.
+    /// Returns the ANA state of `group` in this target.
     pub fn ana_state(&self, group: &Name) -> AnaState {
         self.ana.get(group).copied().unwrap_or_default()
     }
@@ -284,10 +287,10 @@ pub struct Host {
     /// iSCSI initiator name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub iqn: Option<Iqn>,
-    /// What is asked of it when it logs in over iSCSI; nothing when absent.
+    /// CHAP credentials for iSCSI login; `None` if no authentication is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chap: Option<Chap>,
-    /// What it may do to all volumes together.
+    /// QoS limits of the host, across all volumes.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
     /// When it was added, in milliseconds since 1970 UTC.

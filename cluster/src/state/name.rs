@@ -14,12 +14,12 @@ pub const NQN_BYTES_MAX: usize = 223;
 pub const IQN_BYTES_MAX: usize = 223;
 /// The NQN every discovery subsystem has (NVMe Base Specification, section 4.7); no target may take it.
 pub const DISCOVERY_NQN: &str = "nqn.2014-08.org.nvmexpress.discovery";
-/// What Ashlar puts before a target's name to make its default NQN.
+/// Prefix of a target's default NQN, followed by the target's name.
 pub const NQN_PREFIX: &str = "nqn.2026-11.io.ashlar:";
-/// What Ashlar puts before a target's name to make its default IQN.
+/// Prefix of a target's default IQN, followed by the target's name.
 pub const IQN_PREFIX: &str = "iqn.2026-11.io.ashlar:";
 
-/// Why a text is not a name, as a sentence that quotes the text.
+/// Error for an invalid name. The message quotes the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct NameError(String);
@@ -30,7 +30,7 @@ impl NameError {
     }
 }
 
-/// Conversions from text of a type that has `parse`.
+/// Implements string conversions for a type that has `parse`.
 macro_rules! parsed_text {
     ($name:ident) => {
         impl TryFrom<String> for $name {
@@ -58,7 +58,7 @@ macro_rules! text_newtype {
         pub struct $name(String);
 
         impl $name {
-            /// The name as text.
+            /// Returns the name as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -103,7 +103,7 @@ text_newtype! {
     Iqn
 }
 
-/// Quotes `text` for an error, cut and escaped so that a hostile name cannot fill a log.
+/// Quotes `text` for an error message, truncated and escaped so that a hostile name cannot flood a log.
 pub(super) fn quoted(text: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 80;
     let shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
@@ -128,7 +128,7 @@ fn check_simple(text: &str, whole: &str) -> Result<(), NameError> {
 }
 
 impl Name {
-    /// Checks `text`.
+    /// Validates `text` as an object name.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         check_simple(text, text)?;
         Ok(Name(text.into()))
@@ -136,7 +136,7 @@ impl Name {
 }
 
 impl VolumeName {
-    /// Checks `text`: one name, or two with `/` between.
+    /// Validates `text` as one name, or two names separated by `/`.
     pub fn parse(text: &str) -> Result<Self, NameError> {
         match text.split_once('/') {
             None => check_simple(text, text)?,
@@ -148,13 +148,13 @@ impl VolumeName {
         Ok(VolumeName(text.into()))
     }
 
-    /// The volume group this name puts the volume into: the part before `/`, or the whole name.
+    /// Returns the group that this name implies: the part before `/`, or the whole name.
     pub fn group(&self) -> Name {
         Name(self.0.split_once('/').map_or(self.0.as_str(), |(group, _)| group).to_owned())
     }
 }
 
-/// Whether `text` is `YYYY-MM.` followed by at least one more character.
+/// Returns true if `text` is `YYYY-MM.` followed by at least one more character.
 fn has_date(text: &str) -> bool {
     let bytes = text.as_bytes();
     let digit = |i: usize| bytes.get(i).is_some_and(u8::is_ascii_digit);
@@ -189,7 +189,7 @@ impl Nqn {
         Ok(Nqn(text.into()))
     }
 
-    /// The NQN a target of this name gets unless another is asked for.
+    /// Returns the default NQN of the target `name`.
     pub fn of_target(name: &Name) -> Self {
         Nqn(format!("{NQN_PREFIX}{name}"))
     }

@@ -1,4 +1,4 @@
-//! Operations: long work with progress, known by a number.
+//! Operations: numbered long-running tasks that report progress.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -7,31 +7,31 @@ use super::apply::Outcome;
 use super::device::shortened;
 use super::{Event, Name, Reason, RefusalKind, State};
 
-/// Most operations that are kept after they have ended.
+/// Maximum number of ended operations that are retained.
 pub const OPERATIONS_ENDED_MAX: usize = 100;
 
-/// What an operation does.
+/// The type of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
 pub enum OperationKind {
-    /// Moves what a device holds to others.
+    /// Migrates a device's data to other devices.
     DrainDevice {
         /// The device.
         device: Uuid,
-        /// Its path, for people.
+        /// Its path, for display.
         path: String,
     },
-    /// Makes copies that are missing.
+    /// Rebuilds missing replicas.
     RebuildCopies {},
-    /// Reads and verifies what groups hold.
+    /// Reads and verifies the data of groups.
     CheckGroups {
-        /// The group's name when it began; `None` for all.
+        /// The group's name at the start of the check; `None` for all groups.
         group: Option<Name>,
     },
 }
 
 impl OperationKind {
-    /// The device that it drains, if it does.
+    /// Returns the device being drained, if this is a drain.
     pub fn drained(&self) -> Option<Uuid> {
         match self {
             Self::DrainDevice { device, .. } => Some(*device),
@@ -39,32 +39,32 @@ impl OperationKind {
         }
     }
 
-    /// Whether it may be ended at any time.
+    /// Returns true if the operation can be cancelled at any time.
     pub fn can_stop(&self) -> bool {
         matches!(self, Self::CheckGroups { .. })
     }
 }
 
-/// Long work. Its progress is the node's to tell.
+/// A long-running task. Its progress is not part of the state; the node reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Operation {
-    /// Its number, from 1; never used again.
+    /// Its number, from 1; never reused.
     pub id: u64,
-    /// What it does.
+    /// Its type.
     pub kind: OperationKind,
     /// When it began, in milliseconds since 1970 UTC.
     pub started_ms: u64,
     /// When it ended, in milliseconds since 1970 UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// Why it did not do what it was to do, if so.
+    /// The cause, if the operation failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }
 
 impl Operation {
-    /// Whether it goes on.
+    /// Returns true if the operation has not ended.
     pub fn is_running(&self) -> bool {
         self.ended_ms.is_none()
     }
@@ -82,7 +82,7 @@ impl State {
         })
     }
 
-    /// Begins an operation; yields its number.
+    /// Starts an operation and returns its number.
     pub(super) fn begin(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
         self.last_operation += 1;
         let id = self.last_operation;
@@ -91,7 +91,7 @@ impl State {
         id
     }
 
-    /// Begins to make missing copies, unless that goes on.
+    /// Starts rebuilding missing replicas, unless a rebuild is already running.
     pub(super) fn rebuild_copies(&mut self, time_ms: u64) -> Outcome {
         let rebuilds = |operation: &Operation| {
             operation.is_running() && operation.kind == OperationKind::RebuildCopies {}
@@ -103,8 +103,8 @@ impl State {
         Ok(vec![Event::RebuildBegan { operation }])
     }
 
-    /// Begins to verify a group, or all, unless that goes on. One check at a time, or they would slow each other and the
-    /// hosts down.
+    /// Starts a check of one group or all groups, unless it is already running. Only one check may run at a
+    /// time, because concurrent checks would slow down each other and host I/O.
     pub(super) fn begin_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
         let id = match group {
             Some(name) => Some(self.find_group(name)?.id),

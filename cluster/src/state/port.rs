@@ -1,12 +1,12 @@
-//! The numbers by which SCSI hosts know ports and target port groups. They are given once and kept: reservations and
-//! multipath drivers remember them.
+//! SCSI identifiers of ports and target port groups. They are assigned once and persisted, because
+//! reservations and multipath drivers remember them.
 //!
-//! Three kinds of numbers:
+//! There are three kinds:
 //!
-//! | Number | Of what | Unique |
+//! | Identifier | Identifies | Unique |
 //! |---|---|---|
 //! | portal group tag | an address of `[iscsi] listen` | in the node |
-//! | relative target port identifier | a target at a portal group | in the node, while there are numbers |
+//! | relative target port identifier | a target at a portal group | in the node, while any are free |
 //! | target port group | a volume group in a target | among the targets with that volume group |
 
 use core::net::SocketAddr;
@@ -20,22 +20,22 @@ use super::check::ensure;
 use super::model::Target;
 use super::{Event, Name, State};
 
-/// How many numbers of ports lie together for one target at least.
+/// Minimum size of the contiguous block of port identifiers per target.
 const TOGETHER_MIN: u16 = 4;
 
-/// The numbers of a target.
+/// The SCSI identifiers of a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortNumbers {
-    /// The relative target port identifier of its port at each portal group, by that one's tag.
+    /// The relative target port identifier at each portal group, by portal group tag.
     pub ports: BTreeMap<u16, u16>,
-    /// What is added to the number of a volume group for the number of its target port group. Another for
-    /// each target: hosts take a volume for one unit by whichever targets they reach it, and port groups of
-    /// one number for one in one state.
+    /// Offset added to a volume group's number to form its target port group id. It differs per target,
+    /// because hosts treat a volume as one logical unit across all targets, and assume that port groups with
+    /// the same id have the same state.
     pub groups_behind: u16,
 }
 
-/// Numbers from 1 to 65535 that are in use.
+/// The set of identifiers in use, from 1 to 65535.
 struct Used(Vec<bool>, usize);
 
 impl Used {
@@ -49,7 +49,8 @@ impl Used {
         self.1 += usize::from(!std::mem::replace(&mut self.0[usize::from(number)], true));
     }
 
-    /// The first of `wanted` that is free, else the next one after the first; that itself where none is.
+    /// Allocates the first free identifier of `wanted`, or else the next free one after its first entry.
+    /// Returns that first entry if none is free.
     fn take(&mut self, mut wanted: impl Iterator<Item = u16> + Clone) -> u16 {
         let first = wanted.clone().next().unwrap_or(1);
         if self.1 == usize::from(u16::MAX) {
@@ -63,28 +64,28 @@ impl Used {
     }
 }
 
-/// The numbers that a target wants for its port at the portal group `tag`, the best first. `together`: how many lie together
-/// for each target.
+/// Returns a target's candidate port identifiers at the portal group `tag`, in order of preference.
+/// `together` is the size of each target's block of identifiers.
 fn wanted_ports(id: Uuid, tag: u16, together: u16) -> impl Iterator<Item = u16> + Clone {
     let places = u16::MAX / together;
     let own = (id.as_u128() % u128::from(places)) as u16;
     (own..places).chain(0..own).map(move |place| place * together + (tag - 1) % together + 1)
 }
 
-/// The same for what it has its target port groups behind.
+/// Returns a target's candidate offsets for target port group ids, in order of preference.
 fn wanted_groups(id: Uuid) -> impl Iterator<Item = u16> + Clone {
     let own = ((id.as_u128() as u32).saturating_sub(1) % u32::from(u16::MAX)) as u16 + 1;
     (own..=u16::MAX).chain(1..own)
 }
 
 impl State {
-    /// The portal groups by tag, each with its address.
+    /// Returns the address of each portal group, by tag.
     pub fn portals(&self) -> &BTreeMap<u16, SocketAddr> {
         &self.portals
     }
 
-    /// The portal group tag of each of these addresses, in their order. An address keeps its tag wherever it is listed; a new one
-    /// gets that of its place in the list, or the first that is free.
+    /// Returns the portal group tag of each address in `listen`. A known address keeps its tag at any
+    /// position. A new one gets its position in the list as its tag, or else the first free tag.
     pub fn portal_tags(&self, listen: &[SocketAddr]) -> Vec<u16> {
         let mut taken = BTreeSet::new();
         let known = |address: &SocketAddr| {
@@ -105,13 +106,14 @@ impl State {
         known.into_iter().map(tag).collect()
     }
 
-    /// Whether these addresses are noted as portals.
+    /// Returns true if all of `listen` are recorded as portals.
     pub(crate) fn has_portals(&self, listen: &[SocketAddr]) -> bool {
         let tags = self.portal_tags(listen);
         listen.iter().zip(tags).all(|(address, tag)| self.portals.get(&tag) == Some(address))
     }
 
-    /// An address that is no longer listed keeps its tag until another needs it: it may come back.
+    /// Records the portals. An address that is no longer listed may return, so it keeps its tag until another
+    /// address needs it.
     pub(super) fn note_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
         if self.has_portals(listen) {
             return Ok(Vec::new());
@@ -122,8 +124,9 @@ impl State {
         Ok(vec![Event::PortalsNoted])
     }
 
-    /// Gives numbers to all ports that have none, those of the oldest targets first. There are none before the node has said
-    /// where it listens: states of earlier releases get theirs then, by the rule that those releases had for every start.
+    /// Assigns identifiers to all ports that have none, oldest target first. Does nothing until the node has
+    /// recorded its listen addresses. States of earlier releases then get the identifiers that those releases
+    /// computed at every startup.
     pub(super) fn number_ports(&mut self) {
         let Some((&last, _)) = self.portals.last_key_value() else { return };
         let lacks = |target: &&Target| {

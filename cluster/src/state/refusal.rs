@@ -1,22 +1,22 @@
-//! Why a command was not carried out, in words for people and a kind for programs.
+//! Errors of commands: a human-readable message and a machine-readable kind.
 
 use serde::{Deserialize, Serialize};
 
-/// What sort of refusal it is. Decides the HTTP status and the exit code of the command line.
+/// The category of an error. Determines the HTTP status and the exit code of the command line.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum RefusalKind {
-    /// It contradicts what is already there, such as a shrink that was not asked for explicitly.
+    /// The request conflicts with the current state, such as a shrink that was not explicitly allowed.
     Conflict,
-    /// An object of that name or identity is there already.
+    /// An object with that name or UUID already exists.
     Exists,
-    /// The node could not do it, through no fault of the request.
+    /// The request was valid, but the node failed to execute it.
     Failed,
-    /// The object is in use and must be freed first.
+    /// The object is in use and must be released first.
     InUse,
-    /// The request itself is wrong: a bad name, size or combination.
+    /// The request has an invalid name, size or combination of options.
     Invalid,
     /// A documented maximum has been reached.
     Limit,
@@ -24,12 +24,12 @@ pub enum RefusalKind {
     NoSpace,
     /// There is no such object.
     NotFound,
-    /// The node is starting or draining and takes no changes.
+    /// The node is starting or draining and does not accept changes.
     Unavailable,
 }
 
 impl RefusalKind {
-    /// The HTTP status code that carries this refusal.
+    /// Returns the HTTP status code for this kind.
     pub fn http_status(self) -> u16 {
         match self {
             RefusalKind::Invalid => 400,
@@ -41,9 +41,9 @@ impl RefusalKind {
         }
     }
 
-    /// The exit code of the command line for this refusal.
+    /// Returns the exit code of the command line for this kind.
     ///
-    /// 1 failed, 2 used wrongly, 3 not found, 4 refused.
+    /// 1 failure, 2 usage error, 3 not found, 4 refused.
     pub fn exit_code(self) -> u8 {
         match self {
             RefusalKind::Failed | RefusalKind::NoSpace | RefusalKind::Unavailable => 1,
@@ -53,7 +53,7 @@ impl RefusalKind {
         }
     }
 
-    /// The kind as it is written in JSON, log lines and metrics labels.
+    /// Returns the name used in JSON, log lines and metrics labels.
     pub fn as_str(self) -> &'static str {
         match self {
             RefusalKind::Conflict => "conflict",
@@ -69,29 +69,29 @@ impl RefusalKind {
     }
 }
 
-/// A request that was not carried out: what was asked, why not, what was not lost, what to do next.
+/// An error: the request, the cause, what was preserved, and the suggested action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, thiserror::Error)]
 #[error("{what}: {why}")]
 pub struct Refusal {
-    /// What sort of refusal it is.
+    /// The error category.
     pub kind: RefusalKind,
-    /// What was asked, e.g. `create volume db`.
+    /// The request, e.g. `create volume db`.
     pub what: String,
-    /// Why it was not done, e.g. `a volume of that name exists`.
+    /// The cause, e.g. `a volume of that name exists`.
     pub why: String,
-    /// What the refusal left untouched; empty when there was nothing to lose.
+    /// The data or state that was preserved; empty if nothing was at risk.
     #[serde(default)]
     pub not_lost: String,
-    /// What to do next; empty when there is no advice to give.
+    /// The suggested action; empty if there is none.
     #[serde(default)]
     pub next: String,
 }
 
 impl Refusal {
-    /// What a refusal says that changed nothing.
+    /// The `not_lost` text of an error without side effects.
     pub(crate) const NOTHING_CHANGED: &str = "nothing was changed";
 
-    /// A refusal that changed nothing.
+    /// Creates an error that states that nothing was changed.
     pub fn new(kind: RefusalKind, what: impl Into<String>, why: impl Into<String>) -> Self {
         Refusal {
             kind,
@@ -102,43 +102,43 @@ impl Refusal {
         }
     }
 
-    /// The same refusal with advice on what to do next.
+    /// Sets the suggested action.
     pub fn next(mut self, next: impl Into<String>) -> Self {
         self.next = next.into();
         self
     }
 
-    /// The same refusal with another statement of what was not lost.
+    /// Replaces the statement of what was preserved.
     pub fn not_lost(mut self, not_lost: impl Into<String>) -> Self {
         self.not_lost = not_lost.into();
         self
     }
 }
 
-/// A refusal before it is known what was asked: the state machine's rules speak in these.
+/// An error without the description of the request, as returned by the state machine's rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
-    /// What sort of refusal it is.
+    /// The error category.
     pub kind: RefusalKind,
-    /// Why it was not done.
+    /// The cause.
     pub why: String,
-    /// What to do next.
+    /// The suggested action.
     pub next: String,
 }
 
 impl Reason {
-    /// A reason without advice.
+    /// Creates a reason without a suggested action.
     pub fn new(kind: RefusalKind, why: impl Into<String>) -> Self {
         Reason { kind, why: why.into(), next: String::new() }
     }
 
-    /// The same reason with advice on what to do next.
+    /// Sets the suggested action.
     pub fn next(mut self, next: impl Into<String>) -> Self {
         self.next = next.into();
         self
     }
 
-    /// The refusal of `what` for this reason.
+    /// Converts the reason to an error for the request `what`.
     pub fn refuse(self, what: impl Into<String>) -> Refusal {
         Refusal::new(self.kind, what, self.why).next(self.next)
     }

@@ -1,4 +1,4 @@
-//! Snapshots of groups, and what is made from them.
+//! Snapshots of groups, restores and clones.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,26 @@ use super::name::{Name, VolumeName};
 use super::snapshot_name::{SnapshotName, SnapshotVolumeName};
 use super::{Event, NewClone, Reason, RefusalKind, State};
 
-/// Most snapshots of one group.
+/// Maximum number of snapshots per group.
 pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
 
-/// A cut of a group: all its volumes as they were at one moment.
+/// A crash-consistent, point-in-time image of all volumes of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Snapshot {
-    /// The sequence number that the engine gave it, from 1.
+    /// The sequence number assigned by the engine, from 1.
     pub id: u64,
     /// Its name within the group.
     pub name: Name,
-    /// When it was made, in milliseconds since 1970 UTC.
+    /// Creation time, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The volumes it holds, with their sizes in bytes at that moment. They exist as long as it does.
+    /// Its volumes, with their sizes in bytes at snapshot time. They cannot be deleted while the snapshot
+    /// exists.
     pub volumes: BTreeMap<VolumeId, u64>,
 }
 
-/// Where a clone comes from: a volume as a snapshot of the same group holds it. The snapshot exists as long as the
-/// clone does.
+/// The source of a clone: a volume in a snapshot of the same group. The snapshot cannot be deleted while the
+/// clone exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -41,18 +42,18 @@ pub struct Origin {
 }
 
 impl Group {
-    /// The snapshot of this name.
+    /// Looks up a snapshot by name.
     pub fn snapshot(&self, name: &Name) -> Option<&Snapshot> {
         self.snapshots.values().find(|snapshot| snapshot.name == *name)
     }
 
-    /// The snapshots that hold `volume`, the oldest first.
+    /// Returns the snapshots that contain `volume`, oldest first.
     pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
         self.snapshots.values().filter(move |snapshot| snapshot.volumes.contains_key(&volume))
     }
 }
 
-/// At most five names in a sentence.
+/// Formats up to 5 names for a message, followed by the count of the rest.
 fn some(names: Vec<String>) -> String {
     const SHOWN_MAX: usize = 5;
     let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
@@ -63,7 +64,7 @@ fn some(names: Vec<String>) -> String {
 }
 
 impl State {
-    /// The snapshot of this name, and its group.
+    /// Looks up a snapshot by name, and returns it with its group.
     pub(crate) fn find_snapshot(&self, name: &SnapshotName) -> Result<(&Group, &Snapshot), Reason> {
         let group = self.find_group(&name.group)?;
         let found = group.snapshot(&name.snapshot);
@@ -75,7 +76,7 @@ impl State {
         Ok((group, snapshot))
     }
 
-    /// The volume that `from` names within its snapshot.
+    /// Looks up the snapshot and the volume that `from` names.
     pub(crate) fn find_in_snapshot(&self, from: &SnapshotVolumeName) -> Result<(&Snapshot, &Volume), Reason> {
         let (_, snapshot) = self.find_snapshot(&from.snapshot)?;
         let held = || snapshot.volumes.keys().map(|id| &self.volumes[id]);
@@ -105,7 +106,7 @@ impl State {
         Ok((snapshot, volume))
     }
 
-    /// The clones that were made from a snapshot of `group`, in the order of their names.
+    /// Returns the clones of a snapshot of `group`, ordered by name.
     pub fn clones_of<'a>(&'a self, group: &'a Name, snapshot: u64) -> impl Iterator<Item = &'a Volume> {
         let is_clone =
             move |volume: &&Volume| volume.origin.is_some_and(|origin| origin.snapshot == snapshot);
@@ -218,7 +219,7 @@ impl State {
             name: new.name.clone(),
             size_bytes: snapshot.volumes[&source.id],
             block_size_bytes: source.block_size_bytes,
-            // What a clone shares is reserved by its origin; what it writes is not.
+            // The origin's reservation covers the shared blocks, but not the clone's own writes.
             backing: Backing::Log { thick: false },
             read_only: false,
             created_ms: time_ms,
@@ -234,7 +235,7 @@ impl State {
         Ok(vec![Event::VolumeCreated { volume: new.id }])
     }
 
-    /// Checks that a volume may go as far as snapshots are concerned.
+    /// Checks that no snapshot prevents the deletion of `volume`.
     pub(super) fn check_in_no_snapshot(&self, volume: &Volume) -> Result<(), Reason> {
         let group = volume.group();
         let snapshots = self.groups[&group].snapshots_of(volume.id);
@@ -245,7 +246,7 @@ impl State {
     }
 }
 
-/// The name of a volume within its group.
+/// Returns a volume's name without its group prefix.
 pub fn in_group(name: &VolumeName) -> &str {
     name.as_str().split_once('/').map_or(name.as_str(), |(_, name)| name)
 }

@@ -10,19 +10,19 @@ use super::name::{Name, NameError, parsed_text, quoted};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SnapshotName {
-    /// The group it is of.
+    /// The snapshot's group.
     pub group: Name,
     /// Its name within the group.
     pub snapshot: Name,
 }
 
-/// A volume as a snapshot holds it: `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
+/// A volume in a snapshot: `group@snapshot/volume`, or `group@snapshot` if the snapshot has only one volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct SnapshotVolumeName {
     /// The snapshot.
     pub snapshot: SnapshotName,
-    /// The volume's name within its group; that of a volume alone in its group is the group's.
+    /// The volume's name within its group. A volume without a group prefix has the group's name.
     pub volume: Option<Name>,
 }
 

@@ -14,22 +14,23 @@ use super::model::{
 use super::name::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
 use super::{Event, Name, NewTarget, Reason, RefusalKind, State};
 
-/// Most deleted targets that are remembered.
+/// Maximum number of deleted targets that are remembered.
 pub(super) const DELETED_TARGETS_MAX: usize = 1024;
 
-/// What is remembered of a target that was deleted: hosts that go on by themselves look for its volumes in one that gets its name.
+/// The record of a deleted target. Hosts that reconnect automatically look for its volumes in a new target of
+/// the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeletedTarget {
-    /// The number of a volume that was given last.
+    /// The most recently assigned namespace id.
     pub last_number: u32,
-    /// Hosts may never flush it: [`State::has_cache`].
+    /// True if hosts may never send flushes. See [`State::has_cache`].
     pub unflushed: bool,
-    /// How many commands came before its end.
+    /// Number of commands applied before the deletion.
     pub applied: u64,
 }
 
-/// The serial number of a target: the first 20 hexadecimal digits of its identity.
+/// Returns a target's serial number: the first 20 hexadecimal digits of its UUID.
 fn serial(id: Uuid) -> String {
     let mut serial = id.simple().to_string().to_ascii_uppercase();
     serial.truncate(SERIAL_CHARS);
@@ -57,7 +58,7 @@ impl State {
             .ok_or_else(|| no_such("target", name.as_str(), self.targets.keys().map(Name::as_str)))
     }
 
-    /// The target to change, after `find_target` has found it.
+    /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
     pub(super) fn target_mut(&mut self, name: &Name) -> &mut Target {
         self.targets.get_mut(name).expect("the caller has looked it up")
     }
@@ -149,7 +150,8 @@ impl State {
         Ok(events)
     }
 
-    /// Has a target that gets the name of this one go on behind its numbers, and with what hosts were told of caches.
+    /// Records a deleted target, so that a new one of the same name continues its namespace numbering and
+    /// reports the same write cache setting.
     fn remember_deleted(&mut self, target: &Target) {
         let (last_number, applied) = (target.last_number(), self.applied);
         if last_number == 0 {
@@ -278,27 +280,28 @@ impl State {
         Ok(vec![Event::TargetMoved { target: target_name.clone() }, self.discovery_changed()])
     }
 
-    /// Whether NVMe hosts are told that volumes of `target` may have a volatile write cache, so that they flush. Once they were told
-    /// otherwise that stays: Linux asks when it makes a disk, and keeps to the answer through every new connection.
+    /// Returns true if `target` reports a volatile write cache to NVMe hosts, so that they flush. Once false,
+    /// it stays false: Linux reads the setting when it creates a disk and keeps it across reconnects.
     pub fn has_cache(&self, target: &Target) -> bool {
         let may_have = |volume| matches!(self.volumes[volume].backing, Backing::Image { .. });
         !target.unflushed && (target.namespaces.is_empty() || target.namespaces.values().any(may_have))
     }
 
-    /// Whether a volume of `group` is attached to `target`.
+    /// Returns true if a volume of `group` is attached to `target`.
     pub(super) fn has_group(&self, target: &Target, group: &Name) -> bool {
         target.namespaces.values().any(|volume| self.volumes[volume].group() == *group)
     }
 }
 
 impl Target {
-    /// The number for a volume that is attached without one, if any is free. Numbers come in turn: a host that has not looked again since
-    /// a volume was detached would write to another one that got its number.
+    /// Returns the default namespace id for the next attachment, if one is free. Ids are assigned
+    /// round-robin: with immediate reuse, a host that has not rescanned since a detach would write to the
+    /// wrong volume.
     pub fn next_number(&self) -> Option<u32> {
         self.free_number(self.last_number())
     }
 
-    /// The first free number after `last`, or the lowest one.
+    /// Returns the first free number after `last`, or else the lowest free one.
     fn free_number(&self, last: u32) -> Option<u32> {
         let all = 1..=NAMESPACES_PER_TARGET_MAX;
         (last + 1..=NUMBER_CHOSEN_MAX).chain(all).find(|number| !self.namespaces.contains_key(number))

@@ -1,4 +1,4 @@
-//! Shorthand for tests of the state machine.
+//! Helpers for tests of the state machine.
 
 use super::*;
 
@@ -14,7 +14,7 @@ pub fn command(action: Action) -> Command {
     Command { time_ms: 1_790_000_000_000, action }
 }
 
-/// A memory volume of 1 MiB whose identity is made from its name.
+/// Returns a 1 MiB memory volume whose UUID is derived from its name.
 pub fn new_volume(text: &str) -> NewVolume {
     NewVolume {
         id: VolumeId(id_of(text)),
@@ -33,12 +33,12 @@ pub fn new_volume(text: &str) -> NewVolume {
     }
 }
 
-/// A thin log-structured volume of 1 MiB.
+/// Returns a thin log-structured volume of 1 MiB.
 pub fn log_volume(text: &str) -> NewVolume {
     NewVolume { backing: Backing::Log { thick: false }, ..new_volume(text) }
 }
 
-/// A device of 1 TiB whose identity is made from its path.
+/// Returns a 1 TiB device whose UUID is derived from its path.
 pub fn new_device(path: &str) -> NewDevice {
     NewDevice {
         id: id_of(path),
@@ -76,7 +76,7 @@ pub fn new_host(text: &str) -> NewHost {
     }
 }
 
-/// A host with an IQN only, and one-way CHAP.
+/// Returns a host with only an IQN, and one-way CHAP.
 pub fn chap_host(text: &str, secret: &str) -> NewHost {
     let iqn = Iqn::parse(&format!("iqn.1998-01.com.vmware:{text}")).unwrap();
     let chap = Chap { secret: ChapSecret::parse(secret).unwrap(), mutual: None, user: None };
@@ -94,7 +94,7 @@ pub fn id_of(text: &str) -> Uuid {
     Uuid::new_v5(&Uuid::NAMESPACE_OID, text.as_bytes())
 }
 
-/// Applies actions that must succeed; yields the events of the last.
+/// Applies actions that must succeed, and returns the events of the last one.
 pub fn run(state: &mut State, actions: impl IntoIterator<Item = Action>) -> Vec<Event> {
     let mut events = Vec::new();
     for action in actions {

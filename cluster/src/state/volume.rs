@@ -14,7 +14,7 @@ use super::{Event, NewVolume, Reason, RefusalKind, State};
 /// Logical block sizes in bytes that a volume may have.
 pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
 
-/// The refusal of a log-structured volume where there is no device.
+/// Builds the error for creating a log-structured volume on a node without devices.
 pub fn no_device() -> Reason {
     Reason::new(RefusalKind::Conflict, "this node has no device for log-structured volumes")
         .next("add one with `ashlar device add PATH`, or serve an existing disk as it is with --image")
@@ -47,7 +47,7 @@ pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(
     Ok(())
 }
 
-/// Checks an image's path as far as that is possible without looking at the disk.
+/// Validates an image's path without accessing the disk.
 pub(super) fn check_backing(backing: &Backing) -> Result<(), Reason> {
     let Backing::Image { path } = backing else { return Ok(()) };
     let invalid = |why: &str| Err(Reason::new(RefusalKind::Invalid, why));
@@ -131,7 +131,7 @@ impl State {
         Ok(())
     }
 
-    /// Checks that nothing else uses what is to hold a volume's data, and that it is there.
+    /// Checks that a volume's backing store is available and not already in use.
     fn check_place(&self, backing: &Backing) -> Result<(), Reason> {
         match backing {
             Backing::Image { path } => self.check_unused(path),
@@ -218,7 +218,7 @@ impl State {
         Ok(vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }])
     }
 
-    /// The volume that serves an image.
+    /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.
     pub(super) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
         let volume = self.volumes.get_mut(&id).ok_or_else(|| {
             Reason::new(RefusalKind::NotFound, format!("there is no volume with the identity {id}"))
@@ -230,7 +230,8 @@ impl State {
         }
     }
 
-    /// `failure`: why it is not to be served before somebody says so.
+    /// Records the hot removal of a volume's disk. With `failure`, the volume stays offline until an operator
+    /// reopens it.
     pub(super) fn lose_volume(&mut self, id: VolumeId, failure: Option<&str>) -> Outcome {
         let volume = self.image_volume(id)?;
         if let Some(why) = failure {

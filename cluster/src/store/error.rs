@@ -1,29 +1,29 @@
-//! What can go wrong with the store, in words for people.
+//! Errors of the store.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::state::{Refusal, RefusalKind};
 
-/// Why the control state could not be opened or a change could not be kept.
+/// Error from opening the control state or persisting a change.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The bytes of the file are damaged, or it was never a control state.
+    /// The file is corrupt or is not a control state.
     #[error("the control state in {} is damaged: {why}", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the corruption.
         why: String,
     },
-    /// The operating system refused an operation.
+    /// A system call failed.
     #[error("cannot {doing} {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What was being done, as a verb.
+        /// The failed operation, as a verb.
         doing: &'static str,
-        /// What the operating system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Another process has the control state open.
@@ -45,20 +45,20 @@ pub enum StoreError {
     Version {
         /// The file.
         path: PathBuf,
-        /// Which version was found, and which one is read.
+        /// The version found and the supported version.
         why: String,
     },
 }
 
 impl StoreError {
-    /// The error of `doing` something to `path`.
+    /// Classifies an I/O error of the operation `doing` on `path`.
     pub(super) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
                 StoreError::NoSpace { path }
             }
-            // How redb says that a file is not its own.
+            // redb reports a file that is not a redb database with these kinds.
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
                 StoreError::Damaged { path, why: source.to_string() }
             }
@@ -66,7 +66,7 @@ impl StoreError {
         }
     }
 
-    /// The error of `doing` something to the database in `path`.
+    /// Classifies a redb error of the operation `doing` on the database at `path`.
     pub(super) fn redb(path: &Path, doing: &'static str, error: impl Into<redb::Error>) -> Self {
         let owned = path.to_owned();
         match error.into() {
@@ -83,7 +83,7 @@ impl StoreError {
         }
     }
 
-    /// The same as a refusal of `what`; `opening` says whether the node was about to start.
+    /// Converts the error to an API error for the request `what`. `opening` is true during node startup.
     pub fn refuse(&self, what: impl Into<String>, opening: bool) -> Refusal {
         let kind = match self {
             StoreError::NoSpace { .. } => RefusalKind::NoSpace,

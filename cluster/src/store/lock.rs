@@ -1,4 +1,4 @@
-//! Keeps a second process away from a control state.
+//! Prevents two processes from opening the same control state.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
@@ -6,12 +6,12 @@ use std::path::Path;
 
 use super::StoreError;
 
-/// Longest process number that is read from a lock file, in bytes.
+/// Maximum length of the process id read from a lock file, in bytes.
 const HOLDER_BYTES_MAX: u64 = 16;
 
-/// An exclusive lock on `FILE.lock`, held until dropped or until the process ends, however it ends.
+/// An exclusive lock on `FILE.lock`, held until it is dropped or the process exits for any reason.
 ///
-/// It is a file of its own because creating the control state renames a file into place.
+/// The lock is a separate file because creating the control state renames a file into place.
 #[derive(Debug)]
 pub struct Lock {
     _file: File,
@@ -36,7 +36,7 @@ impl Lock {
             }
             Err(TryLockError::Error(e)) => return Err(io("lock")(e)),
         }
-        // The number is for the message above only; a full disk must not keep a node from starting.
+        // The process id is only for the message above. Ignore errors: a full disk must not prevent startup.
         let _ = file
             .set_len(0)
             .and_then(|()| file.rewind())
@@ -45,7 +45,7 @@ impl Lock {
     }
 }
 
-/// ` (process 123)` if the lock file says so.
+/// Returns ` (process 123)` if the lock file contains a process id, otherwise an empty string.
 fn holder(file: &mut File) -> String {
     let mut text = String::new();
     let read = file.take(HOLDER_BYTES_MAX).read_to_string(&mut text);

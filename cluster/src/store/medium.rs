@@ -1,4 +1,4 @@
-//! How the store reaches its file. Tests put a failing disk in between.
+//! File access of the store. Tests inject disk faults here.
 
 use std::fs::{OpenOptions, Permissions};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -10,7 +10,7 @@ use redb::{
 
 use super::CACHE_BYTES;
 
-/// The file's mode: it holds secrets of hosts, so nobody but the node's user may read it.
+/// The file contains CHAP secrets, so only the node's user may read it.
 const MODE: u32 = 0o600;
 
 /// Opens databases on files.
@@ -25,7 +25,7 @@ impl Medium {
     pub fn open(&self, path: &Path) -> Result<Database, DatabaseError> {
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false).mode(MODE).open(path)?;
-        // One that an earlier release made may be open to others.
+        // A file created by an earlier release may be readable by other users.
         if file.metadata()?.permissions().mode() & 0o077 != 0
             && let Err(error) = file.set_permissions(Permissions::from_mode(MODE))
         {
@@ -38,7 +38,7 @@ impl Medium {
     }
 }
 
-/// Opens a database on `bytes`, which are a copy: nothing reaches the disk.
+/// Opens a database on an in-memory copy of `bytes`. Nothing is written to disk.
 pub fn open_copy(bytes: &[u8]) -> Result<Database, DatabaseError> {
     let backend = InMemoryBackend::new();
     backend.set_len(bytes.len() as u64)?;

@@ -1,31 +1,30 @@
 //! The control state on disk.
 //!
-//! One redb file holds a snapshot of the state and the log of commands since. What is kept:
+//! One redb file holds a snapshot of the state and the log of the commands that follow it:
 //!
 //! | Table | Key | Value |
 //! |---|---|---|
 //! | `meta` | `format` | version of this layout, decimal text |
 //! | `meta` | `head` | JSON: index, chain and SHA-256 of the snapshot |
 //! | `meta` | `snapshot` | [`State::encode`] |
-//! | `meta` | `seal` | index of the last command that was sealed, decimal text |
-//! | `meta` | `room` | nothing that counts, see [`Store::check`] |
+//! | `meta` | `seal` | index of the last sealed command, decimal text |
+//! | `meta` | `room` | temporary padding, see [`Store::check`] |
 //! | `log` | index | JSON: the command, and the chain up to it |
 //!
-//! The *chain* is SHA-256 over the chain before, the index and the command, so a log with a command
-//! changed, missing or in another place is recognised.
+//! The *chain* is a hash chain: SHA-256 over the previous chain value, the index and the command. It detects
+//! modified, missing and reordered commands.
 //!
-//! *Two commits per command.* redb keeps the last two commits and falls back to the older one if the
-//! newer is torn, as it must after a crash. A newer commit that rotted on disk looks the same, and the
-//! last command would silently be gone. So each command is followed by a second commit, the seal, and
-//! is acknowledged after it: both commits redb may choose from hold the command.
+//! *Two commits per command.* redb retains the last two commits and falls back to the older one if the newer
+//! is torn, as crash recovery requires. A newer commit that was corrupted at rest looks the same, so the last
+//! command would be lost silently. Each command is therefore followed by a second commit, the seal, and is
+//! acknowledged only after it. Both commits that redb can choose then contain the command.
 //!
-//! *Opening never damages.* The file is first opened as a copy in memory and verified there: redb's
-//! checksums, the chain, the snapshot's hash, the state's invariants. Only a file that passes is opened
-//! for writing.
+//! *Opening is non-destructive.* The file is first verified on an in-memory copy: redb's checksums, the
+//! chain, the snapshot's hash and the state's invariants. Only a file that passes is opened for writing.
 //!
-//! *A failed write* (full disk, I/O error) makes redb refuse everything after it. The next command
-//! opens the file again and makes it agree with the state that was published, in case the failed
-//! command did reach the disk. Until then a file beside this one names it, for a start that comes first.
+//! *After a failed write* (full disk, I/O error), redb rejects all further operations. The next command
+//! reopens the file and rolls it back to the published state, in case the failed command did reach the disk.
+//! Until then a sidecar file identifies the failed command, so that a restart ignores it.
 
 mod error;
 mod lock;
@@ -49,7 +48,7 @@ pub use refused::refused_beside;
 
 use crate::state::{Command, DecodeError, State};
 
-/// Version of the layout above. Another one is refused.
+/// Version of the layout above. Any other version is rejected.
 ///
 /// | Version | Change |
 /// |---|---|
@@ -62,7 +61,7 @@ pub const FILE_NAME: &str = "control.redb";
 /// Commands in the log before a snapshot replaces them. Bounds the time to open.
 const LOG_ENTRIES_MAX: u64 = 512;
 
-/// What [`Store::check`] makes room for, in bytes: some commands.
+/// Space that [`Store::check`] preallocates, in bytes: enough for several commands.
 const ROOM_BYTES: usize = 256 << 10;
 
 /// Bytes redb may use for its cache.
@@ -71,7 +70,7 @@ const CACHE_BYTES: usize = 4 << 20;
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 
-/// Hash over everything up to a command.
+/// The hash chain value up to a command.
 type Chain = [u8; 32];
 
 fn next_chain(chain: &Chain, index: u64, command: &[u8]) -> Chain {
@@ -87,7 +86,7 @@ fn next_chain(chain: &Chain, index: u64, command: &[u8]) -> Chain {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Head {
-    /// Commands that led to the snapshot.
+    /// Number of commands included in the snapshot.
     index: u64,
     /// Chain up to the last of them.
     chain: Chain,
@@ -105,7 +104,7 @@ struct Entry {
     command: Command,
 }
 
-/// What an open file holds.
+/// The contents loaded from a file.
 #[derive(Debug)]
 struct Loaded {
     state: State,
@@ -115,7 +114,7 @@ struct Loaded {
     sealed: bool,
     /// Whether the snapshot is of an earlier version of the state.
     outdated: bool,
-    /// Whether a command was left out that had been refused.
+    /// Whether a failed command was found in the log and skipped.
     left_out: bool,
 }
 
@@ -126,7 +125,7 @@ pub struct Store {
     medium: Medium,
     /// `None` after a failure, until the next command opens it again.
     database: Option<Database>,
-    /// Commands kept so far.
+    /// Number of commands persisted so far.
     index: u64,
     chain: Chain,
     snapshot_index: u64,
@@ -161,8 +160,8 @@ impl Store {
             write(None)?;
         }
         if loaded.outdated {
-            // From here on an earlier release refuses the file by its version, before it meets a command that it
-            // does not know. Twice, so that neither of redb's two commits holds the old form.
+            // After this write, an earlier release rejects the file by its version instead of failing on an
+            // unknown command. Commit twice, so that neither of redb's two commits holds the old format.
             write(Some(&loaded.state))?;
             write(None)?;
             loaded.snapshot_index = index;
@@ -170,7 +169,7 @@ impl Store {
         let store = Store {
             path: path.to_owned(),
             medium,
-            // What was refused goes with the next command: there may be no room for that now.
+            // The next command removes the failed one, because there may be no free space to do that now.
             database: (!loaded.left_out).then_some(database),
             index: loaded.state.applied(),
             chain: loaded.chain,
@@ -181,23 +180,23 @@ impl Store {
         Ok((store, loaded.state))
     }
 
-    /// The file.
+    /// Returns the path of the file.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Number of commands kept.
+    /// Returns the number of persisted commands.
     pub fn index(&self) -> u64 {
         self.index
     }
 
-    /// Makes `command` durable: when this returns, a power loss does not undo it. `before` and `after`
-    /// are the states before and after it.
+    /// Makes `command` durable: when this returns, a power loss does not undo it. `before` and `after` are
+    /// the states before and after it.
     ///
     /// # Errors
     ///
-    /// [`StoreError::NoSpace`] and [`StoreError::Io`]: the command is not kept, and what was kept
-    /// before still is. The store can be used further; it recovers by itself once the cause is gone.
+    /// On [`StoreError::NoSpace`] and [`StoreError::Io`], the command is not persisted and earlier commands
+    /// are intact. The store remains usable and recovers automatically once the cause is resolved.
     pub fn append(&mut self, command: &Command, before: &State, after: &State) -> Result<(), StoreError> {
         assert_eq!(before.applied(), self.index, "the store and the state agree on what has happened");
         assert_eq!(after.applied(), self.index + 1, "a command is one step");
@@ -221,7 +220,7 @@ impl Store {
         }
         (self.index, self.chain) = (index, chain);
 
-        // The command is kept, whatever comes of this.
+        // The command is already durable, even if this snapshot fails.
         if index - self.snapshot_index >= LOG_ENTRIES_MAX {
             if let Err(error) = seal(&database, index, chain, Some(after)) {
                 tracing::warn!(%error, "the log of the control state was not replaced by a snapshot");
@@ -229,13 +228,14 @@ impl Store {
             }
             self.snapshot_index = index;
         }
-        // Only a database that has not failed is put back.
+        // Keep the database handle only if no operation on it failed.
         self.database = Some(database);
         Ok(())
     }
 
-    /// Lets the command that `chain` ends with count, though the same one was refused before: two that are made within a millisecond
-    /// have the same chain. What there was of the first on disk is gone by now.
+    /// Clears the failed-command marker if it equals `chain`. Identical commands issued within the same
+    /// millisecond have the same chain value. Any remains of the failed one have been removed from disk by
+    /// now.
     fn admit(&self, chain: Chain) -> Result<(), StoreError> {
         let io = |e| StoreError::io(&self.path, "note what is kept beside", e);
         if self.refused.chain().map_err(io)? == chain {
@@ -244,8 +244,8 @@ impl Store {
         Ok(())
     }
 
-    /// Sees whether commands can be kept now, by writing something and deleting it: the next few have room where that was.
-    /// `published` is the state.
+    /// Tests whether commands can be persisted, by writing padding and deleting it. The next few commands can
+    /// reuse that space. `published` is the current state.
     ///
     /// # Errors
     ///
@@ -260,8 +260,8 @@ impl Store {
         Ok(())
     }
 
-    /// Opens the file again after a failure, and takes back a command that was reported as failed but
-    /// is there.
+    /// Reopens the file after a failure, and rolls back a command that was reported as failed but reached the
+    /// disk.
     fn reopen(&mut self, published: &State) -> Result<(), StoreError> {
         let (database, loaded) = verify::open(&self.path, &self.medium, &self.refused)?;
         let agrees = loaded.state == *published && loaded.chain == self.chain && !loaded.left_out;
@@ -278,8 +278,7 @@ impl Store {
     }
 }
 
-/// Creates an empty control state under another name and renames it, so that a crash leaves all or
-/// nothing.
+/// Creates an empty control state under a temporary name and renames it, so that creation is atomic.
 fn create(path: &Path, medium: &Medium) -> Result<(), StoreError> {
     let draft = path.with_extension("new");
     match fs::remove_file(&draft) {
@@ -300,7 +299,7 @@ fn create(path: &Path, medium: &Medium) -> Result<(), StoreError> {
     File::open(directory).and_then(|dir| dir.sync_all()).map_err(io)
 }
 
-/// The first commit of a command.
+/// Writes the first commit of a command.
 fn append_entry(database: &Database, index: u64, entry: &Entry) -> Result<(), redb::Error> {
     let bytes = serde_json::to_vec(entry).expect("an entry has string keys and no fallible values");
     let transaction = database.begin_write()?;
@@ -308,7 +307,7 @@ fn append_entry(database: &Database, index: u64, entry: &Entry) -> Result<(), re
     Ok(transaction.commit()?)
 }
 
-/// Leaves pages in the file that are free and were written.
+/// Preallocates space by writing pages to the file and freeing them.
 fn make_room(database: &Database) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     transaction.open_table(META)?.insert("room", vec![0; ROOM_BYTES].as_slice())?;
@@ -318,8 +317,8 @@ fn make_room(database: &Database) -> Result<(), redb::Error> {
     Ok(transaction.commit()?)
 }
 
-/// The second commit of a command: says that the first one counts, and replaces the log by a snapshot
-/// if there is one. Durable when it returns, as every commit here.
+/// Writes the second commit of a command, which confirms the first. With `snapshot`, also replaces the log by
+/// it. Durable on return, like every commit in this module.
 fn seal(database: &Database, index: u64, chain: Chain, snapshot: Option<&State>) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {

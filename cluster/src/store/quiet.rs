@@ -1,4 +1,4 @@
-//! Runs code on damaged data, whose panics say nothing that a person could use.
+//! Silently catches panics caused by corrupt data, whose messages are useless to an operator.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
@@ -8,8 +8,8 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work`; `None` if it panicked. The panic's message is not printed; panics of other threads
-/// are, as ever.
+/// Runs `work` and returns `None` if it panics. The panic message is suppressed, but panics of other threads
+/// are still printed.
 pub fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
     static INSTALL: Once = Once::new();
     INSTALL.call_once(|| {

@@ -1,7 +1,7 @@
-//! A command that was refused because it could not be kept, though part of it may be on disk.
+//! The marker for a command that failed to persist but may be partly on disk.
 //!
-//! Whoever asked was told that nothing was changed, so the next start must not find it. What would take it back needs space that
-//! there may not be, hence a file that has its space from the beginning.
+//! The client was told that nothing was changed, so the next startup must not apply the command. A rollback
+//! needs space that may not be available, so the marker is in a preallocated sidecar file.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 
 use super::Chain;
 
-/// The name of the file that says which command of the control state in `path` was refused.
+/// Returns the path of the failed-command marker for the control state at `path`.
 #[must_use]
 pub fn refused_beside(path: &Path) -> PathBuf {
     path.with_extension("refused")
 }
 
-/// Where the chain up to the refused command is kept; zeros where there is none.
+/// The file that stores the failed command's chain value, or zeros if there is none.
 #[derive(Debug)]
 pub struct Refused {
     file: File,
 }
 
 impl Refused {
-    /// Opens the file beside `path`, or makes it.
+    /// Opens or creates the marker file next to `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         let path = refused_beside(path);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
@@ -31,13 +31,13 @@ impl Refused {
         if this.file.metadata()?.len() < size_of::<Chain>() as u64
             && let Err(error) = this.note(Chain::default())
         {
-            // A full disk must not keep a node from starting.
+            // A full disk must not prevent startup.
             tracing::warn!(%error, "no room to note a change that is refused");
         }
         Ok(this)
     }
 
-    /// The chain up to the command that was refused last. No command has one of zeros.
+    /// Returns the chain value of the last failed command. All zeros matches no command.
     pub fn chain(&self) -> io::Result<Chain> {
         let mut chain = Chain::default();
         match self.file.read_exact_at(&mut chain, 0) {
@@ -46,7 +46,7 @@ impl Refused {
         }
     }
 
-    /// From now on the command that `chain` ends with does not count, also after a power loss.
+    /// Durably marks the command with the chain value `chain` as failed.
     pub fn note(&self, chain: Chain) -> io::Result<()> {
         self.file.write_all_at(&chain, 0)?;
         self.file.sync_all()

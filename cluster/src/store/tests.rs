@@ -1,4 +1,4 @@
-//! The store against restarts, crashes, full disks and rotten bytes.
+//! Tests of the store under restarts, crashes, full disks and corruption.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use super::*;
 use crate::state::testing::{command, name, new_host, new_target, new_volume, volume_name};
 use crate::state::{Action, VOLUME_BYTES_MAX};
 
-/// A disk that can be told to fill up.
+/// Fault injection that simulates a full disk.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
     /// Every write fails with "no space left" while this is set ...
@@ -40,7 +40,7 @@ impl Faults {
     }
 }
 
-/// A new store in `directory` on a disk with `faults`.
+/// Creates a store in `directory` on a disk with `faults`.
 pub fn store_with_faults(directory: &Path, faults: &Faults) -> (Store, State) {
     Store::open_on(&directory.join(FILE_NAME), Medium { faults: faults.clone() }).unwrap()
 }
@@ -70,7 +70,7 @@ impl StorageBackend for FaultyBackend {
     }
     fn sync_data(&self) -> io::Result<()> {
         self.faults.check()?;
-        // What a power loss would do is not tested here, and a real sync would only make it slow.
+        // These tests do not cover power loss, so a real sync would only slow them down.
         Ok(())
     }
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
@@ -99,7 +99,7 @@ impl Bench {
         self.directory.path().join(FILE_NAME)
     }
 
-    /// Applies and keeps an action, as the control task does.
+    /// Applies and persists an action, as the control task does.
     fn run(&mut self, action: Action) -> Result<(), StoreError> {
         let command = command(action);
         let mut after = self.state.clone();
@@ -113,7 +113,7 @@ impl Bench {
         self.run(Action::CreateVolume(new_volume(volume)))
     }
 
-    /// A state with one object of each kind.
+    /// Creates one object of each kind.
     fn populate(&mut self) {
         self.create("db").unwrap();
         self.run(Action::CreateTarget(new_target("vmware"))).unwrap();
@@ -132,7 +132,7 @@ impl Bench {
     }
 }
 
-/// Opens a file made of `bytes`.
+/// Opens a file with the contents `bytes`. Returns the result and the file's contents afterwards.
 fn open_bytes(bytes: &[u8]) -> (Result<State, StoreError>, Vec<u8>) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(FILE_NAME);
@@ -157,7 +157,7 @@ fn every_instant_survives_a_kill() {
     let mut bench = Bench::new();
     for i in 0..20 {
         bench.create(&format!("v{i}")).unwrap();
-        // What the kernel has of the file while the process is still running is what a kill leaves.
+        // The file's contents while the store is still open are what a killed process would leave.
         let (found, _) = open_bytes(&fs::read(bench.path()).unwrap());
         assert_eq!(found.unwrap(), bench.state);
     }
@@ -187,7 +187,7 @@ fn only_the_user_of_the_node_may_read_it() {
     let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
     drop(Store::open(&path).unwrap());
     assert_eq!(mode(), 0o600);
-    // As an earlier release made it.
+    // Earlier releases created the file with this mode.
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     drop(Store::open(&path).unwrap());
     assert_eq!(mode(), 0o600);
@@ -206,7 +206,7 @@ fn a_second_process_is_kept_away() {
 
 #[test]
 fn a_full_disk_loses_nothing_and_passes() {
-    // Whatever write of the two commits is the first to fail.
+    // Fail each write of the two commits in turn.
     for grace in 0..24 {
         let mut bench = Bench::new();
         bench.populate();
@@ -237,7 +237,8 @@ fn a_crash_on_a_full_disk_keeps_every_acknowledged_command() {
             acknowledged = bench.state.clone();
         }
         let found = open_bytes(&fs::read(bench.path()).unwrap()).0.unwrap();
-        // In the file the command that failed may be there or not. It was refused, so no start of the node finds it made.
+        // The failed command may or may not be in the file. It was reported as failed, so startup must never
+        // apply it.
         assert!(
             found == acknowledged || found.applied() == acknowledged.applied() + 1,
             "grace {grace}: {} of {}",
@@ -254,7 +255,7 @@ fn a_crash_on_a_full_disk_keeps_every_acknowledged_command() {
 
 #[test]
 fn a_command_that_was_refused_is_kept_when_it_comes_again_at_the_same_time() {
-    // Whatever write of the two commits is the first to fail.
+    // Fail each write of the two commits in turn.
     for grace in 0..24 {
         let mut bench = Bench::new();
         bench.populate();
@@ -308,7 +309,7 @@ fn what_was_never_a_control_state_is_refused_and_left_alone() {
     assert!(matches!(error, StoreError::Io { .. }), "{error:?}");
 }
 
-/// The bytes of a store with `populate`'s state, closed in good order or killed, and the state.
+/// Returns the file contents and state of a populated store, after a `clean` close or a simulated kill.
 fn sample(clean: bool) -> (Vec<u8>, State) {
     let mut bench = Bench::new();
     bench.populate();
@@ -318,7 +319,7 @@ fn sample(clean: bool) -> (Vec<u8>, State) {
     (fs::read(bench.path()).unwrap(), bench.state)
 }
 
-/// Damaged bytes give the right state or an error that leaves them alone.
+/// Checks that opening corrupt bytes gives either the correct state, or an error without modifying the file.
 fn check_damaged(bytes: &[u8], state: &State, what: &str) {
     let (result, after) = open_bytes(bytes);
     match result {
@@ -372,7 +373,7 @@ proptest! {
     ) {
         let (bytes, state) = sample(clean);
         let mut damaged = bytes.clone();
-        // Most of a file is unused space; damage goes where there is something.
+        // Most of the file is unused, so corrupt only positions that hold data.
         let used: Vec<usize> = (0..bytes.len()).filter(|i| bytes[*i] != 0).collect();
         for (place, value, length) in places {
             let start = used[place.index(used.len())];
@@ -384,7 +385,7 @@ proptest! {
     }
 }
 
-/// A file as a release left it that knew version 1 of the state only: a snapshot, and a log after it.
+/// Writes a file as a release with state format version 1 did: a snapshot followed by a log.
 fn version_1_file(path: &Path) {
     let snapshot = crate::state::VERSION_1.trim_end().as_bytes();
     let database = Medium::default().open(path).unwrap();
@@ -416,7 +417,7 @@ fn a_state_of_an_earlier_release_is_opened_and_brought_up_to_date() {
     assert_eq!(state.groups().values().filter(|group| group.id.0 != 0).count(), 2);
     drop(store);
 
-    // The earlier release looks at the version of the snapshot first, and there is nothing else for it to read.
+    // The earlier release checks the snapshot's version first, and no log entries remain for it to read.
     let (snapshot, entries) = {
         let database = Medium::default().open(&path).unwrap();
         let transaction = database.begin_read().unwrap();

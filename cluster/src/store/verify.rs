@@ -1,4 +1,4 @@
-//! Reads a control state and believes nothing in it before it is checked.
+//! Loads a control state and verifies all of it before use.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ pub fn open(path: &Path, medium: &Medium, refused: &Refused) -> Result<(Database
     Ok((database, loaded))
 }
 
-/// Loads from a copy in memory. Damage that makes redb panic is damage all the same.
+/// Loads the state from an in-memory copy. A panic in redb is reported as corruption.
 fn check_copy(path: &Path, bytes: &[u8], refused: &Chain) -> Result<Loaded, StoreError> {
     if bytes.is_empty() {
         return Err(damaged(path, "the file is empty"));
@@ -36,7 +36,7 @@ fn check_copy(path: &Path, bytes: &[u8], refused: &Chain) -> Result<Loaded, Stor
         load(path, &mut database, refused)
     });
     match attempt {
-        // There is no disk under a copy: an I/O error is an offset that makes no sense.
+        // The copy is in memory, so an I/O error means an invalid offset.
         Some(Err(StoreError::Io { source, .. })) => Err(damaged(path, source.to_string())),
         Some(outcome) => outcome,
         None => Err(damaged(path, "its structure contradicts itself")),
@@ -47,11 +47,11 @@ fn damaged(path: &Path, why: impl Into<String>) -> StoreError {
     StoreError::Damaged { path: path.to_owned(), why: why.into() }
 }
 
-/// Verifies redb's checksums, then the snapshot, then every command of the log but one that was refused.
+/// Verifies redb's checksums, then the snapshot, then every logged command except one marked as failed.
 fn load(path: &Path, database: &mut Database, refused: &Chain) -> Result<Loaded, StoreError> {
     let redb = |e: redb::Error| StoreError::redb(path, "read", e);
-    // What redb could mend it has mended, falling back to the older of two commits if it had to; the
-    // checks below tell whether that was one of ours.
+    // redb has repaired what it could, falling back to the older of two commits if necessary. The checks
+    // below verify that the result is a valid commit of this store.
     database.check_integrity().map_err(|e| redb(e.into()))?;
 
     let transaction = database.begin_read().map_err(|e| redb(e.into()))?;
@@ -87,7 +87,7 @@ fn load(path: &Path, database: &mut Database, refused: &Chain) -> Result<Loaded,
 
     let sealed = number(path, "seal", &value("seal")?)?;
     let end = state.applied();
-    // The second commit of what was refused may be there, too.
+    // The failed command's second commit may also have reached the disk.
     let ends_well = sealed == end || sealed + 1 == end || (left_out && sealed == end + 1);
     if !ends_well {
         return Err(damaged(path, format!("it ends at change {end}, and change {sealed} was kept")));
@@ -103,7 +103,7 @@ fn number(path: &Path, key: &str, bytes: &[u8]) -> Result<u64, StoreError> {
 }
 
 fn load_snapshot(path: &Path, head: &Head, bytes: &[u8]) -> Result<State, StoreError> {
-    // The version comes first: a later release may also hash in another way.
+    // Check the version first, because a later release may also use a different hash.
     let state = State::decode(bytes).map_err(|e| match e {
         DecodeError::Version { .. } => StoreError::Version { path: path.to_owned(), why: e.to_string() },
         other => damaged(path, format!("its snapshot: {other}")),
@@ -117,7 +117,7 @@ fn load_snapshot(path: &Path, head: &Head, bytes: &[u8]) -> Result<State, StoreE
     Ok(state)
 }
 
-/// An entry of the log, which must be the one that follows `state`.
+/// Decodes a log entry and verifies that it is the successor of `state`.
 fn entry_of(
     path: &Path,
     state: &State,

@@ -25,7 +25,7 @@ use prometheus_client::registry::Registry;
 use storage::{Engine, FakeStorage};
 use tempfile::TempDir;
 
-/// What the fake node knows and was told.
+/// The fake node's configuration and recorded calls.
 #[derive(Debug)]
 pub struct Notes {
     pub phase: Phase,
@@ -34,7 +34,7 @@ pub struct Notes {
     /// Images that are open.
     pub open: BTreeSet<String>,
     pub events: Vec<Event>,
-    /// How often `prepare` was begun, and done.
+    /// Number of `prepare` calls started, and completed.
     pub preparing: usize,
     pub prepared: usize,
     pub abandoned: usize,
@@ -245,14 +245,14 @@ impl Server {
         }
     }
 
-    /// A raw connection to it, for what a proper client would never send.
+    /// Opens a raw connection, for requests that a proper client would never send.
     pub fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(self.address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         stream
     }
 
-    /// Sends `request` and yields everything that comes back until the server closes.
+    /// Sends `request` and returns all data received until the server closes the connection.
     pub fn raw(&self, request: impl AsRef<[u8]>) -> String {
         let mut stream = self.connect();
         // The server may answer and close before it has read everything.
@@ -262,7 +262,7 @@ impl Server {
         String::from_utf8_lossy(&reply).into_owned()
     }
 
-    /// A request with a JSON body, as text with the connection closed afterwards.
+    /// Sends a request with a JSON body and `connection: close`, and returns the response as text.
     pub fn json(&self, method: &str, path: &str, body: &str) -> String {
         self.raw(format!(
             "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-type: application/json\r\n\

@@ -1,4 +1,4 @@
-//! An engine without data: it knows what there is, and refuses what an engine would.
+//! A fake engine that stores no data. It tracks objects and returns the errors that a real engine would.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use ashlar_cluster::service::{
 use ashlar_cluster::state::{GroupId, NewDevice, Policy, Reason, RefusalKind, State, VolumeId};
 use uuid::Uuid;
 
-/// What the engine holds.
+/// The fake engine's state.
 #[derive(Debug, Default)]
 pub struct Engine {
     /// Sizes of the disks that exist, by path.
@@ -20,7 +20,7 @@ pub struct Engine {
     pub draining: BTreeMap<Uuid, u64>,
     pub volumes: BTreeSet<(GroupId, VolumeId)>,
     pub snapshots: BTreeSet<(GroupId, u64)>,
-    /// Those that were waited for.
+    /// Snapshots whose checkpoint was awaited.
     pub settled: BTreeSet<(GroupId, u64)>,
     pub policies: BTreeMap<GroupId, Policy>,
     pub restored: Vec<u64>,
@@ -28,7 +28,7 @@ pub struct Engine {
     /// Whether its devices are full.
     pub full: bool,
     pub low_space_percent: Option<u8>,
-    /// Groups of which it takes an hour to find out what snapshots take.
+    /// Groups for which computing snapshot space usage takes an hour.
     pub slow: BTreeSet<GroupId>,
     /// Whether snapshots cannot be cloned yet.
     pub settling: bool,
@@ -152,13 +152,13 @@ impl Storage for FakeStorage {
         })
     }
 
-    /// Everything changed, in one extent of 4 KiB for each 64 KiB of a volume of 1 MiB.
+    /// Reports one changed 4 KiB extent per 64 KiB of a 1 MiB volume.
     fn diff(&self, query: DiffQuery) -> BoxFuture<'_, Result<Diff, Reason>> {
         self.act(move |engine| {
             engine.diffs.push(query);
             let all = (0..16).map(|n| ExtentView { offset_bytes: n << 16, length_bytes: 4096 });
             let mut rest = all.filter(|extent| extent.offset_bytes >= query.offset_bytes);
-            // As if no more than four fitted at a time.
+            // Simulate a page size of 4 extents.
             let extents = rest.by_ref().take(query.extents_max.min(4)).collect();
             Ok(Diff { extents, next_offset_bytes: rest.next().map(|extent| extent.offset_bytes) })
         })
@@ -174,7 +174,7 @@ impl Storage for FakeStorage {
             if is_slow {
                 tokio::time::sleep(Duration::from_secs(3600)).await;
             }
-            // It is on another thread, and never answers at once.
+            // The real engine runs on another thread and never responds immediately.
             tokio::task::yield_now().await;
             let engine = self.engine.lock().unwrap();
             let known = snapshots.into_iter().filter(|id| engine.snapshots.contains(&(group, *id)));

@@ -1,4 +1,4 @@
-//! The serialized form: the same everywhere, and refused when it is not ours.
+//! The serialized form: determinism, and rejection of invalid input.
 
 use crate::state::testing::*;
 use crate::state::*;
@@ -40,7 +40,7 @@ fn sample() -> State {
     state
 }
 
-/// The same, with a host that has CHAP in both directions.
+/// Returns the sample state plus a host with mutual CHAP.
 fn sample_with_chap() -> State {
     let mut state = sample();
     let host = Action::CreateHost(chap_host("win1", "twelve-chars"));
@@ -60,7 +60,7 @@ fn decoding_gives_back_what_was_encoded() {
     }
 }
 
-/// The form on disk must not change without a new version: this hash was computed once and stays.
+/// Golden hashes: the on-disk form must not change without a new format version.
 #[test]
 fn the_hash_of_a_known_state_is_known() {
     assert_eq!(
@@ -76,7 +76,7 @@ fn the_hash_of_a_known_state_is_known() {
 fn another_version_is_refused_as_such() {
     let text = String::from_utf8(sample().encode()).unwrap();
     let other = text.replacen("\"format_version\":3", "\"format_version\":4", 1);
-    // Its other fields may be anything: only the version is looked at.
+    // Only the version is read, so the other fields can be anything.
     for text in [other.as_str(), "{\"format_version\":4}", "{\"format_version\":4,\"x\":[]}"] {
         let error = State::decode(text.as_bytes()).unwrap_err();
         assert_eq!(error, DecodeError::Version { found: 4 });
@@ -160,7 +160,7 @@ fn commands_survive_the_log() {
     }
 }
 
-/// What a release wrote that knew version 1 only.
+/// A state written by a release that supported only format version 1.
 pub const VERSION_1: &str = include_str!("version1.json");
 
 #[test]
@@ -186,13 +186,13 @@ fn earlier_versions_are_brought_up_to_date() {
     assert!(group.snapshots.is_empty() && state.devices().is_empty() && state.operations().is_empty());
     let volume = state.volume(&volume_name("shop/db")).unwrap();
     assert_eq!(volume.origin, None);
-    // As if this release had made it.
+    // The id must equal the one that this release would have assigned.
     let mut made = State::default();
     run(&mut made, [Action::CreateVolume(new_volume("shop/db"))]);
     assert_eq!(made.groups()[&name("shop")].id, group.id);
 }
 
-/// The store hashes commands as they are written, so old ones must be written as they were.
+/// The store hashes serialized commands, so old commands must serialize to the same bytes as before.
 #[test]
 fn commands_of_version_1_are_written_as_they_were() {
     for text in [

@@ -1,4 +1,4 @@
-//! Devices, and the operations that empty them.
+//! Devices and drain operations.
 
 use crate::state::testing::*;
 use crate::state::*;
@@ -77,7 +77,7 @@ fn adding_is_refused_for_what_is_used_or_impossible() {
     assert_eq!(refusal.kind, RefusalKind::InUse, "{refusal:?}");
 }
 
-/// A disk is a device or an image, by whichever of its names.
+/// A disk can be used only once, as a device or an image, under any of its names.
 #[test]
 fn a_disk_is_known_by_all_its_names() {
     let on = |path: &str| {
@@ -107,7 +107,7 @@ fn log_structured_volumes_need_a_device() {
     assert_eq!(refusal.kind, RefusalKind::Conflict);
     assert_eq!(refusal.why, "this node has no device for log-structured volumes");
     assert!(refusal.next.contains("ashlar device add"), "{refusal:?}");
-    // One that takes no new data is none.
+    // A device that accepts no new data does not count.
     run(&mut state, [add("/d"), drain("/d")]);
     refused(&mut state, create());
     run(&mut state, [finish(1, Some("stopped"))]);
@@ -162,7 +162,7 @@ fn a_drain_that_fails_leaves_the_device_as_it_was() {
     assert_eq!(events, [Event::OperationEnded { operation: 1 }]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Active));
     assert_eq!(state.operations()[&1].failure.as_deref(), Some("the others are full"));
-    // One that fails meanwhile is a failed one afterwards.
+    // A device that fails during a drain is in the failed state afterwards.
     run(&mut state, [drain("/a"), fail("/a")]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));
     run(&mut state, [finish(2, Some("it burns"))]);

@@ -77,7 +77,7 @@ fn copies_come_with_the_first_volume_and_need_devices() {
         assert_eq!(refused(&mut state, copied("x", copies)).kind, RefusalKind::Invalid);
     }
     assert_eq!(refused(&mut state, copied("vm/data", 1)).kind, RefusalKind::Conflict);
-    // A device less keeps nothing from a group that is there.
+    // A failed device does not prevent new volumes in an existing group.
     run(&mut state, [Action::FailDevice { device: id_of("/e"), why: "it burns".into() }]);
     run(&mut state, [copied("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
@@ -113,7 +113,7 @@ fn lanes_come_with_the_first_volume_and_each_has_some_of_all() {
     assert_eq!(refused(&mut state, shrunk).kind, RefusalKind::Invalid);
     let memory = NewVolume { lanes: Some(2), ..new_volume("ram") };
     assert_eq!(refused(&mut state, Action::CreateVolume(memory)).kind, RefusalKind::Invalid);
-    // What needs no engine may be as small as it likes.
+    // The minimum size applies only to log-structured volumes.
     run(&mut state, [Action::CreateVolume(new_volume("vm/ram"))]);
 }
 

@@ -1,4 +1,4 @@
-//! Hosts, and who may connect.
+//! Hosts and access control.
 
 use crate::state::testing::*;
 use crate::state::*;
@@ -162,7 +162,7 @@ fn chap_that_would_not_protect_is_refused() {
     assert_eq!(refused(&mut state, set("win1", secret(SECOND), None)).kind, RefusalKind::Invalid);
 }
 
-/// What a secret may get into: the state and its commands in serialized form, and nothing that people read.
+/// Secrets may appear in the serialized state and commands, but never in human-readable output.
 #[test]
 fn secrets_are_in_no_text_for_people() {
     let mut state = bench();

@@ -33,7 +33,7 @@ fn what_is_left_out_stays_and_0_takes_a_limit_away() {
     assert_eq!(state.apply(&command(set("db", ios(10)))).unwrap(), []);
     state.apply(&command(set("db", ios(20)))).unwrap();
     assert_eq!(limits(&state).ios(), Some((20, 50)));
-    // The burst goes along.
+    // Removing the limit also removes its burst size.
     state.apply(&command(set("db", ios(0)))).unwrap();
     assert_eq!((limits(&state).ios(), limits(&state).iops_burst), (None, None));
     assert_eq!(limits(&state).bytes(), Some((1 << 20, 1 << 20)));

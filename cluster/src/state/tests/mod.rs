@@ -1,4 +1,4 @@
-//! Every rule of the state machine, each refusal included, and random sequences against the invariants.
+//! Tests of every rule and error of the state machine, and of the invariants under random command sequences.
 
 mod codec;
 mod devices;

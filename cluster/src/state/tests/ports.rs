@@ -1,11 +1,11 @@
-//! Numbers of ports and port groups: given once, by the rule of earlier releases, and kept.
+//! Port and port group identifiers are assigned once, as in earlier releases, and then persist.
 
 use core::net::SocketAddr;
 
 use crate::state::testing::*;
 use crate::state::*;
 
-/// An identity that wants the places of identity 9, wherever these are.
+/// Returns a UUID whose preferred identifiers collide with those of UUID 9, for any block size.
 const fn like_9(number: u128) -> Uuid {
     Uuid::from_u128(9 + ((number * 16383 * 8191) << 32))
 }
@@ -14,13 +14,13 @@ fn create(text: &str, id: Uuid) -> Action {
     Action::CreateTarget(NewTarget { id, ..new_target(text) })
 }
 
-/// Addresses that differ in their last number.
+/// Returns the action that records addresses that differ in their last octet.
 fn listen(last: &[u8]) -> Action {
     let listen = last.iter().map(|last| SocketAddr::from(([10, 0, 0, *last], 3260))).collect();
     Action::NotePortals { listen }
 }
 
-/// The numbers of a target's ports, by address, and what its port groups are behind.
+/// Returns a target's port identifiers by address, and its port group offset.
 fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
     let numbers = state.targets()[&name(text)].numbers.as_ref().unwrap();
     let last = |address: &SocketAddr| address.to_string().split(['.', ':']).nth(3).unwrap().parse().unwrap();
@@ -41,7 +41,7 @@ fn states_of_earlier_releases_get_the_numbers_that_those_used() {
         ),
     ] {
         let mut state = State::default();
-        // What was deleted before that start kept no place.
+        // A target deleted before that startup reserves no identifiers.
         run(&mut state, [create("gone", like_9(0)), create("z", like_9(1)), create("a", like_9(2))]);
         run(&mut state, [Action::DeleteTarget { target: name("gone"), force: false }]);
         let text = String::from_utf8(state.encode()).unwrap();
@@ -64,14 +64,14 @@ fn ports_keep_their_numbers_whatever_comes_and_goes() {
         assert!(ports.iter().all(|port| now.contains(port)), "{ports:?}: {now:?}");
         assert_eq!(groups_now, groups);
     };
-    // It had to stand aside for the older one.
+    // The older target had displaced this one from its preferred identifiers.
     run(&mut state, [Action::DeleteTarget { target: name("old"), force: false }]);
     assert_kept(&state);
     run(&mut state, [listen(&[5, 4, 3, 2, 1])]);
     assert_kept(&state);
     run(&mut state, [create("new", like_9(2))]);
     assert_kept(&state);
-    // An address that is away for a while finds its number when it is back.
+    // A temporarily removed address gets its identifier back.
     run(&mut state, [listen(&[4])]);
     run(&mut state, [listen(&[1, 2, 3, 4])]);
     assert_kept(&state);

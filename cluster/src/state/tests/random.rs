@@ -1,4 +1,4 @@
-//! Random sequences of commands over a few names, so that they meet each other often.
+//! Random command sequences over a small set of names, so that commands often refer to the same objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ fn groups() -> impl Strategy<Value = Name> {
     prop::sample::select(vec!["a", "b", "c-1", "none"]).prop_map(name)
 }
 
-/// Identities come from a small set as well; a clash must be refused.
+/// Generates UUIDs from a small set too. Collisions must be rejected.
 fn ids() -> impl Strategy<Value = Uuid> {
     (1u128..12).prop_map(|n| Uuid::from_u128(n << 100))
 }
@@ -80,7 +80,7 @@ fn compressions() -> impl Strategy<Value = Compression> {
     prop::sample::select(Compression::ALL.to_vec())
 }
 
-/// Paths of devices meet those of images.
+/// Generates devices whose paths collide with those of images.
 fn new_devices() -> impl Strategy<Value = Action> {
     let sizes = prop::option::of(prop::sample::select(vec![1u64 << 40, 1 << 30, 4096]));
     (ids(), 0..4, sizes).prop_map(|(id, i, size_bytes)| {
@@ -110,7 +110,7 @@ fn snapshots() -> impl Strategy<Value = SnapshotName> {
         .prop_map(|(group, snapshot)| SnapshotName { group, snapshot: name(snapshot) })
 }
 
-/// What concerns the engine.
+/// Generates actions that involve the storage engine.
 fn storage_actions() -> impl Strategy<Value = Action> {
     let ends = (1u64..8, prop::option::of(Just("stopped".to_owned())));
     let sources =
@@ -157,7 +157,7 @@ fn new_hosts() -> impl Strategy<Value = Action> {
     })
 }
 
-/// A few secrets, so that those of both directions meet.
+/// Returns one of 3 secrets, so that the two directions sometimes collide.
 fn secret(pick: u32) -> ChapSecret {
     ChapSecret::parse(&format!("secret-number-{}", pick % 3)).unwrap()
 }
@@ -225,7 +225,7 @@ fn actions() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Whether `event` speaks of objects that exist in `state`, or of one that no longer does.
+/// Returns true if `event` is consistent with the objects that exist, or no longer exist, in `state`.
 fn event_fits(state: &State, event: &Event) -> bool {
     let target = |name: &Name| state.targets().get(name);
     match event {
@@ -310,7 +310,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
     }
 }
 
-/// The `pick`th of what there is, in turn; nothing if there is nothing.
+/// Returns element `pick` modulo the length of `all`, or `None` if it is empty.
 fn nth<T>(pick: usize, mut all: impl Iterator<Item = T> + Clone) -> Option<T> {
     let count = all.clone().count();
     all.nth(pick % count.max(1))
@@ -325,8 +325,8 @@ fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
     nth(pick, all.collect::<Vec<_>>().into_iter())
 }
 
-/// Names what exists instead of what was drawn, and fresh identities instead of small ones, for three draws of four:
-/// without, sequences would hardly get anywhere.
+/// Rewrites 3 of 4 generated actions to use existing names and unique UUIDs. Otherwise almost all commands
+/// would be rejected.
 fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
     if pick.is_multiple_of(4) {
         return None;
@@ -424,7 +424,7 @@ fn steered() -> impl Strategy<Value = Vec<(Action, usize)>> {
     prop::collection::vec((actions(), 0..10_000usize), 1..120)
 }
 
-/// Every action is carried out often enough in the sequences that are drawn.
+/// Every action succeeds often enough in the generated sequences.
 #[test]
 fn sequences_get_somewhere() {
     let mut runner = TestRunner::deterministic();
@@ -462,7 +462,7 @@ proptest! {
                         prop_assert!(event_fits(&state, event), "{:?} of {:?}", event, command);
                     }
                     if events.is_empty() {
-                        // Nothing changed but the count, so the service need not keep it.
+                        // Only the command count changed, so the service need not persist the command.
                         let mut counted = before.clone();
                         counted.applied += 1;
                         prop_assert_eq!(&state, &counted);
@@ -470,7 +470,7 @@ proptest! {
                 }
                 Err(_) => prop_assert_eq!(&state, &before),
             }
-            // A machine that restarts from the serialized form now and then goes the same way.
+            // A second state machine that occasionally restarts from the serialized form must not diverge.
             let twin_outcome = twin.apply(&command);
             prop_assert_eq!(twin_outcome, outcome);
             if pick.is_multiple_of(8) {

@@ -88,7 +88,7 @@ fn creating_is_refused_for_what_is_there_and_what_cannot_be() {
 #[test]
 fn a_group_has_a_limit_of_snapshots() {
     let mut state = volumes();
-    // Put in at once: one command for each would take long.
+    // Insert them directly, because one command per snapshot would be slow.
     let base = Snapshot { id: 0, name: name("x"), created_ms: 0, volumes: [(id("db"), 1 << 20)].into() };
     let group = state.groups.get_mut(&name("db")).unwrap();
     for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {
@@ -188,7 +188,7 @@ fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
         "volumes were cloned from it: vm/test",
         "ashlar volume delete vm/test",
     );
-    // A clone is a volume like any other: it is cut with its group, and cloned.
+    // A clone is an ordinary volume: it is part of its group's snapshots and can be cloned.
     run(&mut state, [cut("vm@b", 2), clone("vm@b/test", "vm/again")]);
     run(&mut state, [delete("vm/again"), uncut("vm@b"), delete("vm/test"), uncut("vm@a")]);
 }
@@ -200,7 +200,7 @@ fn a_volume_alone_in_its_group_needs_no_name_in_a_snapshot() {
     let rename =
         |from: &str, to: &str| Action::RenameVolume { volume: volume_name(from), to: volume_name(to) };
     run(&mut state, [delete("db/one"), delete("db/two")]);
-    // Alone again, it takes the group and its snapshots along.
+    // It is the only volume again, so the rename also applies to the group and its snapshots.
     run(&mut state, [rename("db", "prod"), clone("prod@a/prod", "prod/one")]);
     assert_refused(&mut state, cut("db@b", 2), RefusalKind::NotFound, "no group db", "");
     run(&mut state, [cut("prod@b", 2), rename("prod/one", "prod/uno"), clone("prod@b/uno", "prod/due")]);

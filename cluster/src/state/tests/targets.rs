@@ -78,7 +78,7 @@ fn names_of_targets_are_unique_in_every_form() {
     ] {
         assert_eq!(refused(&mut state, action).kind, RefusalKind::Exists);
     }
-    // Names that differ in case alone give one IQN, because those are compared without regard to it.
+    // Names that differ only in case give the same IQN, because IQNs are case-insensitive.
     run(&mut state, [create("Lab")]);
     assert_eq!(refused(&mut state, create("lab")).kind, RefusalKind::Exists);
     let discovery = with("d", |new| new.nqn = Some(Nqn::parse(DISCOVERY_NQN).unwrap()));
@@ -135,7 +135,7 @@ fn who_was_told_of_no_cache_is_never_told_of_one() {
     let image = NewVolume { backing: Backing::Image { path: "/srv/a.raw".into() }, ..new_volume("image") };
     run(&mut state, [Action::CreateVolume(image), create("other")]);
     let tells = |state: &State, target: &str| state.has_cache(&state.targets()[&name(target)]);
-    // Nobody can have looked at a volume yet.
+    // No host can have seen a volume yet.
     assert!(tells(&state, "t"));
     run(&mut state, [attach("t", "a", None)]);
     assert!(!tells(&state, "t"));
@@ -143,7 +143,7 @@ fn who_was_told_of_no_cache_is_never_told_of_one() {
     assert!(!tells(&state, "t"));
     run(&mut state, [detach("t", "a"), detach("t", "image")]);
     assert!(!tells(&state, "t"));
-    // Who was told of a cache may hear that there is none.
+    // The setting may change from "cache" to "no cache".
     run(&mut state, [attach("other", "image", None), attach("other", "a", None)]);
     assert!(tells(&state, "other"));
     run(&mut state, [detach("other", "image")]);
@@ -159,7 +159,7 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
     let next = |state: &State, text: &str| state.targets()[&name(text)].next_number().unwrap();
     run(&mut state, [attach("t", "a", Some(1)), attach("t", "b", Some(2)), delete("t"), create("t")]);
     assert_eq!(next(&state, "t"), 3);
-    // Also where nothing was attached meanwhile.
+    // The numbering also survives an incarnation without any attachment.
     run(&mut state, [delete("t")]);
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     run(&mut state, [create("t"), create("u")]);
@@ -167,7 +167,7 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
     let tells_of_cache = |text: &str| state.has_cache(&state.targets()[&name(text)]);
     assert!(!tells_of_cache("t") && tells_of_cache("u"));
 
-    // Those that went last are remembered.
+    // Only the most recently deleted targets are remembered.
     run(&mut state, [delete("t"), delete("u")]);
     for number in 0..target::DELETED_TARGETS_MAX {
         let text = format!("x{number}");
@@ -239,7 +239,7 @@ fn path_states_belong_to_groups_that_are_attached() {
         assert_eq!(state.targets()[&name("t")].ana_state(&name("a")), ana_state);
     }
     assert_eq!(run(&mut state, [ana("t", "a", AnaState::Optimized)]), []);
-    // It goes with the last volume of the group.
+    // The ANA state is reset when the group's last volume is detached.
     run(&mut state, [ana("t", "a", AnaState::Change), detach("t", "a"), attach("t", "a", None)]);
     assert_eq!(state.targets()[&name("t")].ana_state(&name("a")), AnaState::Optimized);
 }

@@ -153,7 +153,7 @@ fn a_volume_is_renamed_within_its_group() {
     assert_eq!(refused(&mut state, rename("db", "shop/db")).kind, RefusalKind::Exists);
     assert_eq!(run(&mut state, [rename("db", "db")]), []);
 
-    // Alone in a group of its own, it takes the group along: hosts see the same ANA group.
+    // Renaming a group's only volume renames the group. Hosts see the same ANA group.
     run(&mut state, [rename("db", "prod")]);
     assert!(!state.groups().contains_key(&name("db")));
     assert_eq!(state.groups()[&name("prod")].ana_group_id, ana_group_id);
@@ -201,7 +201,7 @@ fn deleting_is_refused_while_attached() {
 #[test]
 fn a_group_lives_as_long_as_its_volumes_and_numbers_are_reused() {
     let mut state = State::default();
-    // Neighbours in the order of names, in three groups.
+    // Names that sort next to each other but belong to three groups.
     run(&mut state, [create("db"), create("db-2"), create("db/x"), create("db.3")]);
     let number =
         |state: &State, group: &str| state.groups().get(&name(group)).map(|group| group.ana_group_id);
@@ -236,7 +236,7 @@ fn a_reservation_is_saved_once_per_generation() {
     assert_eq!(refused(&mut state, save(9, b"e")).kind, RefusalKind::NotFound);
 }
 
-/// A node that starts anew must not serve it either.
+/// The failure is persistent, so that a restarted node does not serve the volume either.
 #[test]
 fn a_disk_that_lost_writes_is_remembered_until_somebody_says_so() {
     let mut state = State::default();
