@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// The highest core number a list may name; Linux counts no further on any machine it supports.
+/// The highest core number allowed in a list. Linux supports no higher number on any machine.
 const CORE_MAX: u32 = 8191;
 
 /// The cores that reactors run on, one reactor each.
@@ -12,13 +12,13 @@ const CORE_MAX: u32 = 8191;
 pub enum Cores {
     /// Every core that the process may run on.
     All,
-    /// The first so many of the cores that the process may run on. At least 1.
+    /// This many of the cores that the process may run on, starting with the first. At least 1.
     Count(u32),
     /// These cores by number, ascending, at least one.
     List(Vec<u32>),
 }
 
-/// Why cores cannot be had.
+/// Error from parsing or selecting cores.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CoresError {
     /// The text is neither `all` nor a list of numbers and ranges.
@@ -33,7 +33,7 @@ pub enum CoresError {
     Zero,
     /// The process may not run on this core, or it does not exist here.
     NotHere(u32),
-    /// More cores are asked for than the process may run on: asked, available.
+    /// More cores are requested than the process may run on: requested, available.
     TooMany(u32, usize),
 }
 
@@ -66,11 +66,11 @@ impl fmt::Display for CoresError {
 impl std::error::Error for CoresError {}
 
 impl Cores {
-    /// The core numbers to use, out of `available`, the cores that the process may run on.
+    /// Selects the cores to use from `available`, the cores that the process may run on.
     ///
     /// # Errors
     ///
-    /// [`CoresError::NotHere`] or [`CoresError::TooMany`] when the machine has less than was asked for.
+    /// [`CoresError::NotHere`] or [`CoresError::TooMany`] if the requested cores are not available.
     pub fn choose(&self, available: &[u32]) -> Result<Vec<u32>, CoresError> {
         match self {
             Self::All => Ok(available.to_vec()),
@@ -102,7 +102,7 @@ impl fmt::Display for Cores {
 impl FromStr for Cores {
     type Err = CoresError;
 
-    /// Reads `all` or a list of core numbers and ranges. A lone number is a list of that one core.
+    /// Parses `all` or a list of core numbers and ranges. A single number is a list of that one core.
     fn from_str(text: &str) -> Result<Self, CoresError> {
         if text.trim() == "all" {
             return Ok(Self::All);
@@ -124,7 +124,7 @@ impl FromStr for Cores {
     }
 }
 
-/// One core number out of the list `whole`.
+/// Parses one core number of the list `whole`.
 fn core(text: &str, whole: &str) -> Result<u32, CoresError> {
     let text = text.trim();
     if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {

@@ -1,6 +1,6 @@
-//! Decimal numbers with a unit, read exactly: no floating point between what was typed and the result.
+//! Exact parsing of decimal numbers with a unit, without floating point.
 
-/// The most digits a number may have. With it a product with any unit below 2^61 fits `u128`.
+/// Maximum number of digits. Guarantees that the product with any unit below 2^61 fits `u128`.
 const DIGITS_MAX: usize = 20;
 
 /// A number and the unit that follows it: `1.5TB` is 15, one decimal, `TB`.
@@ -8,7 +8,7 @@ const DIGITS_MAX: usize = 20;
 pub(crate) struct Decimal<'a> {
     digits: u128,
     decimals: u32,
-    /// What stood behind the number, trimmed; empty when nothing did.
+    /// The trimmed text after the number; may be empty.
     pub(crate) unit: &'a str,
 }
 
@@ -40,7 +40,7 @@ impl<'a> Decimal<'a> {
         Some(Self { digits, decimals: fraction.len() as u32, unit: unit.trim() })
     }
 
-    /// The number times `unit`, when that is a whole `u64`. `unit` is at most 2^60.
+    /// Multiplies the number by `unit`, which is at most 2^60. Fails unless the product is a whole `u64`.
     pub(crate) fn times(&self, unit: u64) -> Result<u64, Inexact> {
         assert!(unit <= 1 << 60, "the product must fit u128");
         let product = self.digits * u128::from(unit);

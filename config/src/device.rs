@@ -1,4 +1,4 @@
-//! `[[device]]`: the disks of a node, one table for each.
+//! `[[device]]`: the disks of a node, one table each.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -12,17 +12,17 @@ use crate::{Bytes, nearest, value};
 
 /// The keys of one device.
 pub(crate) const KEYS: [&str; 5] = ["path", "file", "size", "pci", "road"];
-/// The most devices of a node.
+/// Maximum number of devices per node.
 const DEVICES_MAX: usize = 256;
-/// The smallest and the largest file.
+/// Minimum and maximum size of a device file.
 const SIZES: (Bytes, Bytes) = (Bytes::from_mib(1 << 10), Bytes::from_mib(1 << 40));
 
-/// How an NVMe disk that the kernel drives is used.
+/// The I/O backend for an NVMe disk that is bound to the kernel driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Road {
-    /// By NVMe commands where that works, else by its block device.
+    /// io_uring passthrough if it works, otherwise the block device.
     Auto,
-    /// By its block device.
+    /// The block device.
     #[default]
     Block,
 }
@@ -30,25 +30,25 @@ pub enum Road {
 /// A disk for log-structured volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Device {
-    /// `path`: a block device, or a file that is there, in its whole size. Or `pci`: a namespace of an NVMe controller
-    /// that Ashlar drives itself, as `pci:ADDRESS`, with the number of the namespace behind a slash where it has one.
+    /// `path`: a block device or an existing file, used in full. Or `pci`: a namespace of an NVMe controller
+    /// that uses Ashlar's user-space driver, stored as `pci:ADDRESS` with an optional `/NAMESPACE`.
     Path {
         /// Its path.
         path: PathBuf,
-        /// `road`: which way I/O takes to it.
+        /// `road`: the I/O backend.
         road: Road,
     },
-    /// `file`: a file that is made, sparse, in the given size unless it is there.
+    /// `file`: a file that is created sparse with the given size if it does not exist.
     File {
         /// Its path.
         path: PathBuf,
-        /// `size`: how large it is made.
+        /// `size`: the size at creation.
         size: Bytes,
     },
 }
 
 impl Device {
-    /// Where it is.
+    /// Returns the device's path.
     pub fn path(&self) -> &Path {
         match self {
             Self::Path { path, .. } | Self::File { path, .. } => path,
@@ -56,7 +56,7 @@ impl Device {
     }
 }
 
-/// Reads all devices of a file. Reports what is wrong with each.
+/// Parses all devices of a file, and reports the errors of each to `problems`.
 pub(crate) fn read_all<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Vec<Device> {
     let Some((key, value)) = root.get_key_value("device") else { return Vec::new() };
     let form = || Some("write [[device]] on a line of its own for each disk, and its keys below".to_owned());
@@ -86,7 +86,7 @@ pub(crate) fn read_all<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Vec<D
     devices.into_iter().map(|(device, _)| device).collect()
 }
 
-/// One device, and where its path stands.
+/// Parses one device. Also returns the span of its path in the file.
 fn read<'a>(
     table: &DeTable<'a>,
     element: &Spanned<DeValue<'a>>,
@@ -125,7 +125,7 @@ fn read<'a>(
             problems.add(span, message.to_owned(), Some(help.to_owned()));
             None
         }
-        // Most likely it is what the unknown key was to be.
+        // The unknown key is probably a misspelling of the missing one.
         (None, None) if !unknown.is_empty() => None,
         (None, None) => {
             let help = "name it: path = \"/dev/nvme1n1\", or file = \"/var/lib/ashlar/disk0\" with a size";
@@ -175,7 +175,7 @@ mod tests {
         assert_eq!(Config::parse("f", "device = []").unwrap().devices, []);
     }
 
-    /// A date is a wrong value for every key: a key that is never read would not be refused.
+    /// A date is invalid for every key, so a key that is never parsed shows up as a missing error.
     #[test]
     fn every_key_is_read_and_explained() {
         for key in KEYS {

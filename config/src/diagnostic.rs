@@ -1,23 +1,23 @@
-//! What is wrong with a file, where, and how it is said.
+//! Configuration errors with their source positions, and their rendering.
 
 use std::fmt;
 use std::ops::Range;
 
-/// How much of a long line is shown around the error, in characters.
+/// Maximum length of the excerpt of a long line, in characters.
 const SHOWN_CHARS_MAX: usize = 100;
-/// How much of it stands before the error.
+/// Maximum number of excerpt characters before the error.
 const SHOWN_BEFORE_MAX: usize = 40;
 
-/// One mistake in a file.
+/// One error in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Diagnostic {
     /// The line, from 1.
     pub line: usize,
     /// The column in characters, from 1.
     pub column: usize,
-    /// What is wrong, in one sentence without a full stop.
+    /// The error message: one sentence without a full stop.
     pub message: String,
-    /// How to mend it, when that is known.
+    /// A suggested fix, if one is known.
     pub help: Option<String>,
     /// The part of the line that is shown, without control characters.
     excerpt: String,
@@ -28,7 +28,7 @@ pub struct Diagnostic {
 }
 
 impl Diagnostic {
-    /// A mistake at a byte range of `text`. A range that reaches past the end points at the end.
+    /// Creates a diagnostic for a byte range of `text`. A range past the end is clamped.
     pub(crate) fn new(text: &str, span: Range<usize>, message: String, help: Option<String>) -> Self {
         let start = floor_boundary(text, span.start);
         let end = floor_boundary(text, span.end.max(start));
@@ -42,7 +42,7 @@ impl Diagnostic {
         Self { line, column, message, help, excerpt, indent, width }
     }
 
-    /// Writes the mistake for people, with the file's name and the offending line.
+    /// Renders the error with the file name and the offending line.
     fn render(&self, file: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let gutter = self.line.to_string().len();
         writeln!(f, "error: {}", self.message)?;
@@ -58,7 +58,7 @@ impl Diagnostic {
     }
 }
 
-/// The largest character boundary of `text` at or below `index`.
+/// Returns the largest character boundary of `text` at or below `index`.
 fn floor_boundary(text: &str, index: usize) -> usize {
     let mut index = index.min(text.len());
     while !text.is_char_boundary(index) {
@@ -67,26 +67,26 @@ fn floor_boundary(text: &str, index: usize) -> usize {
     index
 }
 
-/// The shown part of a line, and how many of its characters stand before character `at` of the line.
+/// Returns the excerpt of `line`, and the position of the line's character `at` within the excerpt.
 fn excerpt(line: &str, at: usize) -> (String, usize) {
     let from = if at > SHOWN_CHARS_MAX - SHOWN_BEFORE_MAX { at - SHOWN_BEFORE_MAX } else { 0 };
-    // A file may come from anywhere: control characters would reach the terminal.
+    // The file is untrusted, so keep its control characters from reaching the terminal.
     let shown = line.chars().skip(from).take(SHOWN_CHARS_MAX);
     let shown = shown.map(|c| if c.is_control() { ' ' } else { c });
     (shown.collect(), at - from)
 }
 
-/// A file that was refused, with everything that is wrong with it in the order of its lines.
+/// A rejected file, with all its errors in line order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
     /// The file's name as given.
     pub file: String,
-    /// What is wrong. At least one.
+    /// The errors. At least one.
     pub diagnostics: Vec<Diagnostic>,
 }
 
 impl fmt::Display for ConfigError {
-    /// All mistakes, an empty line between each, no newline at the end.
+    /// Writes all errors, separated by empty lines, without a trailing newline.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, diagnostic) in self.diagnostics.iter().enumerate() {
             if index > 0 {

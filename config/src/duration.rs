@@ -1,11 +1,11 @@
-//! Durations as people write them: `50us`, `10s`, `1.5min`.
+//! Human-readable durations: `50us`, `10s`, `1.5min`.
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::decimal::{self, Decimal, Inexact};
 
-/// Units by the name they are printed with, in nanoseconds, largest first.
+/// Unit names for output and their values in nanoseconds, largest first.
 const UNITS: [(&str, u64); 6] = [
     ("h", 3_600_000_000_000),
     ("min", 60_000_000_000),
@@ -15,7 +15,7 @@ const UNITS: [(&str, u64); 6] = [
     ("ns", 1),
 ];
 
-/// Why a text is not a duration.
+/// Error from parsing a duration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParseDurationError {
     /// It is not a number with a unit.

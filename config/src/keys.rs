@@ -1,4 +1,4 @@
-//! Every table and key that a file may have, and what to say about one that it may not.
+//! The valid tables and keys, and diagnostics for unknown ones.
 
 use toml::de::{DeTable, DeValue};
 
@@ -12,8 +12,7 @@ pub(crate) struct Table {
     pub(crate) keys: &'static [&'static str],
 }
 
-/// The whole schema but for `[[device]]`, of which there are many. `node.labels` is not here either: its keys are the
-/// user's own.
+/// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
 pub(crate) const TABLES: [Table; 11] = [
     Table { path: "node", keys: &["name", "data", "labels"] },
     Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
@@ -80,7 +79,7 @@ pub(crate) fn report_unknown(root: &DeTable<'_>, problems: &Problems<'_>) {
     }
 }
 
-/// The table at a dotted path, if the file has it and it is a table.
+/// Returns the table at a dotted path, if it exists and is a table.
 pub(crate) fn descend<'t, 'i>(root: &'t DeTable<'i>, path: &str) -> Option<&'t DeTable<'i>> {
     path.split('.').try_fold(root, |table, key| match table.get(key)?.get_ref() {
         DeValue::Table(inner) => Some(inner),
@@ -88,7 +87,7 @@ pub(crate) fn descend<'t, 'i>(root: &'t DeTable<'i>, path: &str) -> Option<&'t D
     })
 }
 
-/// Where a key would be right, when it is a key of some other table.
+/// Returns a hint that names the tables in which `name` is a valid key, if there are any.
 fn elsewhere(name: &str) -> Option<String> {
     let tables = TABLES.iter().filter(|table| table.keys.contains(&name));
     let mut homes: Vec<String> = tables.map(|table| format!("[{}]", table.path)).collect();
@@ -98,7 +97,7 @@ fn elsewhere(name: &str) -> Option<String> {
     (!homes.is_empty()).then(|| format!("`{name}` belongs in {}", homes.join(" or ")))
 }
 
-/// A user's key for a message: short, and on one line.
+/// Truncates and escapes a user-supplied key for a message.
 pub(crate) fn shown(name: &str) -> String {
     const CHARS_MAX: usize = 40;
     let mut shown: String = name.chars().take(CHARS_MAX).flat_map(char::escape_debug).collect();
@@ -108,7 +107,7 @@ pub(crate) fn shown(name: &str) -> String {
     shown
 }
 
-/// Names in a sentence: `` `a`, `b` and `c` ``.
+/// Formats names as a list: `` `a`, `b` and `c` ``.
 pub(crate) fn list(names: &[&str]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     match quoted.as_slice() {
@@ -123,8 +122,7 @@ mod tests {
     use super::*;
     use crate::{Config, DEFAULTS};
 
-    /// A date is a wrong value for every key, so a key that is in the schema but never read would go
-    /// unnoticed here: it would not be refused.
+    /// A date is invalid for every key, so a schema key that is never parsed shows up as a missing error.
     #[test]
     fn every_key_is_read() {
         for table in &TABLES {

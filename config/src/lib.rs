@@ -1,9 +1,8 @@
 //! The TOML file of a node: schema, defaults and validation.
 //!
 //! One file describes one node. Every key is optional, so an empty file is valid and means
-//! [`Config::default`]. A file that says something this version does not understand is refused as a
-//! whole: unknown keys, wrong types and impossible values are reported together, each with its line,
-//! its column, the line itself and the nearest right key.
+//! [`Config::default`]. Any error rejects the whole file. Unknown keys, wrong types and invalid values are
+//! reported together, each with its line and column, the source line, and the closest valid key.
 //!
 //! ```
 //! let config = ashlar_config::Config::parse("node.toml", "[memory]\nbuffers = \"1GiB\"\n").unwrap();
@@ -13,8 +12,8 @@
 //! assert!(refused.to_string().contains("did you mean `buffers`?"));
 //! ```
 //!
-//! The crate also owns the two units that people type, sizes ([`Bytes`]) and durations ([`duration`]),
-//! so that the file and the command line read them alike.
+//! The crate also parses sizes ([`Bytes`]) and durations ([`duration`]), so that the file and the command
+//! line accept the same syntax.
 
 mod cores;
 mod decimal;
@@ -44,5 +43,5 @@ pub use size::{Bytes, ParseBytesError};
 
 /// The whole schema as a commented TOML file, as `ashlar config defaults` prints it.
 ///
-/// It parses to [`Config::default`]. Keys that have no default stand in it as comments.
+/// It parses to [`Config::default`]. Keys without a default are commented out.
 pub const DEFAULTS: &str = include_str!("defaults.toml");

@@ -1,4 +1,4 @@
-//! Reading the file itself.
+//! Loads the configuration file.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -6,12 +6,12 @@ use std::{fmt, fs, io};
 use crate::read::TEXT_LEN_MAX;
 use crate::{Config, ConfigError};
 
-/// Why a file gave no configuration.
+/// Error from loading a configuration file.
 #[derive(Debug)]
 pub enum LoadError {
     /// The file could not be read.
     Unreadable(PathBuf, io::Error),
-    /// The file was read and refused.
+    /// The file was read but is invalid.
     Refused(ConfigError),
 }
 
@@ -44,8 +44,8 @@ impl Config {
     }
 }
 
-/// At most one byte more than a configuration may have, so that a device or a disk image given by mistake
-/// is refused instead of read.
+/// Reads at most 1 byte more than the size limit, so that a device or disk image given by mistake is rejected
+/// without being read in full.
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     use io::Read;
     let mut bytes = Vec::new();

@@ -1,11 +1,11 @@
-//! The nearest right word to a wrong one.
+//! Spelling suggestions.
 
-/// The candidate with the smallest edit distance to `word`, when one is near enough to be what was meant.
+/// Returns the candidate with the smallest edit distance to `word`, if it is close enough to be a typo.
 ///
-/// Near enough is a third of the longer word's letters, and at least one. A word that is a whole part of a
-/// candidate (`depth` for `queue_depth`) counts as near too. The first of equals wins.
+/// The distance may be up to 1/3 of the longer word's length, and 1 is always allowed. A word that equals a
+/// component of a candidate (`depth` for `queue_depth`) also matches. The first candidate wins a tie.
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    // Beyond this a key is not a slip of the finger, and the distance would cost quadratic time.
+    // A longer key is not a typo, and computing the distance takes quadratic time.
     const WORD_LEN_MAX: usize = 64;
     if word.len() > WORD_LEN_MAX {
         return None;
@@ -23,7 +23,7 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         .map(|(_, candidate)| candidate)
 }
 
-/// Edits between two words: insert, delete, replace, or swap of neighbours, each counting one.
+/// Returns the edit distance. An insertion, deletion, substitution or adjacent transposition counts as 1.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
     let mut before_previous = vec![0; b.len() + 1];

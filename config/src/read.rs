@@ -1,4 +1,4 @@
-//! From text to a [`Config`]: parse, read every key, then check what keys say together.
+//! Builds a [`Config`] from text: parses the TOML, reads every key, then checks cross-key constraints.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,16 +15,16 @@ use crate::{
     Space, validate, value,
 };
 
-/// The most text that is read; a configuration is a few kilobytes.
+/// Maximum file size in bytes. A typical configuration has a few KiB.
 pub(crate) const TEXT_LEN_MAX: usize = 1 << 20;
 
 impl Config {
-    /// Reads a configuration. `file` is only used to name the file in errors.
+    /// Parses a configuration. `file` is only used to name the file in errors.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] with everything that could be found wrong, in the order of the lines. What several
-    /// keys say together is checked only when each of them is right by itself.
+    /// [`ConfigError`] with all errors found, in line order. Cross-key constraints are checked only if the
+    /// individual keys are valid.
     pub fn parse(file: &str, text: &str) -> Result<Self, ConfigError> {
         let problems = Problems::new(text);
         let config = match check_size(text) {
@@ -51,7 +51,7 @@ fn check_size(text: &str) -> Result<(), String> {
 
 fn read_all<'a>(text: &'a str, problems: &Problems<'a>) -> Config {
     let (document, syntax_errors) = DeTable::parse_recoverable(text);
-    // One mistake in the syntax often makes the parser stumble several times on the same line.
+    // One syntax error often causes several parser errors on the same line.
     let mut lines = BTreeSet::new();
     for error in &syntax_errors {
         let span = error.span().unwrap_or(0..0);
@@ -62,7 +62,7 @@ fn read_all<'a>(text: &'a str, problems: &Problems<'a>) -> Config {
         }
     }
     if !syntax_errors.is_empty() {
-        // What the parser guessed around its errors must not raise more errors.
+        // The parser's error recovery must not cause follow-up errors.
         let keys_only = Problems::new(text);
         keys::report_unknown(document.get_ref(), &keys_only);
         keys_only.drain_into(problems, |line| !lines.contains(&line));
@@ -147,15 +147,16 @@ fn read_iscsi(section: &Section<'_, '_>, limits: IscsiLimits, default: Vec<Socke
     Iscsi { advertise: read_advertised(section, &listen, ISCSI_PORT), listen, limits }
 }
 
-/// Addresses to tell hosts of; those without a port get the first one of `listen`.
+/// Reads the advertised addresses. One without a port gets the port of the first `listen` address.
 fn read_advertised(section: &Section<'_, '_>, listen: &[SocketAddr], default: u16) -> Vec<SocketAddr> {
     let advertised = section.read_list("advertise", Vec::new(), value::advertised(default));
     let port = listen.first().map_or(default, SocketAddr::port);
     advertised.iter().map(|(ip, own)| SocketAddr::new(*ip, own.unwrap_or(port))).collect()
 }
 
-/// Discovery on its own port wherever I/O listens, and nowhere else: who narrows `listen` to one network must
-/// not find discovery open on all of them. Listeners on any free port are for tests and get none.
+/// Returns the default discovery addresses: the discovery port on each IP address of `listen`. Restricting
+/// `listen` to one network must not leave discovery open on all networks. Listeners on port 0 are for tests
+/// and get no discovery address.
 fn default_discovery(listen: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut discovery: Vec<SocketAddr> = Vec::new();
     for address in listen.iter().filter(|address| address.port() != 0) {

@@ -1,4 +1,4 @@
-//! What a node is configured with, as typed and validated values.
+//! The typed and validated configuration of a node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,36 +7,36 @@ use std::time::Duration;
 
 use crate::{Bytes, Cores, Device};
 
-/// Where a NVMe/TCP target listens unless told otherwise.
+/// Default port of the NVMe/TCP target.
 pub(crate) const NVME_TCP_PORT: u16 = 4420;
-/// Where hosts look for an NVMe/TCP discovery service unless told otherwise.
+/// Default port of the NVMe/TCP discovery service.
 pub(crate) const DISCOVERY_PORT: u16 = 8009;
-/// Where an iSCSI target listens unless told otherwise.
+/// Default port of the iSCSI target.
 pub(crate) const ISCSI_PORT: u16 = 3260;
-/// Where the API listens unless told otherwise.
+/// Default port of the API.
 pub(crate) const API_PORT: u16 = 7070;
 
 /// The file that holds the volumes of an embedded node, in its data directory.
 const EMBEDDED_DISK: &str = "disk0";
-/// Its size; the node makes it smaller where less fits.
+/// Size of the embedded node's file. The node reduces it if there is less free space.
 const EMBEDDED_DISK_SIZE: Bytes = Bytes::from_mib(64 << 10);
 
 /// The whole configuration of a node.
 ///
-/// [`Default`] is what an empty file means; [`Config::embedded`] is what no file means.
+/// [`Default`] corresponds to an empty file. [`Config::embedded`] is used when there is no file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
-    /// `[node]`: who this node is and where it keeps its state.
+    /// `[node]`: the node's name and state directory.
     pub node: Node,
     /// `[reactors]`: the threads that do I/O.
     pub reactors: Reactors,
-    /// `[memory]`: what is set aside at start.
+    /// `[memory]`: memory reserved at startup.
     pub memory: Memory,
     /// `[[device]]`: the disks for log-structured volumes.
     pub devices: Vec<Device>,
-    /// `[scrub]`: reading what rests on the disks, to find what has rotted.
+    /// `[scrub]`: background verification of data at rest, to detect corruption.
     pub scrub: Scrub,
-    /// `[space]`: when somebody is told that it runs out.
+    /// `[space]`: the low-space warning.
     pub space: Space,
     /// `[nvmeof]`: the NVMe/TCP target.
     pub nvmeof: Nvmeof,
@@ -44,18 +44,18 @@ pub struct Config {
     pub iscsi: Iscsi,
     /// `[api]`: the HTTP interface that the command line and other tools use.
     pub api: Api,
-    /// `[log]`: what is written to standard error.
+    /// `[log]`: logging to standard error.
     pub log: Log,
 }
 
 /// `[node]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// `name`: how people call this node. `None` means the machine's host name.
+    /// `name`: the node's name. `None` means the machine's host name.
     pub name: Option<String>,
     /// `data`: the directory of the control state.
     pub data: PathBuf,
-    /// `labels`: free words about the node, such as its rack.
+    /// `labels`: user-defined key-value pairs, such as the node's rack.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -64,24 +64,24 @@ pub struct Node {
 pub struct Reactors {
     /// `cores`: which cores get a reactor.
     pub cores: Cores,
-    /// `numa_node`: which memory node they are on.
+    /// `numa_node`: the NUMA node that reactors run on.
     pub numa_node: NumaNode,
     /// `spin`: how long an idle reactor polls before it sleeps.
     pub spin: Spin,
 }
 
-/// On which memory node (NUMA) reactors are, where a machine has several.
+/// NUMA placement of reactors on a machine with several NUMA nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NumaNode {
-    /// On those of the disks and network cards, as far as that can be.
+    /// Prefer the NUMA nodes of the disks and network cards.
     Auto,
-    /// On any: cores are taken in the order of their numbers.
+    /// Ignore NUMA and take cores in numerical order.
     Any,
-    /// On this one, as the kernel numbers them.
+    /// Use the NUMA node with this kernel number.
     Number(u32),
 }
 
-/// What a reactor does when it has nothing to do.
+/// Behaviour of an idle reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spin {
     /// Poll for this long, then sleep in the kernel until something happens. Zero sleeps at once.
@@ -93,10 +93,9 @@ pub enum Spin {
 /// `[memory]`. `None` stands for `"auto"`: the node derives the size from the memory it is granted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// `buffers`: all I/O buffers of the node together, shared out evenly between its reactors.
+    /// `buffers`: total size of the node's I/O buffers, divided evenly between its reactors.
     pub buffers: Option<Bytes>,
-    /// `map_cache`: what the leaves of the maps of log-structured volumes take in memory, shared out evenly between the
-    /// groups.
+    /// `map_cache`: memory for the map leaves of log-structured volumes, divided evenly between the groups.
     pub map_cache: Option<Bytes>,
 }
 
@@ -110,26 +109,26 @@ impl Memory {
 /// `[scrub]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scrub {
-    /// `rate`: what is read in a second at most, all devices together; 0 turns scrubbing off.
+    /// `rate`: maximum bytes read per second, over all devices. 0 disables scrubbing.
     pub rate: Bytes,
 }
 
 /// `[space]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// `warn_below`: space is low when less of it than this part is free, in percent. 0: it never is.
+    /// `warn_below`: warn when free space drops below this percentage. 0 disables the warning.
     pub warn_below_percent: u8,
 }
 
 /// `[nvmeof]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nvmeof {
-    /// `listen`: where hosts connect for I/O. Discovery is answered there too. Not empty.
+    /// `listen`: addresses for host I/O, which also serve discovery. Not empty.
     pub listen: Vec<SocketAddr>,
     /// `discovery`: further addresses, for discovery only. May be empty.
     pub discovery: Vec<SocketAddr>,
-    /// `advertise`: the addresses that discovery records name, as hosts reach them. Empty means: the address
-    /// that the asking host reached, with the ports of `listen`.
+    /// `advertise`: the addresses in discovery records, as seen by hosts. If empty, the address that the host
+    /// connected to is used, with the ports of `listen`.
     pub advertise: Vec<SocketAddr>,
     /// `referrals`: other discovery services that the discovery log names. May be empty.
     pub referrals: Vec<SocketAddr>,
@@ -137,25 +136,26 @@ pub struct Nvmeof {
     pub limits: Limits,
 }
 
-/// `[nvmeof.limits]`: what one node grants to all hosts, and to each.
+/// `[nvmeof.limits]`: resource limits per node and per host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// `max_connections`: TCP connections at a time, all hosts together. Each queue of a host is one.
+    /// `max_connections`: concurrent TCP connections of all hosts. Each queue uses one connection.
     pub max_connections: u32,
-    /// `max_connections_per_host`: TCP connections at a time from one host NQN.
+    /// `max_connections_per_host`: concurrent TCP connections of one host NQN.
     pub max_connections_per_host: u32,
-    /// `max_controllers`: controllers at a time, all targets and hosts together.
+    /// `max_controllers`: concurrent controllers of all targets and hosts.
     pub max_controllers: u16,
-    /// `max_handshakes_per_address`: connections from one address that have not come to their accepted Connect
-    /// command.
+    /// `max_handshakes_per_address`: connections from one address whose Connect command has not been accepted
+    /// yet.
     pub max_handshakes_per_address: u32,
-    /// `handshake_timeout`: from a connection's start to its accepted Connect command.
+    /// `handshake_timeout`: time allowed from the start of a connection until its Connect command is
+    /// accepted.
     pub handshake_timeout: Duration,
     /// `io_queues`: I/O queues that one controller grants to its host; hosts ask for one per CPU.
     pub io_queues: u16,
     /// `queue_depth`: commands outstanding in one I/O queue (MQES + 1 in the standard's terms).
     pub queue_depth: u16,
-    /// `max_transfer`: data of one command at most (MDTS). A power of two.
+    /// `max_transfer`: maximum data size of one command (MDTS). A power of two.
     pub max_transfer: Bytes,
 }
 
@@ -170,27 +170,28 @@ impl Limits {
 /// `[iscsi]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Iscsi {
-    /// `listen`: the portals. Each is a portal group of its own, and keeps its number when others come. Empty: no iSCSI.
+    /// `listen`: the portals. Each forms its own portal group, whose tag is unaffected by added portals.
+    /// Empty disables iSCSI.
     pub listen: Vec<SocketAddr>,
-    /// `advertise`: the addresses that SendTargets names, as hosts reach them. Empty means: the address that the asking
-    /// host reached, with the ports of `listen`.
+    /// `advertise`: the addresses in SendTargets responses, as seen by hosts. If empty, the address that the
+    /// host connected to is used, with the ports of `listen`.
     pub advertise: Vec<SocketAddr>,
     /// `[iscsi.limits]`
     pub limits: IscsiLimits,
 }
 
-/// `[iscsi.limits]`: what one node grants to all initiators, and to each.
+/// `[iscsi.limits]`: resource limits per node and per initiator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IscsiLimits {
-    /// `max_connections`: TCP connections at a time, all initiators together, those that have not logged in included.
+    /// `max_connections`: concurrent TCP connections of all initiators, including those not yet logged in.
     pub max_connections: u32,
-    /// `max_sessions`: sessions at a time, all initiators together. Each has one connection.
+    /// `max_sessions`: concurrent sessions of all initiators. Each has one connection.
     pub max_sessions: u16,
-    /// `max_sessions_per_host`: sessions at a time of one initiator name, all targets together.
+    /// `max_sessions_per_host`: concurrent sessions of one initiator name, over all targets.
     pub max_sessions_per_host: u16,
     /// `max_logins_per_address`: connections from one address that have not logged in.
     pub max_logins_per_address: u32,
-    /// `login_timeout`: from a connection's start to the end of its login.
+    /// `login_timeout`: time allowed from the start of a connection until its login completes.
     pub login_timeout: Duration,
     /// `queue_depth`: commands outstanding in one session (the window from ExpCmdSN to MaxCmdSN).
     pub queue_depth: u16,
@@ -201,47 +202,48 @@ pub struct IscsiLimits {
 pub struct Api {
     /// `listen`: where the API is served.
     pub listen: SocketAddr,
-    /// `names`: by which names it may be asked, beside addresses, `localhost` and the names of the node and the machine.
+    /// `names`: host names that the API accepts, in addition to IP addresses, `localhost`, the node's name
+    /// and the machine's name.
     pub names: Vec<String>,
 }
 
 /// `[log]`
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Log {
-    /// `format`: lines for people or for machines.
+    /// `format`: text or JSON.
     pub format: LogFormat,
-    /// `level`: the least severe event that is written.
+    /// `level`: the minimum severity that is logged.
     pub level: LogLevel,
 }
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
-    /// `"text"`: a line for people.
+    /// `"text"`: human-readable lines.
     #[default]
     Text,
     /// `"json"`: one JSON object per line.
     Json,
 }
 
-/// How severe an event has to be to be written.
+/// The minimum severity of logged events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     /// `"error"`: something failed that an operator must see.
     Error,
-    /// `"warn"`: and what may need attention.
+    /// `"warn"`: also conditions that may need an operator's action.
     Warn,
-    /// `"info"`: and what an operator would want to know happened.
+    /// `"info"`: also normal events of interest to an operator.
     #[default]
     Info,
-    /// `"debug"`: and what a developer would.
+    /// `"debug"`: also events of interest to a developer.
     Debug,
     /// `"trace"`: everything.
     Trace,
 }
 
 impl LogLevel {
-    /// The word in the file, which is also the word that `tracing` uses.
+    /// Returns the name used in the file and by `tracing`.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -262,8 +264,8 @@ const fn loopback(port: u16) -> SocketAddr {
 }
 
 impl Config {
-    /// The node that `ashlar serve` runs without a file: state and one sparse file for volumes in `data`, everything on
-    /// loopback.
+    /// Returns the configuration of `ashlar serve` without a file. The control state and one sparse device
+    /// file are in `data`, and all listeners are on loopback.
     pub fn embedded(data: impl Into<PathBuf>) -> Self {
         let node = Node { data: data.into(), ..Node::default() };
         let devices = vec![Device::File { path: node.data.join(EMBEDDED_DISK), size: EMBEDDED_DISK_SIZE }];
@@ -273,7 +275,7 @@ impl Config {
         Self { node, devices, nvmeof, iscsi, ..Self::default() }
     }
 
-    /// What is allowed but an operator should know, one sentence each.
+    /// Returns warnings about valid but risky settings, one sentence each.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if !self.api.listen.ip().is_loopback() {
@@ -287,7 +289,7 @@ impl Config {
         warnings
     }
 
-    /// Whether only processes of this machine can reach the targets, by any protocol.
+    /// Returns true if the targets of all protocols listen only on loopback addresses.
     pub fn is_loopback_only(&self) -> bool {
         let nvmeof = self.nvmeof.listen.iter().chain(&self.nvmeof.discovery);
         nvmeof.chain(&self.iscsi.listen).all(|address| address.ip().is_loopback())

@@ -1,4 +1,4 @@
-//! Reading one table of the file, key by key, collecting every mistake instead of stopping at the first.
+//! Reads one table of the file key by key, collecting all errors instead of stopping at the first.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -9,17 +9,17 @@ use toml::de::{DeTable, DeValue};
 use crate::diagnostic::Diagnostic;
 use crate::{keys, value};
 
-/// The most mistakes that are kept of one file; a file with more is not a configuration.
+/// Maximum number of errors reported per file. A file with more is probably not a configuration.
 const PROBLEMS_MAX: usize = 64;
 
-/// A mistake before its place has been turned into line and column.
+/// An error whose byte range has not yet been converted to a line and column.
 struct Problem {
     span: Range<usize>,
     message: String,
     help: Option<String>,
 }
 
-/// The mistakes found so far in one file.
+/// The errors found so far in one file.
 pub(crate) struct Problems<'a> {
     text: &'a str,
     found: RefCell<Vec<Problem>>,
@@ -30,12 +30,12 @@ impl<'a> Problems<'a> {
         Self { text, found: RefCell::new(Vec::new()) }
     }
 
-    /// Notes a mistake at a byte range.
+    /// Records an error at a byte range.
     pub(crate) fn add(&self, span: Range<usize>, message: String, help: Option<String>) {
         self.found.borrow_mut().push(Problem { span, message, help });
     }
 
-    /// Moves the mistakes on the lines that `keep` wants, counted from 0, to `to`.
+    /// Moves the errors whose zero-based line number satisfies `keep` to `to`.
     pub(crate) fn drain_into(self, to: &Problems<'_>, keep: impl Fn(usize) -> bool) {
         for problem in self.found.into_inner() {
             let line = self.text[..problem.span.start].matches('\n').count();
@@ -49,7 +49,7 @@ impl<'a> Problems<'a> {
         self.found.borrow().is_empty()
     }
 
-    /// The mistakes in the order of the file.
+    /// Returns the errors as diagnostics, in file order.
     pub(crate) fn into_diagnostics(self) -> Vec<Diagnostic> {
         let mut found = self.found.into_inner();
         found.sort_by_key(|problem| problem.span.start);
@@ -58,12 +58,12 @@ impl<'a> Problems<'a> {
     }
 }
 
-/// Why a value was refused: what follows the key's name in the message, and the mend.
+/// Error for an invalid value: the message text after the key's name, and a suggested fix.
 pub(crate) struct Refusal {
     /// Starts with a space (`" must be text"`) or a colon (`": ... is not a size"`).
     pub(crate) message: String,
     pub(crate) help: Option<String>,
-    /// The part of the value that is wrong, when it is not all of it.
+    /// The invalid part of the value, if the error does not apply to all of it.
     pub(crate) span: Option<Range<usize>>,
 }
 
@@ -83,14 +83,14 @@ impl Refusal {
         self
     }
 
-    /// Points at a part of the value, unless something nearer was pointed at already.
+    /// Sets the span of the error, unless a more specific one is already set.
     pub(crate) fn at(mut self, span: Range<usize>) -> Self {
         self.span.get_or_insert(span);
         self
     }
 }
 
-/// One table of the file, or its absence.
+/// One table of the file, which may be absent.
 pub(crate) struct Section<'s, 'a> {
     path: &'static str,
     table: Option<&'s DeTable<'a>>,
@@ -98,7 +98,7 @@ pub(crate) struct Section<'s, 'a> {
 }
 
 impl<'s, 'a> Section<'s, 'a> {
-    /// The table at `path`. Reports when something else than a table stands there.
+    /// Opens the table at `path`. Reports an error if the value there is not a table.
     pub(crate) fn open(root: &'s DeTable<'a>, path: &'static str, problems: &'s Problems<'a>) -> Self {
         let (parent, key) = match path.rsplit_once('.') {
             Some((parent, key)) => (keys::descend(root, parent), key),
@@ -122,12 +122,12 @@ impl<'s, 'a> Section<'s, 'a> {
         Self { path, table: keys::descend(root, path), problems }
     }
 
-    /// One table of a list of tables.
+    /// Wraps one table of an array of tables.
     pub(crate) fn of(table: &'s DeTable<'a>, path: &'static str, problems: &'s Problems<'a>) -> Self {
         Self { path, table: Some(table), problems }
     }
 
-    /// The value at `key` as `parse` reads it; `default` when it is absent, or refused (and reported).
+    /// Parses the value at `key`. Returns `default` if it is absent or invalid, and reports an invalid value.
     pub(crate) fn read<T>(
         &self,
         key: &'static str,
@@ -141,8 +141,8 @@ impl<'s, 'a> Section<'s, 'a> {
         })
     }
 
-    /// The list at `key`, each element as `parse` reads it; `default` when it is absent, or when anything in it
-    /// is refused (each refused element is reported).
+    /// Parses the list at `key`. Returns `default` if it is absent or any element is invalid, and reports
+    /// each invalid element.
     pub(crate) fn read_list<T>(
         &self,
         key: &'static str,
@@ -165,7 +165,7 @@ impl<'s, 'a> Section<'s, 'a> {
         self.problems.add(refusal.span.unwrap_or(value.span()), message, refusal.help);
     }
 
-    /// Where the value of `key` stands, or nothing when it has its default.
+    /// Returns the span of the value of `key`, or `None` if the file does not set it.
     pub(crate) fn span(&self, key: &str) -> Option<Range<usize>> {
         Some(self.table?.get(key)?.span())
     }

@@ -1,8 +1,8 @@
-//! Sizes in bytes, as people write them and as Ashlar says them back.
+//! Parsing and formatting of byte sizes.
 //!
-//! Binary and decimal units are kept apart: `GiB` is 2^30 bytes, `GB` is 10^9. A bare letter (`10G`) is
-//! binary, as `lvcreate`, `qemu-img` and `truncate` read it. Output always names the full unit, so what
-//! was understood can be seen.
+//! Binary and decimal units are distinct: `GiB` is 2^30 bytes, `GB` is 10^9. A bare letter (`10G`) is binary,
+//! as in `lvcreate`, `qemu-img` and `truncate`. Output always has the full unit, so that users can see how
+//! their input was interpreted.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ use crate::decimal::{self, Decimal, Inexact};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bytes(u64);
 
-/// Units by the name they are printed with, smallest first, binary and decimal in turn.
+/// Unit names for output and their values in bytes, smallest first, alternating decimal and binary.
 const UNITS: [(&str, u64); 12] = [
     ("kB", 1_000),
     ("KiB", 1 << 10),
@@ -50,9 +50,9 @@ impl Bytes {
         self.0
     }
 
-    /// The size in three or four significant digits of a binary unit, for tables: `931.32 GiB`.
+    /// Formats the size for tables, rounded in a binary unit: `931.32 GiB`.
     ///
-    /// Exact sizes that are short in either system are said exactly (`1 TB`, `1.5 GiB`). [`Display`]
+    /// A size with a short exact form in either system is printed exactly (`1 TB`, `1.5 GiB`). [`Display`]
     /// never rounds.
     ///
     /// [`Display`]: fmt::Display
@@ -71,7 +71,7 @@ impl Bytes {
 }
 
 impl fmt::Display for Bytes {
-    /// The shortest exact form: `10 GiB`, `1.5 TB`, `4097 B`. What it prints parses to the same size.
+    /// Writes the shortest exact form: `10 GiB`, `1.5 TB`, `4097 B`. The output parses to the same size.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut best = format!("{} B", self.0);
         for (name, unit) in UNITS {
@@ -86,12 +86,12 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// Why a text is not a size.
+/// Error from parsing a size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParseBytesError {
     /// It does not start with a plain decimal number.
     Malformed(String),
-    /// What follows the number is not a unit.
+    /// The text after the number is not a known unit.
     UnknownUnit(String),
     /// It is above 16 EiB - 1 byte.
     TooLarge(String),
@@ -132,7 +132,7 @@ impl FromStr for Bytes {
     }
 }
 
-/// The bytes of a unit as typed, in any case: `GiB`, `GB`, `G`, `Gi`, `B` or nothing.
+/// Returns the size in bytes of a case-insensitive unit: `GiB`, `GB`, `G`, `Gi`, `B` or the empty string.
 fn unit_bytes(unit: &str) -> Option<u64> {
     let unit = unit.to_ascii_lowercase();
     if unit.is_empty() || unit == "b" {

@@ -1,4 +1,4 @@
-//! What several keys say together.
+//! Cross-key constraints.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::section::{Problems, Section};
 use crate::{Bytes, Config, IscsiLimits, Limits};
 
-/// The tables whose keys are checked against each other, to point at them.
+/// The tables with cross-key constraints, for locating errors.
 pub(crate) struct Sections<'s, 'a> {
     pub(crate) memory: Section<'s, 'a>,
     pub(crate) nvmeof: Section<'s, 'a>,
@@ -16,12 +16,13 @@ pub(crate) struct Sections<'s, 'a> {
     pub(crate) api: Section<'s, 'a>,
 }
 
-/// Where the first of `keys` stands that the file sets. One of them is set, since the defaults agree.
+/// Returns the span of the first of `keys` that the file sets. One must be set, because the defaults are
+/// consistent.
 fn first_set(keys: &[(&Section<'_, '_>, &str)]) -> Range<usize> {
     keys.iter().find_map(|(section, key)| section.span(key)).unwrap_or(0..0)
 }
 
-/// Reports every contradiction between keys that are each right by themselves.
+/// Reports every conflict between individually valid keys.
 pub(crate) fn check(config: &Config, sections: &Sections<'_, '_>, problems: &Problems<'_>) {
     check_limits(&config.nvmeof.limits, &sections.limits, problems);
     check_sessions(&config.iscsi.limits, &sections.iscsi_limits, problems);
@@ -134,9 +135,9 @@ fn by_default(section: &Section<'_, '_>, key: &str) -> &'static str {
     if section.span(key).is_some() { "" } else { " (the default)" }
 }
 
-/// Whether two listeners cannot both be opened. Port 0 means any free port, so it collides with nothing.
+/// Returns true if two listeners conflict. Port 0 means any free port, so it never conflicts.
 pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     let any = a.ip().is_unspecified() || b.ip().is_unspecified();
-    // [::] takes IPv4 connections too on Linux unless told otherwise, hence no look at the family.
+    // Ignore the address family: on Linux, [::] also accepts IPv4 connections by default.
     a.port() != 0 && a.port() == b.port() && (a.ip() == b.ip() || any)
 }

@@ -1,4 +1,4 @@
-//! Reading one value of the file into its type.
+//! Parsers for individual values.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -16,16 +16,16 @@ use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Spin, durat
 
 type Value<'a> = Spanned<DeValue<'a>>;
 
-/// The most addresses one list may hold.
+/// Maximum number of addresses in one list.
 const ADDRESSES_MAX: usize = 64;
-/// The most labels a node may have.
+/// Maximum number of labels of a node.
 const LABELS_MAX: usize = 64;
-/// The most characters of a name in the DNS.
+/// Maximum length of a DNS name, in characters.
 const HOST_NAME_CHARS_MAX: usize = 253;
-/// The most characters of a node's name, a label, or a label's value.
+/// Maximum length of a node name, label or label value, in characters.
 const WORD_CHARS_MAX: usize = 63;
 
-/// What a value is, in words for people.
+/// Returns the name of a value's type, for messages.
 fn type_name(value: &DeValue<'_>) -> &'static str {
     match value {
         DeValue::String(_) => "text",
@@ -47,13 +47,13 @@ fn text<'v>(wanted: &str, value: &'v Value<'_>) -> Result<&'v str, Refusal> {
     value.get_ref().as_str().ok_or_else(|| wrong_type(wanted, value))
 }
 
-/// A whole number, or `None` when the value is one beyond 64 bits.
+/// Returns `None` if the value is not an integer, and `Some(None)` if it does not fit 64 bits.
 fn integer(value: &Value<'_>) -> Option<Option<i64>> {
     let integer = value.get_ref().as_integer()?;
     Some(i64::from_str_radix(integer.as_str(), integer.radix()).ok())
 }
 
-/// A whole number within `range`.
+/// Returns a parser for an integer within `range`.
 pub(crate) fn number<T>(range: RangeInclusive<T>) -> impl FnOnce(&Value<'_>) -> Result<T, Refusal>
 where
     T: TryFrom<i64> + PartialOrd + std::fmt::Display + Copy,
@@ -67,7 +67,7 @@ where
     }
 }
 
-/// A size within `range`.
+/// Returns a parser for a size within `range`.
 pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> Result<Bytes, Refusal> {
     move |value| {
         let help = || "write sizes as text with a unit, such as \"512MiB\"";
@@ -81,7 +81,7 @@ pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> R
     }
 }
 
-/// An amount of memory from 4 MiB to 1 TiB, or `None` for `"auto"`.
+/// Parses a memory size from 4 MiB to 1 TiB. Returns `None` for `"auto"`.
 pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, Refusal> {
     if value.get_ref().as_str() == Some("auto") {
         return Ok(None);
@@ -89,7 +89,7 @@ pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, Refusal> {
     size(Bytes::from_mib(4)..=Bytes::from_mib(1 << 20))(value).map(Some)
 }
 
-/// What is read in a second: 0 for nothing, or a size from 64 KiB to 1 TiB.
+/// Parses a rate in bytes per second: 0, or 64 KiB to 1 TiB.
 pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, Refusal> {
     if text("a size", value).is_ok_and(|text| text == "0") {
         return Ok(Bytes::new(0));
@@ -98,7 +98,7 @@ pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, Refusal> {
         .map_err(|refusal| refusal.help("write a size for each second, such as \"16MiB\", or \"0\" for none"))
 }
 
-/// A part of something in whole percent, within `range`.
+/// Returns a parser for a whole percentage within `range`.
 pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> Result<u8, Refusal> {
     move |value| {
         let help = "write a part as text in whole percent, such as \"20%\"";
@@ -111,7 +111,7 @@ pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> R
     }
 }
 
-/// A duration within `range`.
+/// Returns a parser for a duration within `range`.
 pub(crate) fn time(range: RangeInclusive<Duration>) -> impl FnOnce(&Value<'_>) -> Result<Duration, Refusal> {
     move |value| {
         let help = || "write durations as text with a unit, such as \"10s\"";
@@ -172,7 +172,7 @@ pub(crate) fn road(value: &Value<'_>) -> Result<Road, Refusal> {
     one_of(value, &[("auto", Road::Auto), ("block", Road::Block)])
 }
 
-/// One of a few words.
+/// Parses one of the keywords in `words`.
 fn one_of<T: Copy>(value: &Value<'_>, words: &[(&str, T)]) -> Result<T, Refusal> {
     let quoted: Vec<String> = words.iter().map(|(word, _)| format!("\"{word}\"")).collect();
     let wanted = format!("one of {}", quoted.join(", "));
@@ -187,7 +187,7 @@ fn one_of<T: Copy>(value: &Value<'_>, words: &[(&str, T)]) -> Result<T, Refusal>
     })
 }
 
-/// A name of a node: letters, digits, `-`, `_` and `.`, beginning with a letter or digit.
+/// Parses a node name: letters, digits, `-`, `_` and `.`, beginning with a letter or digit.
 pub(crate) fn name(value: &Value<'_>) -> Result<Option<String>, Refusal> {
     let text = text("text", value)?;
     if !is_word(text) {
@@ -204,18 +204,18 @@ fn is_word(text: &str) -> bool {
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
 }
 
-/// The path of a directory.
+/// Parses the path of a directory.
 pub(crate) fn directory(value: &Value<'_>) -> Result<PathBuf, Refusal> {
     path("a directory", value)
 }
 
-/// The path of a file or a block device.
+/// Parses the path of a file or a block device.
 pub(crate) fn file(value: &Value<'_>) -> Result<PathBuf, Refusal> {
     path("a disk or a file", value)
 }
 
-/// The address of an NVMe controller, `0000:3b:00.0`, and the number of a namespace behind a slash, where there is one;
-/// as the path of a device.
+/// Parses the PCI address of an NVMe controller (`0000:3b:00.0`) with an optional `/NAMESPACE`, and returns
+/// it as a device path.
 pub(crate) fn pci(value: &Value<'_>) -> Result<PathBuf, Refusal> {
     let text = text("the address of an NVMe controller", value)?;
     let (address, namespace) =
@@ -286,7 +286,7 @@ pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Refu
     Ok(labels)
 }
 
-/// Names of a machine as people and tools reach it, without ports.
+/// Parses a list of host names without ports.
 pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, Refusal> {
     let help = "write names without ports, such as [\"rack1.example.com\"]";
     let Some(array) = value.get_ref().as_array() else {
@@ -304,7 +304,7 @@ pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, Refusal> {
     array.iter().map(name).collect()
 }
 
-/// One address with a port.
+/// Returns a parser for one address with a port.
 pub(crate) fn address(port: u16) -> impl FnOnce(&Value<'_>) -> Result<SocketAddr, Refusal> {
     move |value| {
         let text = text("an address with a port", value)?;
@@ -312,24 +312,24 @@ pub(crate) fn address(port: u16) -> impl FnOnce(&Value<'_>) -> Result<SocketAddr
     }
 }
 
-/// How the elements of a list of addresses are read.
+/// A parser for a list of addresses.
 pub(crate) struct ListParser<T> {
     /// The port to suggest.
     port: u16,
     element: fn(&Value<'_>, u16) -> Result<T, Refusal>,
 }
 
-/// A list of addresses with ports. `port` is the one to suggest where it is missing.
+/// Returns a parser for a list of addresses with ports. Errors suggest `port` if one is missing.
 pub(crate) fn addresses(port: u16) -> ListParser<SocketAddr> {
     ListParser { port, element: |value, port| address(port)(value) }
 }
 
-/// A list of addresses that hosts connect to, each with its port if it names one.
+/// Returns a parser for a list of advertised addresses, whose ports are optional.
 pub(crate) fn advertised(port: u16) -> ListParser<(IpAddr, Option<u16>)> {
     ListParser { port, element: advertised_address }
 }
 
-/// A list of discovery services that hosts are referred to.
+/// Returns a parser for a list of discovery referrals.
 pub(crate) fn referrals(port: u16) -> ListParser<SocketAddr> {
     let reached = |value: &Value<'_>, port| {
         let address = address(port)(value)?;
@@ -357,7 +357,7 @@ fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u1
 }
 
 impl<T> ListParser<T> {
-    /// The elements that could be read, and why others could not, each pointing at its element.
+    /// Returns the valid elements, and an error with a span for each invalid one.
     pub(crate) fn read(&self, value: &Value<'_>) -> (Vec<T>, Vec<Refusal>) {
         let (mut read, mut refused) = (Vec::new(), Vec::new());
         let Some(array) = value.get_ref().as_array() else {
@@ -378,7 +378,7 @@ impl<T> ListParser<T> {
     }
 }
 
-/// What is wrong with a text that is not `IP:PORT`, and the mend where it can be guessed.
+/// Builds the error for text that is not `IP:PORT`, with a suggested fix where possible.
 fn bad_address(text: &str, port: u16) -> Refusal {
     let refusal = |why: &str| Refusal::because(format!("`{text}` {why}"));
     match text.parse::<IpAddr>() {
