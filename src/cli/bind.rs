@@ -1,6 +1,6 @@
-//! `ashlar device bind` and `unbind`: NVMe controllers from the kernel's driver to Ashlar's, and back.
+//! `ashlar device bind` and `unbind`: move NVMe controllers between the kernel driver and vfio-pci.
 //!
-//! Both work on the machine they are called on, and need no node.
+//! Both commands act on the local machine and need no running node.
 
 use ashlar_runtime::{BindError, BindStep, Machine, PciAddress};
 use clap::Args;
@@ -11,13 +11,13 @@ use super::failure::{Exit, Failure};
 pub(crate) struct Bind {
     /// The controller's PCI address, such as 0000:3b:00.0 (lspci -D shows it)
     pci: PciAddress,
-    /// Print what would be written to sysfs, and do nothing
+    /// Print the sysfs writes without performing them
     #[arg(long)]
     dry_run: bool,
 }
 
 impl Bind {
-    /// Gives the controller to vfio-pci.
+    /// Binds the controller to vfio-pci.
     pub(crate) fn bind(self) -> Result<(), Failure> {
         let machine = Machine::default();
         let steps = machine.bind_steps(self.pci).map_err(|error| failed("bind", self.pci, &error))?;
@@ -30,7 +30,7 @@ impl Bind {
         )
     }
 
-    /// Gives it back to the kernel's driver.
+    /// Rebinds the controller to the kernel's NVMe driver.
     pub(crate) fn unbind(self) -> Result<(), Failure> {
         let machine = Machine::default();
         let steps = machine.unbind_steps(self.pci).map_err(|error| failed("unbind", self.pci, &error))?;

@@ -1,4 +1,4 @@
-//! CHAP secrets on the command line: drawn or read here, sent to the node, and shown once.
+//! CHAP secrets on the command line: generated or read locally, sent to the node, and shown once.
 
 use std::convert::Infallible;
 use std::fs::File;
@@ -14,15 +14,15 @@ use serde::Serialize;
 use super::failure::{Exit, Failure};
 use super::output::{self, Format};
 
-/// What drawn secrets are made of: 64 characters, hence 6 bits each, that need no quotes in a shell or a URL.
+/// Alphabet of generated secrets: 64 characters (6 bits each) that need no quoting in a shell or URL.
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._";
 
 /// Where a secret is read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SecretSource {
-    /// A file; the first line is the secret.
+    /// A file that contains only the secret, with an optional trailing newline.
     File(PathBuf),
-    /// Standard input, likewise.
+    /// Standard input, in the same format as a file.
     Stdin,
 }
 
@@ -35,7 +35,7 @@ impl FromStr for SecretSource {
 }
 
 impl SecretSource {
-    /// Standard input has one secret only.
+    /// Fails if both secrets would be read from standard input.
     pub fn check_both(chap: Option<&Self>, mutual: Option<&Self>) -> Result<(), Failure> {
         if chap == Some(&Self::Stdin) && mutual == Some(&Self::Stdin) {
             let why = "both secrets were to be read from standard input";
@@ -61,9 +61,9 @@ fn unreadable(name: &str, error: &io::Error) -> Failure {
     Failure::new(exit, format_args!("cannot read a CHAP secret from {name}: {error}"), "")
 }
 
-/// The secret, which is all there is but for a line end. No message quotes it.
+/// Reads a secret, which is the whole input except for a trailing newline. Errors never quote it.
 fn read_from(source: &mut impl Read, name: &str) -> Result<ChapSecret, Failure> {
-    // Enough to see that it is too long.
+    // Read just enough to detect an overlong secret.
     let bound = CHAP_SECRET_CHARS_MAX as u64 + 16;
     let mut bytes = Vec::new();
     source.take(bound).read_to_end(&mut bytes).map_err(|error| unreadable(name, &error))?;
@@ -74,7 +74,7 @@ fn read_from(source: &mut impl Read, name: &str) -> Result<ChapSecret, Failure> 
         .map_err(|error| Failure::new(Exit::Usage, format_args!("{name} holds no CHAP secret: {error}"), ""))
 }
 
-/// Draws a secret: 16 characters of 6 bits, from the operating system's generator.
+/// Generates a secret of 16 characters (6 bits each) with the operating system's random number generator.
 fn draw() -> Result<ChapSecret, Failure> {
     let mut bytes = [0; CHAP_SECRET_CHARS_USUAL_MAX];
     getrandom::fill(&mut bytes).map_err(|error| {
@@ -87,11 +87,11 @@ fn draw() -> Result<ChapSecret, Failure> {
 /// The secret of one direction.
 #[derive(Debug)]
 pub(crate) enum Direction {
-    /// None.
+    /// No secret.
     None,
-    /// One that its owner knows.
+    /// A secret supplied by the user.
     Given(ChapSecret),
-    /// One that nobody has seen.
+    /// A generated secret that has not been shown yet.
     Drawn(ChapSecret),
 }
 
@@ -111,7 +111,7 @@ impl Direction {
         })
     }
 
-    /// The secret, if it must be shown.
+    /// Returns the secret if it was generated and must therefore be shown.
     fn to_show(&self) -> Option<&str> {
         match self {
             Self::Drawn(secret) => Some(secret.expose()),
@@ -123,14 +123,14 @@ impl Direction {
 /// The secrets of both directions.
 #[derive(Debug)]
 pub(crate) struct Drawn {
-    /// What the host has to know.
+    /// The secret that authenticates the host.
     pub chap: Direction,
-    /// What the target has to know.
+    /// The secret that authenticates the target.
     pub mutual: Direction,
 }
 
 impl Drawn {
-    /// Draws those that are wanted, or reads them where there is a source.
+    /// Reads each requested secret from its source, or generates it if there is no source.
     pub fn make(
         chap: Option<Option<&SecretSource>>,
         mutual: Option<Option<&SecretSource>>,
@@ -148,7 +148,8 @@ impl Drawn {
         Ok(drawn)
     }
 
-    /// Why they were not taken. Where they may be in force all the same, nothing but this shows those that were drawn.
+    /// Converts the error of a request that carried the secrets. If the change may have been applied anyway,
+    /// the message includes the generated secrets, because they cannot be retrieved later.
     pub fn not_taken(&self, error: ClientError) -> Failure {
         let may_be_made = error.may_be_made;
         let failure = Failure::from(error);
@@ -170,7 +171,7 @@ fn mutual_line(secret: &str) -> String {
     format!("  mutual CHAP secret  {secret}\n")
 }
 
-/// A host with the secrets that nobody has seen yet.
+/// A host with its newly generated secrets.
 #[derive(Serialize)]
 struct Shown<'a> {
     #[serde(flatten)]
@@ -181,7 +182,7 @@ struct Shown<'a> {
     mutual_chap_secret: Option<&'a str>,
 }
 
-/// Prints what was `done` to `host`, and the drawn secrets, which nothing shows again.
+/// Prints the message `done` for `host`, and the generated secrets. They are never shown again.
 pub(crate) fn show_once(format: Format, host: &HostView, done: String, drawn: &Drawn) -> Result<(), Failure> {
     let (chap, mutual) = (drawn.chap.to_show(), drawn.mutual.to_show());
     let shown = Shown { host, chap_secret: chap, mutual_chap_secret: mutual };
@@ -214,7 +215,7 @@ mod tests {
             assert!(secret.expose().bytes().all(|byte| ALPHABET.contains(&byte)));
             assert!(!secrets[..at].contains(secret));
         }
-        // Each of 64 characters is missing among 1024 once in ten million draws.
+        // A given character is absent from 1024 random characters with a probability of 1e-7.
         let mut used: Vec<u8> = secrets.iter().flat_map(|secret| secret.expose().bytes()).collect();
         used.sort_unstable();
         used.dedup();

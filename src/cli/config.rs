@@ -1,4 +1,4 @@
-//! `ashlar config`: reading a configuration file without running anything.
+//! `ashlar config`: configuration file commands that do not start a node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,16 +13,16 @@ use super::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Check a configuration file; nothing is started
+    /// Validate a configuration file without starting a node
     Check {
         /// The file
         file: PathBuf,
     },
-    /// Print every key with its default and its meaning, as a file to start from
+    /// Print a configuration template with the default and description of every key
     Defaults,
 }
 
-/// What `config check --output json` prints.
+/// Output of `config check --output json`.
 #[derive(Serialize)]
 struct Report {
     file: String,
@@ -72,8 +72,8 @@ fn report(file: &Path, error: &ConfigError) -> Report {
     Report { file: file.display().to_string(), valid: false, errors, warnings: Vec::new() }
 }
 
-/// Reads a configuration; on failure says everything that is wrong with it. `not_lost` says what did not
-/// happen because of it.
+/// Loads a configuration. On failure, the message lists all errors, followed by `not_lost`, which states what
+/// was not done as a result.
 pub(crate) fn load(file: &Path, not_lost: &str) -> Result<Config, Failure> {
     Config::load(file).map_err(|error| match error {
         LoadError::Refused(error) => refused(&error, not_lost),

@@ -1,5 +1,5 @@
-//! `ashlar debug`: verifying a store, and printing what is on a device. A running node verifies its store itself; else both
-//! work on the devices, without a node, and only read.
+//! `ashlar debug`: verifies a store and dumps on-disk structures. A running node verifies its own store.
+//! Without a node, both commands access the devices directly and read-only.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -22,37 +22,38 @@ use super::failure::{Exit, Failure};
 use super::output::{self, count};
 use super::{Global, operation, volume};
 
-/// Buffers of the reactor that reads, in bytes.
+/// Size of the reading reactor's buffer pool, in bytes.
 const BUFFER_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DebugCommand {
-    /// Verify a store end to end, and name what is damaged
+    /// Verify a store end to end and report corruption
     ///
-    /// Asks the running node, which reads every block that a volume or a snapshot holds, from every copy, beside its
-    /// hosts; they keep most of the time of devices and processors. It goes on when this command is ended: `ashlar operation
-    /// stop` ends it. What another copy can mend is mended.
+    /// By default the running node reads every replica of every block of all volumes and snapshots. Host I/O
+    /// continues and keeps most of the device and CPU time. The check continues if this command is
+    /// interrupted; `ashlar operation stop` cancels it. Corrupt data is repaired if another replica is
+    /// intact.
     ///
-    /// With --data or --device, the store of a stopped node: reads all that is on the devices and verifies every checksum,
-    /// recovers every group in memory, and reads every block. Nothing is written.
+    /// With --data or --device, checks the store of a stopped node: reads the devices in full and verifies
+    /// every checksum, recovers every group in memory, and reads every block. Nothing is written.
     ///
-    /// Exits with 1 where something is damaged. A running node also verifies its devices by itself (`[scrub]` in its
-    /// configuration), and `ashlar status` names what was found either way.
+    /// Exits with 1 if there is corruption. A running node also scrubs its devices in the background
+    /// (`[scrub]` in its configuration), and `ashlar status` reports the findings of both.
     Check(Check),
-    /// Print what is on a device
+    /// Print the on-disk structures of a device
     Dump(Dump),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Check {
-    /// A group of the running node; all without it
+    /// A group of the running node; by default all groups
     #[arg(conflicts_with_all = ["device", "data"])]
     group: Option<String>,
-    /// A block device or file of a stopped node; all that it had should be given
+    /// A block device or file of a stopped node; specify all of the node's devices
     #[arg(long, value_name = "PATH", num_args = 1..)]
     device: Vec<PathBuf>,
-    /// The directory of a stopped node's control state, which knows its devices, and what groups with copies need to be
-    /// recovered after a device was away. It is only read
+    /// The control state directory of a stopped node. It lists the devices and holds the metadata needed to
+    /// recover replicated groups after a device was offline. It is not modified
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
 }
@@ -70,16 +71,16 @@ pub(crate) struct Dump {
 enum Structure {
     /// Both superblocks
     Superblock,
-    /// The epochs below which writers are refused, by group
+    /// The fencing epoch of each group; writers with lower epochs are rejected
     Fences,
-    /// What each slot holds
+    /// The contents of each slot
     Slots,
     /// Both headers of a slot
     Slot {
-        /// Its number
+        /// The slot number
         slot: u32,
     },
-    /// What a segment consists of
+    /// The contents of a segment
     Segment {
         /// The segment, as `dump slots` names it
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
@@ -93,23 +94,23 @@ enum Structure {
     },
     /// A page of a volume's map, with its entries
     Page {
-        /// The segment that a root or an entry names
+        /// The segment that a root or an entry points to
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
         segment: (GroupId, u16, SegmentId),
-        /// The byte that it names
+        /// The byte offset that it points to
         byte: u32,
     },
-    /// A record, batch or checkpoint with all it says
+    /// A record, batch or checkpoint with all its fields
     Record {
         /// The segment, as `dump slots` names it
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
         segment: (GroupId, u16, SegmentId),
-        /// Where it begins in the segment, in bytes, as `dump segment` tells
+        /// Its byte offset in the segment, as shown by `dump segment`
         byte: u32,
     },
 }
 
-/// `GROUP/LANE`, the group in hexadecimal.
+/// Parses `GROUP/LANE`, with the group in hexadecimal.
 fn lane(text: &str) -> Result<(GroupId, u16), String> {
     let wrong = || format!("`{text}` is not GROUP/LANE, such as 00c0ffee00c0ffee/0");
     let (group, lane) = text.split_once('/').ok_or_else(wrong)?;
@@ -117,7 +118,7 @@ fn lane(text: &str) -> Result<(GroupId, u16), String> {
     Ok((GroupId(group), lane.parse().map_err(|_| wrong())?))
 }
 
-/// `GROUP/LANE/SEGMENT`, the group in hexadecimal.
+/// Parses `GROUP/LANE/SEGMENT`, with the group in hexadecimal.
 fn segment(text: &str) -> Result<(GroupId, u16, SegmentId), String> {
     let wrong = || format!("`{text}` is not GROUP/LANE/SEGMENT, such as 00c0ffee00c0ffee/0/7");
     let (of, number) = text.rsplit_once('/').ok_or_else(wrong)?;
@@ -151,7 +152,7 @@ pub(crate) fn run(command: DebugCommand, global: &Global) -> Result<ExitCode, Fa
     }
 }
 
-/// Opens a device for reading; then no node can have it.
+/// Opens a device read-only. No node can open it at the same time.
 fn open(path: &Path) -> Result<OpenDevice, Failure> {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
     OpenDevice::open(path, options).map_err(|error| {
@@ -187,7 +188,7 @@ fn on_reactor<T: Send + 'static, F: Future<Output = T> + 'static>(
     done.map_err(|error| failed(error.to_string()))
 }
 
-/// The devices, given to the reactor.
+/// Attaches the devices to the reactor.
 fn attach(devices: Vec<(String, OpenDevice)>, env: &ReactorEnv) -> std::io::Result<Vec<(String, Device)>> {
     devices.into_iter().map(|(path, device)| Ok((path, device.attach(env)?))).collect()
 }
@@ -218,7 +219,7 @@ impl Check {
     }
 }
 
-/// Has the running node verify its groups, and shows what it found.
+/// Runs a check on the running node and prints the results.
 fn ask_node(group: Option<String>, global: &Global) -> Result<ExitCode, Failure> {
     let client = global.client();
     let operation = client.begin_check(&CheckRequest { group })?;
@@ -254,7 +255,7 @@ fn check_text(view: &CheckView) -> String {
     lines.join("\n")
 }
 
-/// The control state in `folder`. A copy of its file is looked at, since whoever opens it may write to it.
+/// Loads the control state in `folder`. Works on a copy of the file, because opening a store may write to it.
 fn state_in(folder: &Path) -> Result<State, Failure> {
     let file = folder.join(FILE_NAME);
     let cannot = |error: std::io::Error| {
@@ -264,13 +265,13 @@ fn state_in(folder: &Path) -> Result<State, Failure> {
     let copy = tempfile::tempdir().map_err(cannot)?;
     let path = copy.path().join(FILE_NAME);
     std::fs::copy(&file, &path).map_err(cannot)?;
-    // Which of its commands does not count; earlier releases had none.
+    // Also copy the failed-command marker. Earlier releases did not create one.
     let _ = std::fs::copy(refused_beside(&file), refused_beside(&path));
     let opened = Store::open(&path);
     opened.map(|(_, state)| state).map_err(|error| cannot(std::io::Error::other(error.to_string())))
 }
 
-/// What the control state keeps of groups.
+/// Collects the replica counts and lane recovery metadata from the control state.
 fn known_of_groups(state: &State) -> Known {
     let mut known = Known::default();
     for group in state.groups().values() {
@@ -387,7 +388,7 @@ fn as_text(report: &StoreCheck) -> String {
     lines.join("\n")
 }
 
-/// One thing that was found: where, then what.
+/// Formats one finding as its location followed by its description.
 fn found_line(found: &Found) -> String {
     let mut places = Vec::new();
     places.extend(found.device.clone());

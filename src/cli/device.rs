@@ -15,7 +15,7 @@ use super::{Global, operation, output, volume};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeviceCommand {
-    /// Give the node a disk for log-structured volumes, or use one again that was missing or had failed
+    /// Add a disk for log-structured volumes, or bring a missing or failed device back online
     Add(Add),
     /// List all devices
     #[command(visible_alias = "ls")]
@@ -25,23 +25,23 @@ pub(crate) enum DeviceCommand {
         /// The device: its path on the node, or its UUID
         device: String,
     },
-    /// Move what a device holds to the others, and close it; or forget one that is closed
+    /// Drain a device to the other devices and close it, or remove a closed device from the list
     #[command(visible_alias = "rm")]
     Remove(Remove),
-    /// Take an NVMe controller from the kernel, for a node to drive itself
+    /// Bind an NVMe controller to vfio-pci, for Ashlar's user-space driver
     Bind(Bind),
-    /// Give an NVMe controller back to the kernel
+    /// Return an NVMe controller to the kernel driver
     Unbind(Bind),
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Add {
-    /// A block device, a file, or an NVMe controller that is bound: pci:0000:3b:00.0
+    /// A block device, a file, or a bound NVMe controller: pci:0000:3b:00.0
     path: PathBuf,
-    /// Make a sparse file of this size, such as 100GiB, unless the file is there
+    /// Create a sparse file of this size, such as 100GiB, unless the file exists
     #[arg(long)]
     size: Option<Bytes>,
-    /// Erase a disk that holds something. A device of this node is never erased, but taken back
+    /// Erase a disk that contains data. A device of this node is never erased; it is brought back online
     #[arg(long)]
     force: bool,
 }
@@ -50,10 +50,10 @@ pub(crate) struct Add {
 pub(crate) struct Remove {
     /// The device: its path on the node, or its UUID
     device: String,
-    /// Give up what a device held that failed or is missing, and is nowhere else
+    /// Remove a failed or missing device, accepting the loss of data that has no other replica
     #[arg(long)]
     force: bool,
-    /// Follow the operation to its end
+    /// Show progress until the operation ends
     #[arg(long)]
     watch: bool,
 }
@@ -72,7 +72,7 @@ pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), Failure
     }
 }
 
-/// What the node is told of a device that a person names: paths as the node has them, also that of a file right here.
+/// Converts a device argument for the API: a UUID is unchanged, and a path is made absolute.
 fn named(device: &str) -> Result<String, Failure> {
     match device.parse::<Uuid>() {
         Ok(_) => Ok(device.to_owned()),
@@ -97,7 +97,7 @@ impl Add {
     }
 }
 
-/// What becomes of a device that is given up.
+/// Message for a device that is removed by force.
 const FORGOTTEN: &str = "is forgotten, with what it held and is nowhere else";
 
 impl Remove {
@@ -136,7 +136,7 @@ fn state(device: &DeviceView) -> String {
     }
 }
 
-/// Which way I/O takes to a disk, in words.
+/// Returns the display name of an I/O backend.
 fn road(road: Option<DeviceRoad>) -> String {
     let road = road.map(|road| match road {
         DeviceRoad::File => "io_uring on a file",
@@ -147,7 +147,7 @@ fn road(road: Option<DeviceRoad>) -> String {
     or_dash(road.unwrap_or_default().to_owned())
 }
 
-/// The same, and why it is no shorter one.
+/// Formats an I/O backend with its fallback reason.
 pub(super) fn route(taken: Option<DeviceRoad>, detour: Option<&str>) -> String {
     detour.iter().fold(road(taken), |road, why| format!("{road}\nno shorter one: {why}"))
 }
@@ -168,7 +168,7 @@ fn list_table(list: &DeviceList) -> String {
     output::table(header, &[1, 2, 3, 4], rows.collect()) + &detours(&list.devices)
 }
 
-/// Why disks are reached by no shorter road: a line for each reason, to stand below their table.
+/// Formats the backend fallback reasons, one line each, for display below the device table.
 fn detours(devices: &[DeviceView]) -> String {
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for device in devices {

@@ -1,27 +1,28 @@
-//! Why a command failed, and the exit code that says so to scripts.
+//! Command errors and their exit codes.
 
 use std::fmt;
 use std::process::ExitCode;
 
 use ashlar_cluster::client::ClientError;
 
-/// What the shell sees of a command that this program itself gives up. The numbers are a promise to scripts.
+/// Exit codes for errors that the command line itself detects. The numbers are a stable interface for
+/// scripts.
 ///
-/// A node's refusal and its silence bring their own code ([`ClientError::exit_code`]): further 4, when a node
-/// refused because of a conflict, and 5, when no node answered.
+/// API errors carry their own code ([`ClientError::exit_code`]). They also use 4 for conflicts, and 5 if no
+/// node responded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
-    /// It was tried and failed.
+    /// The command was attempted and failed.
     Failed = 1,
-    /// The command line or a file it names is wrong; the same again fails again.
+    /// The command line or a file that it names is invalid. Retrying will not help.
     Usage = 2,
     /// The object, or the file, does not exist.
     NotFound = 3,
-    /// It is in use.
+    /// The object is in use.
     Refused = 4,
 }
 
-/// A command that did not do what was asked.
+/// The error of a failed command.
 #[derive(Debug)]
 pub(crate) struct Failure {
     exit: u8,
@@ -30,19 +31,20 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// `summary` says in one sentence what was asked and why not; `help` what to do next.
+    /// Creates an error. `summary` states the request and the cause in one sentence, and `help` suggests an
+    /// action.
     pub(crate) fn new(exit: Exit, summary: impl fmt::Display, help: impl fmt::Display) -> Self {
         let mut text = format!("error: {summary}");
         push_help(&mut text, &help.to_string());
         Self { exit: exit as u8, text }
     }
 
-    /// A failure whose text is complete, with its own `error:` lines.
+    /// Creates an error from preformatted text that has its own `error:` lines.
     pub(crate) fn shown(exit: Exit, text: impl fmt::Display) -> Self {
         Self { exit: exit as u8, text: text.to_string() }
     }
 
-    /// The same with more lines at the end.
+    /// Appends `lines` to the message.
     pub(crate) fn with(mut self, lines: &str) -> Self {
         self.text = format!("{}\n{}", self.text, lines.trim_end());
         self
@@ -54,7 +56,7 @@ impl Failure {
 }
 
 impl From<ClientError> for Failure {
-    /// A node's refusal, or that no node answered.
+    /// Converts an API error or a missing response.
     fn from(error: ClientError) -> Self {
         let refusal = &error.refusal;
         let mut text = format!("error: cannot {}: {}", refusal.what, refusal.why);
@@ -74,7 +76,8 @@ fn push_help(text: &mut String, help: &str) {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // What a node says may hold anything that a user once typed; a terminal must not obey it.
+        // A node's message may contain user input, so strip control characters that a terminal would
+        // interpret.
         let shown = self.text.chars().map(|c| if c.is_control() && c != '\n' { ' ' } else { c });
         shown.into_iter().try_for_each(|c| fmt::Write::write_char(f, c))
     }

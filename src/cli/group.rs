@@ -1,4 +1,4 @@
-//! `ashlar group`: volumes that are cut together, and how they are stored.
+//! `ashlar group`: volume groups and their storage policy.
 
 use ashlar_cluster::api::{Compression, GroupList, UpdateGroupRequest, VolumeGroupView};
 use ashlar_config::Bytes;
@@ -19,7 +19,7 @@ pub(crate) enum GroupCommand {
         /// The group
         group: String,
     },
-    /// Change how what is written to a group from now on is stored
+    /// Change a group's storage policy for future writes
     Set(Set),
 }
 
@@ -27,12 +27,12 @@ pub(crate) enum GroupCommand {
 pub(crate) struct Set {
     /// The group
     group: String,
-    /// How blocks are compressed: by zstd they are smaller than by lz4, and take more work to write and read
+    /// Block compression: zstd compresses better than lz4, but uses more CPU for writes and reads
     #[arg(long, value_name = "HOW", required = true, value_parser = compression())]
     compress: Compression,
 }
 
-/// Reads the word for a way to compress.
+/// Returns the parser for compression algorithm names.
 pub(crate) fn compression() -> impl TypedValueParser<Value = Compression> {
     PossibleValuesParser::new(Compression::ALL.map(Compression::as_str)).map(|word| {
         let found = Compression::ALL.into_iter().find(|compression| compression.as_str() == word);

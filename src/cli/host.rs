@@ -11,7 +11,7 @@ use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum HostCommand {
-    /// Make an initiator known; `ashlar target allow` lets it in
+    /// Register an initiator; `ashlar target allow` then grants it access
     Add(Add),
     /// List all hosts
     #[command(visible_alias = "ls")]
@@ -21,14 +21,14 @@ pub(crate) enum HostCommand {
         /// The host
         host: String,
     },
-    /// Give a host new CHAP secrets; they are asked for at its next login
+    /// Replace a host's CHAP secrets; the new ones apply from its next login
     ///
-    /// Without an option: new ones for each direction that has one.
+    /// Without options, generates a new secret for each direction that has one.
     Rotate(Rotate),
-    /// Change what a host may do to all volumes together, in force at once; give it its name for the other
-    /// protocol; or change its CHAP user name
+    /// Change a host's QoS limits (across all volumes, effective immediately), add its missing NQN or IQN, or
+    /// change its CHAP user name
     Set(Set),
-    /// Forget a host that no target allows
+    /// Remove a host that no target allows
     #[command(visible_alias = "rm")]
     Remove {
         /// The host
@@ -44,8 +44,8 @@ pub(crate) struct Add {
     /// Its NVMe qualified name: on Linux in /etc/nvme/hostnqn, on ESXi shown by `esxcli nvme info get`
     #[arg(long)]
     nqn: Option<String>,
-    /// Its iSCSI initiator name: on Linux in /etc/iscsi/initiatorname.iscsi, on ESXi shown by `esxcli iscsi adapter
-    /// get`, on Windows by `(Get-InitiatorPort).NodeAddress`
+    /// Its iSCSI initiator name: on Linux in /etc/iscsi/initiatorname.iscsi, on ESXi shown by `esxcli iscsi
+    /// adapter get`, on Windows by `(Get-InitiatorPort).NodeAddress`
     #[arg(long)]
     iqn: Option<String>,
     #[command(flatten)]
@@ -65,7 +65,7 @@ pub(crate) struct Set {
     /// Its iSCSI initiator name, if it has none yet
     #[arg(long)]
     iqn: Option<String>,
-    /// Its CHAP user name from its next login on; its secrets stay
+    /// Its CHAP user name from the next login on; the secrets are unchanged
     #[arg(long, value_name = "USER")]
     chap_user: Option<String>,
     #[command(flatten)]
@@ -78,28 +78,29 @@ pub(crate) struct Rotate {
     host: String,
     #[command(flatten)]
     secrets: Secrets,
-    /// Ask for no CHAP any more
+    /// Disable CHAP
     #[arg(long, conflicts_with_all = ["chap", "chap_user", "chap_secret_file", "mutual", "mutual_secret_file"])]
     no_chap: bool,
 }
 
-/// Which secrets are made, and from what.
+/// Options that select CHAP secrets and their sources.
 #[derive(Args, Debug)]
 struct Secrets {
-    /// Ask the host for CHAP when it logs in over iSCSI, with a secret that is drawn and shown this once
+    /// Require CHAP at iSCSI login, with a generated secret that is shown only once
     #[arg(long)]
     chap: bool,
-    /// The same with the secret in this file (- for standard input): 12 to 16 characters suit every initiator
+    /// Require CHAP with the secret in this file (- for standard input); all initiators accept 12 to 16
+    /// characters
     #[arg(long, value_name = "FILE")]
     chap_secret_file: Option<SecretSource>,
     /// The host's CHAP user name, by default its IQN; several hosts may share one. Implies --chap
     #[arg(long, value_name = "USER")]
     chap_user: Option<String>,
-    /// Prove to the host who the target is, too (mutual CHAP), with another secret that is drawn and shown this once;
-    /// the user name is the target's IQN
+    /// Also authenticate the target to the host (mutual CHAP), with a second generated secret that is shown
+    /// only once; the user name is the target's IQN
     #[arg(long)]
     mutual: bool,
-    /// The same with the secret in this file (- for standard input)
+    /// Use mutual CHAP with the target's secret in this file (- for standard input)
     #[arg(long, value_name = "FILE")]
     mutual_secret_file: Option<SecretSource>,
 }
@@ -113,7 +114,7 @@ impl Secrets {
         self.mutual || self.mutual_secret_file.is_some()
     }
 
-    /// The secrets for the directions that are wanted.
+    /// Generates or reads the secrets for the requested directions.
     fn make(&self, chap: bool, mutual: bool) -> Result<Drawn, Failure> {
         SecretSource::check_both(self.chap_secret_file.as_ref(), self.mutual_secret_file.as_ref())?;
         Drawn::make(

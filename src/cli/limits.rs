@@ -1,27 +1,28 @@
-//! Limits of volumes and hosts, as people write them.
+//! Command-line options and formatting of the QoS limits of volumes and hosts.
 
 use ashlar_cluster::api::{QosChange, QosLimits};
 use ashlar_config::Bytes;
 use clap::{ArgGroup, Args};
 
-/// What `set` and what makes something take.
+/// QoS limit options of the commands that create or change a volume or host.
 #[derive(Args, Debug, Default)]
 pub(crate) struct LimitArgs {
-    /// Operations a second at most; none for as many as there can be
+    /// IOPS limit; `none` for unlimited
     #[arg(long, value_name = "N", value_parser = count)]
     iops_max: Option<u64>,
-    /// Operations at once after a pause; none for as many as in a second
+    /// Burst size in operations, available after an idle period; `none` for one second at the limit
     #[arg(long, value_name = "N", value_parser = count)]
     iops_burst: Option<u64>,
-    /// Bytes a second at most, such as 100MiB; none for as many as there can be
+    /// Bandwidth limit per second, such as 100MiB; `none` for unlimited
     #[arg(long, value_name = "SIZE", value_parser = size)]
     bandwidth_max: Option<u64>,
-    /// Bytes at once after a pause, such as 500MiB; none for as many as in a second
+    /// Burst size in bytes, available after an idle period, such as 500MiB; `none` for one second at the
+    /// limit
     #[arg(long, value_name = "SIZE", value_parser = size)]
     bandwidth_burst: Option<u64>,
 }
 
-/// At least one of them.
+/// Returns an argument group that requires at least one limit option.
 pub(crate) fn group() -> ArgGroup {
     let all = ["iops_max", "iops_burst", "bandwidth_max", "bandwidth_burst"];
     ArgGroup::new("limits").args(all).required(true).multiple(true)
@@ -42,7 +43,7 @@ fn size(text: &str) -> Result<u64, String> {
 }
 
 impl LimitArgs {
-    /// What changes.
+    /// Returns the options as an update of existing limits.
     pub fn change(&self) -> QosChange {
         QosChange {
             iops_max: self.iops_max,
@@ -52,7 +53,7 @@ impl LimitArgs {
         }
     }
 
-    /// The limits of something new.
+    /// Returns the options as the limits of a new object.
     pub fn limits(&self) -> QosLimits {
         let some = |value: Option<u64>| value.filter(|value| *value > 0);
         QosLimits {
@@ -64,7 +65,7 @@ impl LimitArgs {
     }
 }
 
-/// The limits in a few words; a dash where there are none.
+/// Formats the limits briefly, or as a dash if there are none.
 pub(crate) fn words(limits: &QosLimits) -> String {
     let mut words = Vec::new();
     if let Some((max, burst)) = limits.ios() {
@@ -77,7 +78,7 @@ pub(crate) fn words(limits: &QosLimits) -> String {
     super::output::or_dash(words.join(", "))
 }
 
-/// The rows of a table of one thing.
+/// Returns the "Limits" row of an object's detail table.
 pub(crate) fn row(limits: &QosLimits) -> (&'static str, String) {
     ("Limits", words(limits))
 }

@@ -1,4 +1,4 @@
-//! The command line. `ashlar serve` runs a node; every other command talks to a node's API, or to nobody.
+//! The command line. `ashlar serve` runs a node; every other command calls a node's API or works locally.
 
 mod bind;
 mod chap;
@@ -34,8 +34,8 @@ const EMBEDDED_DATA: &str = "ashlar-data";
 
 /// Ashlar: a software-defined block store.
 ///
-/// `ashlar serve` runs a node; the other commands talk to one. Exit codes: 0 done, 1 failed, 2 used wrongly,
-/// 3 not found, 4 refused (conflict, in use), 5 no node answered.
+/// `ashlar serve` runs a node; the other commands manage one. Exit codes: 0 success, 1 failure, 2 usage
+/// error, 3 not found, 4 refused (conflict, in use), 5 no response from a node.
 #[derive(Debug, Parser)]
 #[command(name = "ashlar", version, max_term_width = 100)]
 struct Cli {
@@ -49,10 +49,10 @@ struct Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Options of every command")]
 struct Global {
-    /// How data is printed: tables for people, or JSON as the API has it
+    /// Output format: human-readable tables, or the API's JSON
     #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
     output: Format,
-    /// Do what would otherwise ask for a confirmation
+    /// Skip confirmation prompts
     #[arg(long, short = 'y', global = true)]
     yes: bool,
     /// Address of the API of any node
@@ -68,7 +68,7 @@ struct Global {
 }
 
 impl Global {
-    /// A client of the node that `--api` names.
+    /// Returns a client for the node that `--api` names.
     fn client(&self) -> Client {
         Client::new(&self.api)
     }
@@ -81,26 +81,26 @@ enum Command {
     /// Without a configuration file it is an embedded single node: state in ./ashlar-data, NVMe/TCP on
     /// 127.0.0.1:4420, iSCSI on 127.0.0.1:3260, the API on 127.0.0.1:7070.
     Serve(Serve),
-    /// Health in one screen; succeeds only when a node answered and is ready
+    /// Show a health summary; succeeds only if a node responds and is ready
     Status,
-    /// What reactors and volumes do, second by second
+    /// Show live reactor and volume statistics
     Top(top::Top),
     /// Virtual disks
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Volumes that are cut together, and how they are stored
+    /// Volume groups and their storage policy
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Cuts of groups: all their volumes as they were at one moment
+    /// Crash-consistent snapshots of volume groups
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
     /// Disks of the node, for log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Long work with progress
+    /// Long-running operations and their progress
     #[command(subcommand)]
     Operation(operation::OperationCommand),
-    /// What hosts connect to
+    /// NVMe/TCP and iSCSI targets that export volumes
     #[command(subcommand)]
     Target(target::TargetCommand),
     /// Initiators that may connect
@@ -109,7 +109,7 @@ enum Command {
     /// The configuration file of a node
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Verify a store, and print what is on a device
+    /// Verify a store, or print the on-disk structures of a device
     #[command(subcommand)]
     Debug(debug::DebugCommand),
     /// Print a completion script for a shell
@@ -123,19 +123,20 @@ struct Serve {
     /// Configuration file (see `ashlar config defaults`)
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Directory of the control state, instead of the file's or ./ashlar-data
+    /// Control state directory; overrides the configuration file and the default ./ashlar-data
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Delete what devices have beyond a control state that was restored from a backup
+    /// Delete data on the devices that is newer than a control state restored from a backup
     ///
-    /// Volumes and snapshots that are newer than it are kept otherwise, in case the newest control.redb is found.
+    /// Without this option, newer volumes and snapshots are retained in case the latest control.redb is
+    /// found.
     #[arg(long)]
     drop_newer: bool,
 }
 
 /// Runs the command line of this process.
 pub(crate) fn main() -> ExitCode {
-    // Wrong usage, --help and --version print and exit in here, with 2, 0 and 0.
+    // On a usage error, --help or --version, this prints and exits with 2, 0 and 0 respectively.
     let cli = Cli::parse();
     match run(cli) {
         Ok(code) => code,
@@ -174,7 +175,7 @@ fn run(cli: Cli) -> Result<ExitCode, Failure> {
 }
 
 impl Serve {
-    /// The configuration to run with.
+    /// Returns the effective configuration.
     fn config(self) -> Result<Config, Failure> {
         let Some(file) = self.config else {
             return Ok(Config::embedded(self.data.unwrap_or_else(|| EMBEDDED_DATA.into())));
@@ -187,7 +188,7 @@ impl Serve {
     }
 }
 
-/// A short command that hits a bug says so in one line, and exits with 1 instead of Rust's 101.
+/// Installs a panic hook for short commands that prints a brief message and exits with 1 instead of 101.
 fn report_panics_plainly() {
     std::panic::set_hook(Box::new(|panic| {
         output::note(&format!("error: this is a bug in ashlar: {panic}"));

@@ -1,4 +1,4 @@
-//! `ashlar operation`: long work with progress.
+//! `ashlar operation`: long-running operations and their progress.
 
 use std::io::{IsTerminal, stderr};
 use std::thread::sleep;
@@ -13,23 +13,23 @@ use super::failure::{Exit, Failure};
 use super::output::{age, age_since, bytes_or_dash, fields, or_dash};
 use super::{Global, output};
 
-/// How often a watched operation is asked for.
+/// Polling interval for a watched operation.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {
-    /// List operations that run, and those that ended last
+    /// List running and recently ended operations
     #[command(visible_alias = "ls")]
     List,
     /// Show one operation
     Show {
         /// Its number
         operation: u64,
-        /// Follow it to its end; fails if it does
+        /// Show progress until the operation ends; fails if the operation fails
         #[arg(long)]
         watch: bool,
     },
-    /// End one early; only checks can be
+    /// Cancel an operation; only checks can be cancelled
     Stop {
         /// Its number
         operation: u64,
@@ -49,14 +49,14 @@ pub(crate) fn run(command: OperationCommand, global: &Global) -> Result<(), Fail
     }
 }
 
-/// Follows an operation to its end, and says what it came to.
+/// Waits for an operation to end and prints its outcome.
 pub(crate) fn watch(number: u64, global: &Global) -> Result<(), Failure> {
     let view = follow(number, global)?;
     output::show(global.output, &view, sentence)?;
     succeeded(&view)
 }
 
-/// Fails if the operation has.
+/// Returns an error if the operation has failed.
 pub(crate) fn succeeded(view: &OperationView) -> Result<(), Failure> {
     match &view.failure {
         None => Ok(()),
@@ -67,7 +67,8 @@ pub(crate) fn succeeded(view: &OperationView) -> Result<(), Failure> {
     }
 }
 
-/// Follows an operation to its end: as a bar on a terminal, else as a line whenever it has got on by a percent.
+/// Waits for an operation to end. Shows a progress bar on a terminal, and otherwise prints a line whenever
+/// the percentage changes.
 pub(crate) fn follow(number: u64, global: &Global) -> Result<OperationView, Failure> {
     let client = global.client();
     let mut view = client.operation(number)?;
@@ -81,7 +82,7 @@ pub(crate) fn follow(number: u64, global: &Global) -> Result<OperationView, Fail
     Ok(view)
 }
 
-/// How far an operation is, in whole percent.
+/// Returns an operation's progress in whole percent, if known.
 fn percent(view: &OperationView) -> Option<u64> {
     let (done, total) = (view.done_bytes?, view.total_bytes?);
     let percent = u128::from(done) * 100 / u128::from(total.max(1));
@@ -99,7 +100,7 @@ fn progress(view: &OperationView) -> String {
     }
 }
 
-/// What a person sees of a running operation, on standard error.
+/// The progress display of a running operation, on standard error.
 enum Shown {
     Bar(ProgressBar),
     Lines { last: Option<u64>, any: bool },

@@ -1,4 +1,4 @@
-//! What commands print: data to standard output, as a table or as JSON; everything else to standard error.
+//! Command output. Data goes to standard output as a table or JSON, and everything else to standard error.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::failure::{Exit, Failure};
 
-/// How data is printed: tables for people, or JSON as the API has it.
+/// Output format: human-readable tables, or the API's JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
     // Doc comments here would make every command's --help longer by half a screen.
@@ -19,7 +19,7 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Prints `value` as JSON, or what `table` makes of it.
+/// Prints `value` as JSON, or as formatted by `table`.
 pub(crate) fn show<T: Serialize>(
     format: Format,
     value: &T,
@@ -34,9 +34,9 @@ pub(crate) fn show<T: Serialize>(
     print(&text)
 }
 
-/// Prints text to standard output, with a newline at its end if it has none and is not empty.
+/// Prints `text` to standard output, adding a final newline to non-empty text that lacks one.
 ///
-/// A reader that has seen enough (`| head`) is no error.
+/// A broken pipe (`| head`) is not an error.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     let newline = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
@@ -49,14 +49,14 @@ pub(crate) fn print(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Tells the person at the terminal something that is not data.
+/// Prints a message to standard error.
 pub(crate) fn note(text: &str) {
-    // Whoever closed standard error does not want to hear.
+    // Ignore write errors: standard error may have been closed on purpose.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Goes on only if `--yes` was given or a person at a terminal says so. `what` is a sentence about what will
-/// happen.
+/// Succeeds only if `--yes` was given or the user confirms at a terminal. `what` is a sentence that describes
+/// the action.
 pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -74,7 +74,7 @@ pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
     Err(Failure::new(Exit::Failed, "not confirmed; nothing was done", ""))
 }
 
-/// A table with a header, left-aligned but for the columns in `right`.
+/// Formats a table with a header. Columns are left-aligned, except for those in `right`.
 pub(crate) fn table<const N: usize>(header: [&str; N], right: &[usize], rows: Vec<[String; N]>) -> String {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
@@ -89,7 +89,7 @@ pub(crate) fn table<const N: usize>(header: [&str; N], right: &[usize], rows: Ve
     table.trim_fmt()
 }
 
-/// Names and values under each other, for one object.
+/// Formats the fields of one object as aligned name and value lines.
 pub(crate) fn fields(rows: Vec<(&str, String)>) -> String {
     let width = rows.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let mut text = String::new();
@@ -104,22 +104,22 @@ pub(crate) fn fields(rows: Vec<(&str, String)>) -> String {
     text
 }
 
-/// The text without control characters: a terminal must not obey what a host or user once typed.
+/// Replaces control characters by spaces, so that text from a host or user cannot control the terminal.
 pub(crate) fn printable(text: String) -> String {
     if text.contains(char::is_control) { text.replace(char::is_control, " ") } else { text }
 }
 
-/// `-` for what is empty, so that columns stay countable.
+/// Returns `-` for empty text, so that every row has the same number of columns.
 pub(crate) fn or_dash(text: String) -> String {
     if text.is_empty() { "-".to_owned() } else { text }
 }
 
-/// A size for people, or `-` where it is not known.
+/// Formats a size, or returns `-` if it is unknown.
 pub(crate) fn bytes_or_dash(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "-".to_owned(), |bytes| Bytes::new(bytes).rounded())
 }
 
-/// Space for people; nothing where nothing is known.
+/// Returns the table rows for space usage, or none if all values are unknown.
 pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
     if *space == SpaceView::default() {
         return Vec::new();
@@ -134,7 +134,7 @@ pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// How far scrubbing has come, when the last pass ended, and what is damaged.
+/// Formats scrub progress, the age of the last pass and the corruption count.
 pub(crate) fn scrub(scrub: ScrubView) -> String {
     let mut said = Vec::new();
     if scrub.running {
@@ -157,7 +157,7 @@ pub(crate) fn count(number: u64, singular: &str) -> String {
     format!("{number} {singular}{}", if number == 1 { "" } else { "s" })
 }
 
-/// A time span for people, in its largest two units: `3 d 4 h`, `12 s`.
+/// Formats a duration in its two largest units: `3 d 4 h`, `12 s`.
 pub(crate) fn age(ms: u64) -> String {
     let seconds = ms / 1000;
     let parts = [
@@ -172,7 +172,7 @@ pub(crate) fn age(ms: u64) -> String {
     if shown.is_empty() { "0 s".to_owned() } else { shown.join(" ") }
 }
 
-/// How long ago a time was, for people; the time is in milliseconds since 1970 UTC.
+/// Formats the time elapsed since `ms`, which is in milliseconds since 1970 UTC.
 pub(crate) fn age_since(ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);

@@ -1,4 +1,4 @@
-//! `ashlar completions` and `ashlar man`: what a shell and a manual reader need.
+//! `ashlar completions` and `ashlar man`: shell completion scripts and manual pages.
 
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;

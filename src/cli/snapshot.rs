@@ -1,4 +1,4 @@
-//! `ashlar snapshot`: cuts of groups.
+//! `ashlar snapshot`: snapshots of volume groups.
 
 use ashlar_cluster::api::{DiffView, ExtentView, SnapshotList, SnapshotView};
 use ashlar_cluster::client::Client;
@@ -13,7 +13,7 @@ use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Cut a group: all its volumes as they are at one moment
+    /// Create a crash-consistent snapshot of all volumes of a group
     Create {
         /// Its name: GROUP@SNAPSHOT
         snapshot: String,
@@ -29,11 +29,11 @@ pub(crate) enum SnapshotCommand {
         /// The snapshot: GROUP@SNAPSHOT
         snapshot: String,
     },
-    /// Tell where volumes changed since a snapshot, or between two
+    /// List the extents that changed since a snapshot, or between two snapshots
     Diff(Diff),
-    /// Put a group's volumes back to its latest snapshot; what was written since is lost
+    /// Restore a group's volumes to its latest snapshot; all later writes are lost
     Restore(Restore),
-    /// Delete a snapshot; volumes stay as they are
+    /// Delete a snapshot; the volumes are unchanged
     #[command(visible_alias = "rm")]
     Delete {
         /// The snapshot: GROUP@SNAPSHOT
@@ -43,9 +43,9 @@ pub(crate) enum SnapshotCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Diff {
-    /// The earlier moment: GROUP@SNAPSHOT, or GROUP@SNAPSHOT/VOLUME for one volume only
+    /// The earlier snapshot: GROUP@SNAPSHOT, or GROUP@SNAPSHOT/VOLUME for one volume only
     from: String,
-    /// The later moment: GROUP@SNAPSHOT; by default now
+    /// The later snapshot: GROUP@SNAPSHOT; by default the live volumes
     to: Option<String>,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Diff {
 pub(crate) struct Restore {
     /// The snapshot: GROUP@SNAPSHOT
     snapshot: String,
-    /// Even while volumes are attached; no host may have them mounted
+    /// Restore even if volumes are attached; no host may have them mounted
     #[arg(long)]
     force: bool,
 }
@@ -108,7 +108,7 @@ fn delete(name: &str, global: &Global) -> Result<(), Failure> {
     })
 }
 
-/// What `diff --output json` prints.
+/// Output of `diff --output json`.
 #[derive(Serialize)]
 struct Differences {
     volumes: Vec<DiffView>,
@@ -131,22 +131,22 @@ impl Diff {
     }
 }
 
-/// The names, within their group, of the volumes that a snapshot holds.
+/// Returns the names of a snapshot's volumes, without the group prefix.
 fn held(snapshot: &SnapshotView) -> Vec<String> {
     let names = snapshot.volumes.iter().filter_map(|held| VolumeName::parse(&held.volume).ok());
     names.map(|name| in_group(&name).to_owned()).collect()
 }
 
-/// The difference of one volume, asked for part by part.
+/// Fetches all pages of one volume's diff.
 fn whole(client: &Client, from: &str, to: Option<&str>, volume: &str) -> Result<DiffView, Failure> {
     let mut whole = client.diff(from, to, Some(volume), 0)?;
     while let Some(offset) = whole.next_offset_bytes {
         let part = client.diff(from, to, Some(volume), offset)?;
-        // A node that does not get on must not keep this going for ever.
+        // Stop if the offset does not advance, so that a faulty node cannot cause an endless loop.
         whole.next_offset_bytes = part.next_offset_bytes.filter(|next| *next > offset);
         for extent in part.extents {
             match whole.extents.last_mut() {
-                // A part may end within what changed in one piece.
+                // Merge an extent that was split at a page boundary.
                 Some(last) if last.offset_bytes + last.length_bytes == extent.offset_bytes => {
                     last.length_bytes += extent.length_bytes;
                 }

@@ -1,4 +1,4 @@
-//! `ashlar status`: health in one screen.
+//! `ashlar status`: the health summary.
 
 use std::net::SocketAddr;
 use std::process::ExitCode;
@@ -56,7 +56,7 @@ fn table(status: &StatusView) -> String {
     fields(rows)
 }
 
-/// How many disks there are, and how full they are as far as is known.
+/// Formats the device count and, if known, the space usage.
 fn devices(status: &StatusView) -> String {
     let (number, capacity) = (status.counts.devices, &status.capacity);
     let size = Bytes::new(capacity.device_bytes).rounded();
@@ -64,7 +64,7 @@ fn devices(status: &StatusView) -> String {
         _ if number == 0 => "none".to_owned(),
         Some(used) => {
             let said = format!("{number}, {} of {size} used", Bytes::new(used).rounded());
-            // A little there always is.
+            // Some space is always reclaimable, so mention it only from 1/8 of the used space.
             match capacity.stale_bytes {
                 stale if stale < used / 8 => said,
                 stale => format!("{said}; {} of that is free when it is needed", Bytes::new(stale).rounded()),

@@ -1,4 +1,4 @@
-//! `ashlar target`: what hosts connect to.
+//! `ashlar target`: NVMe/TCP and iSCSI targets.
 
 use std::net::SocketAddr;
 
@@ -16,39 +16,40 @@ use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TargetCommand {
-    /// Create a target; a fresh one lets no host in
+    /// Create a target; by default it admits no host
     Create(Create),
-    /// Attach a volume: hosts see a new namespace, and a LUN of the same number, at once
+    /// Attach a volume; hosts immediately see a new namespace and a LUN of the same number
     Attach {
         /// The target
         target: String,
         /// The volume
         volume: String,
-        /// Namespace id and LUN, from 1; by default the next one that is free
+        /// Namespace id and LUN, from 1; by default the next free number
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         nsid: Option<u32>,
     },
-    /// Detach a volume: hosts lose the namespace and LUN at once, the data stays
+    /// Detach a volume; hosts immediately lose the namespace and LUN, and the data is retained
     Detach {
         /// The target
         target: String,
         /// The volume
         volume: String,
     },
-    /// Let a host in
+    /// Allow a host to connect
     #[command(override_usage = "ashlar target allow [OPTIONS] <TARGET> <HOST|--any-host>")]
     Allow(Access),
-    /// No longer let a host in; it is disconnected
+    /// Revoke a host's access and disconnect it
     #[command(override_usage = "ashlar target deny [OPTIONS] <TARGET> <HOST|--any-host>")]
     Deny(Access),
-    /// Offer a target only at these addresses from now on
+    /// Restrict a target to these listen addresses
     ///
-    /// Hosts that came elsewhere are disconnected. Those of iSCSI are sent to one of these addresses when they log in again,
-    /// which they do by themselves, so that an address can be taken out of service under I/O; those of NVMe need a path there.
+    /// Hosts connected to other addresses are disconnected. iSCSI hosts log in again automatically and are
+    /// redirected to one of these addresses, so an address can be taken out of service during I/O. NVMe hosts
+    /// need their own path to one of these addresses.
     Listen {
         /// The target
         target: String,
-        /// Where, as ADDRESS:PORT; wherever the node listens if none is given
+        /// Addresses, as ADDRESS:PORT; by default all of the node's listen addresses
         #[arg(value_name = "ADDR")]
         addresses: Vec<SocketAddr>,
     },
@@ -60,7 +61,7 @@ pub(crate) enum TargetCommand {
         /// The target
         target: String,
     },
-    /// Delete a target; its volumes stay
+    /// Delete a target; its volumes are retained
     #[command(visible_alias = "rm")]
     Delete {
         /// The target
@@ -90,7 +91,7 @@ pub(crate) enum TargetCommand {
 pub(crate) struct Create {
     /// Its name
     name: String,
-    /// Offer it only here, as ADDRESS:PORT (repeat for several); by default wherever the node listens
+    /// Listen only on this ADDRESS:PORT (repeatable); by default on all of the node's listen addresses
     #[arg(long, value_name = "ADDR")]
     listen: Vec<SocketAddr>,
     /// Its NVMe qualified name; by default nqn.2026-11.io.ashlar:NAME
@@ -99,7 +100,7 @@ pub(crate) struct Create {
     /// Its iSCSI name; by default iqn.2026-11.io.ashlar:NAME, with capitals and _ replaced and a suffix added
     #[arg(long)]
     iqn: Option<String>,
-    /// Let every host in that can reach it
+    /// Allow any host that can reach the target
     #[arg(long)]
     any_host: bool,
 }
@@ -111,7 +112,7 @@ pub(crate) struct Access {
     target: String,
     /// The host
     host: Option<String>,
-    /// Every host that can reach the target, known or not
+    /// Any host that can reach the target, registered or not
     #[arg(long)]
     any_host: bool,
 }
@@ -221,7 +222,7 @@ fn offered_sentence(target: &TargetView) -> String {
     }
 }
 
-/// Who may connect, in words.
+/// Formats the hosts that may connect to `target`.
 pub(crate) fn allowed(target: &TargetView) -> String {
     match (target.any_host, target.hosts.is_empty()) {
         (true, _) => "any host".to_owned(),

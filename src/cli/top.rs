@@ -1,4 +1,4 @@
-//! `ashlar top`: what the node is doing, second by second.
+//! `ashlar top`: live reactor and volume statistics.
 
 use std::fmt::{Display, Formatter};
 use std::io::{IsTerminal, stdout};
@@ -18,18 +18,18 @@ const REDRAW: &str = "\x1b[H\x1b[J";
 
 #[derive(Args, Debug)]
 pub(crate) struct Top {
-    /// Seconds between two looks
+    /// Sampling interval in seconds
     #[arg(long, short, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=3600))]
     interval: u64,
-    /// Print one look and end
+    /// Print one sample and exit
     #[arg(long)]
     once: bool,
-    /// Show the busiest volumes only, so many
+    /// Show only this many of the busiest volumes
     #[arg(long, short = 'n', value_name = "COUNT", default_value_t = 20)]
     volumes: usize,
 }
 
-/// What was done between two looks, a second.
+/// Per-second rates between two samples.
 #[derive(Debug, PartialEq, Serialize)]
 struct Rates {
     reactors: Vec<ReactorRate>,
@@ -59,7 +59,7 @@ struct VolumeRate {
     write_latency: Option<Latency>,
 }
 
-/// What so many percent of the operations took less than, in microseconds.
+/// Latency percentiles, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 struct Latency {
     p50_us: u64,
@@ -85,7 +85,7 @@ pub(crate) fn run(top: &Top, global: &Global) -> Result<(), Failure> {
 
 impl Rates {
     fn between(before: &LoadView, now: &LoadView, volumes_max: usize) -> Self {
-        // A node that was started anew counts from nothing.
+        // The counters of a restarted node begin at 0.
         let fresh = LoadView::default();
         let before = if now.uptime_ms < before.uptime_ms { &fresh } else { before };
         let passed_ms = (now.uptime_ms - before.uptime_ms).max(1);
@@ -146,7 +146,7 @@ impl VolumeRate {
 }
 
 impl Latency {
-    /// Of the operations that came after `before`; `None` where there were none.
+    /// Computes the percentiles of the operations since `before`. Returns `None` if there were none.
     fn between(before: Option<&LatencyView>, now: &LatencyView) -> Option<Self> {
         let earlier = |below_us| {
             before
@@ -156,7 +156,7 @@ impl Latency {
         let fresh =
             now.counts.iter().map(|one| (one.below_us, one.count.saturating_sub(earlier(one.below_us))));
         let all: u64 = fresh.clone().map(|(_, count)| count).sum();
-        // The bound below which a share of them lies.
+        // The upper bound of the bucket that contains the percentile.
         let share = |percent: u64| {
             let mut left = (all * percent).div_ceil(100);
             let mut fresh = fresh.clone();

@@ -19,13 +19,13 @@ use super::{Global, device, group, output};
 pub(crate) enum VolumeCommand {
     /// Create a volume
     ///
-    /// It is kept on the node's devices, with snapshots, clones and space that comes back, unless --image, --memory or
-    /// --null says otherwise.
+    /// By default the volume is log-structured: it is stored on the node's devices and supports snapshots,
+    /// clones and space reclamation. --image, --memory and --null select another backing store.
     #[command(override_usage = "ashlar volume create [OPTIONS] <NAME> <--size <SIZE>|--image <PATH>>")]
     Create(Create),
-    /// Make a volume from what a snapshot holds; it shares what neither has written since
+    /// Create a copy-on-write clone of a volume in a snapshot
     Clone {
-        /// What is cloned: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT where the snapshot holds one volume
+        /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
         from: String,
         /// The new volume's name; it is put into the snapshot's group
         name: String,
@@ -38,9 +38,9 @@ pub(crate) enum VolumeCommand {
         /// The volume
         volume: String,
     },
-    /// Change the size of a volume; attached hosts see it at once
+    /// Resize a volume; attached hosts see the new size immediately
     Resize(Resize),
-    /// Change what hosts may do to a volume, all of them together and by both protocols; in force at once
+    /// Change a volume's QoS limits, which all hosts and both protocols share; effective immediately
     Set(Set),
     /// Rename a volume; attached hosts do not notice
     Rename {
@@ -49,9 +49,9 @@ pub(crate) enum VolumeCommand {
         /// Its new name
         to: String,
     },
-    /// Serve the disk of a volume again that failed, or lost writes when it was taken away, as it is now
+    /// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
     ///
-    /// A disk that was taken away and has all that was written is served again by itself when it is back.
+    /// A hot-removed disk that lost no writes comes back online automatically when it returns.
     Reopen {
         /// The volume
         volume: String,
@@ -59,7 +59,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "PATH")]
         image: Option<PathBuf>,
     },
-    /// Delete a volume that is attached nowhere
+    /// Delete a volume that is not attached to any target
     #[command(visible_alias = "rm")]
     Delete {
         /// The volume
@@ -70,48 +70,49 @@ pub(crate) enum VolumeCommand {
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("backing").args(["image", "memory", "null"])))]
 pub(crate) struct Create {
-    /// Its name, or group/name; alone it gets a group of its own name
+    /// Its name, or group/name; without a group, it is put into a group of the same name
     name: String,
     /// Put it into this group: the same as a name of GROUP/NAME
     #[arg(long)]
     group: Option<String>,
-    /// Serve an existing file or disk of the node as it is, in its whole size: a path, or pci:ADDRESS for an NVMe controller
-    /// that Ashlar drives itself (see `ashlar device bind`). /dev/ng0n1 is /dev/nvme0n1 by NVMe commands
+    /// Pass through an existing file or disk of the node at its full size: a path, or pci:ADDRESS for an NVMe
+    /// controller that uses Ashlar's user-space driver (see `ashlar device bind`). /dev/ng0n1 selects
+    /// io_uring passthrough for /dev/nvme0n1
     #[arg(long, value_name = "PATH")]
     image: Option<PathBuf>,
-    /// Serve the image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
-    /// another Ashlar node
+    /// Serve the image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device
+    /// of another Ashlar node
     #[arg(long, requires = "image")]
     force: bool,
-    /// Keep the data in the node's memory; lost when the node stops
+    /// Store the data in the node's memory; it is lost when the node stops
     #[arg(long)]
     memory: bool,
-    /// Keep no data: writes are thrown away and reads return zeros; for measurements
+    /// Store no data: writes are discarded and reads return zeros; for measurements
     #[arg(long)]
     null: bool,
     /// Its size, such as 10GiB (2^30 bytes each), 10G (the same) or 1.5TB (10^12 bytes each); rounded up to
     /// a whole block
     #[arg(long, conflicts_with = "image", required_unless_present = "image")]
     size: Option<Bytes>,
-    /// Reserve its whole size on the devices at once
+    /// Reserve the full size on the devices at creation
     #[arg(long, conflicts_with = "backing")]
     thick: bool,
-    /// Compress what is written to its group: by zstd it is smaller than by lz4, and takes more work to write and read. By
-    /// default as the group does, or not at all
+    /// Compress writes to the volume's group: zstd compresses better than lz4, but uses more CPU for writes
+    /// and reads. By default the existing group's setting, otherwise none
     #[arg(long, value_name = "HOW", conflicts_with = "backing", value_parser = group::compression())]
     compress: Option<Compression>,
-    /// Keep everything of its group on so many devices; by default as the group does, or on one. Fixed with the group's
-    /// first volume
+    /// Number of replicas of the volume's group, each on a different device; by default that of the existing
+    /// group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
     copies: Option<u8>,
-    /// Spread its group over so many reactors, each with a processor core, for volumes that need more than one can do; by
-    /// default as the group is, or one. Fixed with the group's first volume
+    /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
+    /// default that of the existing group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
     /// Logical block size in bytes: 512 or 4096; by default the image's own, or 512
     #[arg(long, value_name = "BYTES", value_parser = block_size)]
     block_size: Option<u32>,
-    /// Hosts may only read
+    /// Make the volume read-only for hosts
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
@@ -134,7 +135,7 @@ pub(crate) struct Resize {
     /// Its new size, such as 10GiB or 1.5TB; rounded up to a whole block
     #[arg(long)]
     size: Bytes,
-    /// Allow the new size to be smaller, which loses what is beyond it
+    /// Allow shrinking; data beyond the new end is lost
     #[arg(long)]
     shrink: bool,
 }
@@ -211,8 +212,8 @@ impl Create {
     }
 }
 
-/// The path as the node must name it: the node runs in another directory. Links are kept, since what they
-/// point to may change (`/dev/disk/by-id`).
+/// Makes `path` absolute, because the node has another working directory. Symbolic links are not resolved,
+/// because their targets may change (`/dev/disk/by-id`).
 pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, Failure> {
     let refuse = |why: &dyn std::fmt::Display| {
         Failure::new(Exit::Usage, format_args!("cannot use the {what} {}: {why}", path.display()), "")
@@ -278,7 +279,7 @@ fn delete(name: &str, global: &Global) -> Result<(), Failure> {
     output::show(global.output, &volume, |_| format!("deleted {name}; {fate}"))
 }
 
-/// One volume in a sentence.
+/// Formats a one-line summary of a volume.
 fn sentence(volume: &VolumeView) -> String {
     let access = if volume.read_only { ", read-only" } else { "" };
     format!(
@@ -308,7 +309,7 @@ fn backing(backing: &Backing) -> String {
     }
 }
 
-/// Targets with the volume's number in each.
+/// Returns the volume's attachments as `target:nsid`.
 fn attached(volume: &VolumeView) -> Vec<String> {
     volume.attached.iter().map(|place| format!("{}:{}", place.target, place.nsid)).collect()
 }

@@ -1,6 +1,6 @@
 //! iSCSI: open-iscsi on Linux, esxcli on ESXi, PowerShell on Windows, QEMU.
 //!
-//! Secrets are placeholders: nobody can ask a node for them.
+//! Secrets appear as placeholders, because the API never returns them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -9,15 +9,15 @@ use ashlar_cluster::api::{ChapMode, HostView, TargetView};
 
 use super::{Step, System, quoted};
 
-/// Stands for the secret that the host has to know.
+/// Placeholder for the secret that authenticates the host.
 const HOST_SECRET: &str = "HOST-SECRET";
-/// Stands for the secret that the target has to know.
+/// Placeholder for the secret that authenticates the target.
 const TARGET_SECRET: &str = "TARGET-SECRET";
 
-/// Makes one disk of the paths on Linux. Without this file multipath-tools 0.9 leave disks alone that are not known to them
-/// (`find_multipaths strict`), and would fail I/O as soon as no path is left (`no_path_retry fail`). Retries are 5 s apart: I/O
-/// waits for five minutes, in which a node, and its machine, can start again. A word in quotes, not a here-document: what is
-/// pasted may be indented.
+/// Configures dm-multipath on Linux. Without this file, multipath-tools 0.9 ignores unknown disks
+/// (`find_multipaths strict`) and fails I/O as soon as no path is left (`no_path_retry fail`). Retries are 5
+/// s apart, so I/O is queued for 5 min, which is enough to restart a node and its machine. The text is a
+/// quoted word instead of a here-document, because it may be pasted with indentation.
 const MULTIPATH: &str = r#"echo 'defaults {
   find_multipaths yes
 }
@@ -33,14 +33,15 @@ devices {
   }
 }' >/etc/multipath/conf.d/ashlar.conf"#;
 
-/// ESXi knows no such array, and would use one path at a time. Vendor and model are those of INQUIRY.
+/// ESXi has no claim rule for this array and would use one path at a time. Vendor and model match the INQUIRY
+/// data.
 const SATP_RULE: &str = "esxcli storage nmp satp rule add --satp=VMW_SATP_ALUA --psp=VMW_PSP_RR --claim-option=tpgs_on \
                          --vendor='ASHLAR' --model='Virtual Disk'";
 
-/// What the commands are made of.
+/// Parameters of the generated commands.
 struct Login<'a> {
     iqn: &'a str,
-    /// The host's name, or a placeholder where several may come.
+    /// The host's IQN, or a placeholder if several hosts may connect.
     host: String,
     /// The CHAP user name without quotes, or a placeholder where the hosts have several.
     user: &'a str,
@@ -49,7 +50,8 @@ struct Login<'a> {
     addresses: &'a [SocketAddr],
 }
 
-/// What to type on each system that can reach one of `addresses`. `hosts` are those that the target lists.
+/// Returns the commands for each system that can reach one of `addresses`. `hosts` is the target's allow
+/// list.
 pub(super) fn systems(target: &TargetView, addresses: &[SocketAddr], hosts: &[HostView]) -> Vec<System> {
     let names: Vec<&String> = hosts.iter().filter_map(|host| host.iqn.as_ref()).collect();
     let modes = hosts.iter().map(|host| host.chap);
@@ -90,7 +92,7 @@ fn strictest(modes: impl Iterator<Item = ChapMode>) -> ChapMode {
     modes.max_by_key(|mode| *mode as u8).unwrap_or_default()
 }
 
-/// For what is only to be known.
+/// The command list of a purely informational step.
 const NOTHING: [&str; 0] = [];
 
 const CHAP: &str = "CHAP, with the secrets that `ashlar host add` or `ashlar host rotate` showed";
@@ -264,7 +266,7 @@ impl Login<'_> {
     }
 }
 
-/// A word that a POSIX shell takes is one in PowerShell but for its quotes.
+/// Converts a word quoted for a POSIX shell to PowerShell, which differs only in how it escapes quotes.
 fn powershell(word: &str) -> String {
     match word.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
         Some(inner) => format!("'{}'", inner.replace(r"'\''", "''")),
@@ -299,7 +301,7 @@ mod tests {
              target=iqn.2026-11.io.ashlar:vm,lun=1,initiator-name=HOST-IQN -device virtio-blk-pci,drive=disk0\n",
             "  iscsi-inq -i HOST-IQN iscsi://10.0.0.11:3260/iqn.2026-11.io.ashlar:vm/1\n",
             "  multipath -ll\n",
-            // Indented in every line, and whole still.
+            // Every line is indented, and the command is still intact.
             "  echo 'defaults {\n    find_multipaths yes\n  }\n",
             "      no_path_retry 60\n    }\n  }' >/etc/multipath/conf.d/ashlar.conf\n",
         ] {
@@ -308,7 +310,7 @@ mod tests {
         let readme = include_str!("../../../README.md");
         assert!(readme.contains(MULTIPATH), "the README tells something else");
         for command in [&text, readme] {
-            // On two lines in the README.
+            // The README splits the command over two lines.
             assert!(command.replace(" \\\n   ", "").contains(SATP_RULE), "{SATP_RULE} in {command}");
         }
         assert!(!text.contains("nvme connect") && !text.contains("SECRET"), "{text}");

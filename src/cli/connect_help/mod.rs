@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::failure::Failure;
 use super::{Global, output};
 
-/// What to type. Commands are complete; notes are sentences.
+/// Connection instructions: complete commands, and notes in prose.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Help {
     target: String,
@@ -22,7 +22,7 @@ struct Help {
     notes: Vec<String>,
 }
 
-/// Where it is typed.
+/// The instructions for one kind of host system.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct System {
     name: &'static str,
@@ -30,7 +30,7 @@ struct System {
     steps: Vec<Step>,
 }
 
-/// Commands that belong together, and what they do.
+/// A group of related commands with a description.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Step {
     what: &'static str,
@@ -49,7 +49,7 @@ impl Step {
     }
 }
 
-/// The target, where it is reached, and whom it lets in.
+/// A target with its addresses and allowed hosts.
 struct Question<'a> {
     target: &'a TargetView,
     nvme: Vec<SocketAddr>,
@@ -79,8 +79,8 @@ fn is_wildcard(address: &SocketAddr) -> bool {
     address.ip().is_unspecified()
 }
 
-/// An address of the node that hosts can use, for a target that is offered on all of them: the one in `--api`,
-/// or this machine's own when the API is asked over loopback.
+/// Returns a node address that hosts can use for a target with a wildcard address. This is the address in
+/// `--api`, or this machine's own address if `--api` is loopback.
 fn node_address(api: &str) -> Option<IpAddr> {
     let authority = api.rsplit("://").next().unwrap_or(api).trim_end_matches('/');
     let api = authority.to_socket_addrs().ok()?.next()?.ip();
@@ -94,7 +94,7 @@ fn node_address(api: &str) -> Option<IpAddr> {
     Some(routed.map_or(api, |address| address.ip()))
 }
 
-/// The addresses to print: wildcards become `node`, if that is known and of use, and each address stands once.
+/// Returns the addresses to print, without duplicates. Wildcards are replaced by `node`, if it is known.
 fn reachable(addresses: &[SocketAddr], node: Option<IpAddr>) -> Vec<SocketAddr> {
     let mut reachable = Vec::new();
     for address in addresses {
@@ -141,7 +141,7 @@ impl Help {
     }
 }
 
-/// What would keep a host from seeing a disk, and how to mend it.
+/// Returns notes on problems that would keep a host from seeing a disk, and how to fix them.
 fn notes(question: &Question<'_>) -> Vec<String> {
     let Question { target, nvme, iscsi, hosts } = question;
     let addresses: Vec<_> = nvme.iter().chain(iscsi).collect();
@@ -177,7 +177,7 @@ fn notes(question: &Question<'_>) -> Vec<String> {
     notes
 }
 
-/// The word as a POSIX shell must be given it.
+/// Quotes `word` for a POSIX shell, if necessary.
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '/' | '@' | '+');
     if !word.is_empty() && word.chars().all(plain) {

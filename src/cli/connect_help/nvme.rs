@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use super::{Step, System};
 
-/// What to type on each system that can reach one of `addresses`.
+/// Returns the commands for each system that can reach one of `addresses`.
 pub(super) fn systems(nqn: &str, addresses: &[SocketAddr]) -> Vec<System> {
     let mut systems = vec![System::new("linux", "Linux, as root, with nvme-cli", linux(nqn, addresses))];
     let remote: Vec<_> = addresses.iter().filter(|address| !address.ip().is_loopback()).copied().collect();
