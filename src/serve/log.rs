@@ -1,4 +1,4 @@
-//! The log: structured events to standard error, as text for people or JSON for machines.
+//! The log: structured events on standard error, as text or JSON.
 //!
 //! Only the log thread writes to standard error. Other threads append to a bounded queue, so a reader that
 //! stalls costs log lines, never I/O. The oldest lines are dropped first, and a notice marks each gap.
@@ -16,16 +16,16 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// Most bytes that wait for the reader.
+/// Maximum number of bytes queued for the reader.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// How long each of the two stages of [`Queue::flush`] waits for the reader.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(750);
-/// What [`Queue::flush`] retains for a slow reader, in bytes.
+/// Number of bytes that [`Queue::flush`] retains for a slow reader.
 const TAIL_BYTES: usize = 4096;
 /// Pause before a write to a full non-blocking pipe is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Lines on their way to standard error.
+/// Lines queued for standard error.
 #[derive(Default)]
 pub(super) struct Queue {
     state: Mutex<State>,

@@ -1,4 +1,4 @@
-//! `ashlar serve`: running a node from its start to a clean end.
+//! `ashlar serve`: runs a node from startup to clean shutdown.
 
 mod log;
 
@@ -22,7 +22,8 @@ use crate::node::{CannotListen, Monitor, NodeMetrics, RunningNode, UnassignedAdd
 /// The control state's file in the data directory.
 const CONTROL_FILE: &str = "control.redb";
 
-/// Runs a node until it is told to stop. `embedded`: without a configuration file. `drop_newer`: see [`RunningNode::open_all`].
+/// Runs a node until it receives a stop signal. `embedded` is true if there is no configuration file. For
+/// `drop_newer`, see [`RunningNode::open_all`].
 pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode {
     let resources = Resources::acquire();
     let log = match log::start(&config.log) {
@@ -94,7 +95,7 @@ fn serve(
     let opened = state.clone();
     let plane = ControlPlane::new(store, state, node.clone(), control_metrics);
     node.connect_control(plane.handle());
-    // It runs before devices are opened: to recover a log may have to be written down.
+    // Start the control plane before opening devices, because log recovery may need to persist metadata.
     let (stop, shutdown) = http::shutdown();
     let serving = std::thread::Builder::new().name("control".into());
     let names = [&config.api.names[..], &[name.to_string(), host_name()]].concat();
@@ -139,7 +140,7 @@ fn serve(
     Ok(())
 }
 
-/// Names the targets that whoever reaches this node may use: that may have been meant for its own machine.
+/// Logs the targets that admit any host, because that setting may have been intended for loopback only.
 fn tell_of_open_targets(state: &State) {
     let open = state.targets().values().filter(|target| target.access.any_host);
     let open: Vec<_> = open.map(|target| target.name.as_str()).collect();
@@ -149,7 +150,8 @@ fn tell_of_open_targets(state: &State) {
     }
 }
 
-/// Why a target cannot listen. The reactor has the kernel's text only, so the kernel is asked again.
+/// Builds the error for a listener that failed. The reactor reports only the error text, so this binds again
+/// to get the error kind.
 fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> Refusal {
     let what = format!("serve {protocol} on {address}");
     let table = protocol.table();
@@ -171,7 +173,7 @@ fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> Refus
     }
 }
 
-/// Waits for a signal that ends the node, and yields its name.
+/// Waits for a signal that stops the node, and returns its name.
 fn wait_for_the_end(signals: &mut Signals) -> &'static str {
     for signal in signals.forever() {
         match signal {
@@ -181,7 +183,8 @@ fn wait_for_the_end(signals: &mut Signals) -> &'static str {
                 "SIGHUP: nothing is reloaded; targets, volumes and hosts are changed with `ashlar`, and the \
                  configuration file is read by a restart"
             ),
-            // A write met the limit of file sizes. It fails by itself; the signal must only not kill the node.
+            // SIGXFSZ: a write exceeded the file size limit. The write itself fails, and the signal must not
+            // kill the node.
             _ => {}
         }
     }
@@ -192,12 +195,12 @@ fn failed(what: &str, error: &dyn std::error::Error) -> Refusal {
     Refusal::new(RefusalKind::Failed, what, error.to_string())
 }
 
-/// What the machine calls itself.
+/// Returns the machine's host name.
 fn host_name() -> String {
     std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
-/// The name in the configuration, else the machine's.
+/// Returns the configured node name, or else the machine's host name.
 fn node_name(config: &Config) -> Result<Name, Refusal> {
     let name = match &config.node.name {
         Some(name) => name.clone(),
@@ -210,7 +213,7 @@ fn node_name(config: &Config) -> Result<Name, Refusal> {
     })
 }
 
-/// A number above every session number that this node gave before: the time it started, in microseconds.
+/// Returns a number above all session numbers of this node's earlier runs: the startup time in microseconds.
 fn first_session() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(1)
