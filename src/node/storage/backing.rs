@@ -91,7 +91,7 @@ impl BackingMonitor {
             }
         }
         if let Some(error) = now.error.as_ref().filter(|_| now.error != before.error) {
-            tracing::warn!(%device, "a change of the device's size was not applied: {error}");
+            tracing::warn!(%device, "the device could not be probed or resized: {error}");
         }
         *before = now;
     }
