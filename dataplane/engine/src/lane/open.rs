@@ -619,6 +619,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let shards = self.segments.shards(segment);
         if shards == ShardSet::EMPTY {
+            // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
+            let table = &mut self.core().table;
+            if table.is_empty(segment) && table.sources(segment).is_empty() {
+                table.get_mut(segment).expect("the checkpoint lists it").sealed = Some(0);
+            }
             return Ok(());
         }
         // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed

@@ -154,9 +154,10 @@ fn two_replicas_on_four_devices() {
     campaign(4, 2, &[], &["refused to open", "opened degraded", "compaction moved"]);
 }
 
+/// Seed 204: an empty, unsealed segment without replicas stayed in the table, so the lane stayed degraded.
 #[test]
 fn three_replicas_on_five_devices() {
-    campaign(5, 3, &[], &["refused to open", "opened degraded"]);
+    campaign(5, 3, &[204], &["refused to open", "opened degraded"]);
 }
 
 /// Restarts without the devices in `missing`, and opens the lane.
