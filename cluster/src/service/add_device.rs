@@ -30,7 +30,15 @@ impl ControlHandle {
         };
         match contents {
             DiskContents::Device { device, path, identity } if is_missing(&device) => {
-                self.submit(Action::LocateDisk { disk: device, path, identity: Some(identity) }).await?;
+                let locate =
+                    Action::LocateDisk { disk: device, path: path.clone(), identity: Some(identity) };
+                if let Err(refusal) = self.submit(locate).await {
+                    // The node looks for missing devices too, and may have opened this disk in the meantime.
+                    let is_back = !storage.report().await.faults.contains_key(&device);
+                    if !is_back || self.state().device_at(&path).is_none_or(|found| found.id != device) {
+                        return Err(refusal);
+                    }
+                }
                 known = state.devices().get(&device);
             }
             DiskContents::Device { .. } | DiskContents::Other => {
