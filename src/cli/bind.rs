@@ -2,7 +2,7 @@
 //!
 //! Both commands act on the local machine and need no running node.
 
-use ashlar_runtime::{BindError, BindStep, Machine, PciAddress};
+use ashlar_runtime::{BindError, BindStep, PciAddress, Sysfs};
 use clap::Args;
 
 use super::failure::{Exit, Failure};
@@ -19,11 +19,11 @@ pub(crate) struct Bind {
 impl Bind {
     /// Binds the controller to vfio-pci.
     pub(crate) fn bind(self) -> Result<(), Failure> {
-        let machine = Machine::default();
-        let steps = machine.bind_steps(self.pci).map_err(|error| failed("bind", self.pci, &error))?;
+        let sysfs = Sysfs::default();
+        let steps = sysfs.bind_steps(self.pci).map_err(|error| failed("bind", self.pci, &error))?;
         let next = format!("give it to the node: ashlar device add pci:{}", self.pci);
         self.finish(
-            &machine,
+            &sysfs,
             &steps,
             "bind",
             &format!("{} is with vfio-pci until the next boot; {next}", self.pci),
@@ -32,19 +32,19 @@ impl Bind {
 
     /// Rebinds the controller to the kernel's NVMe driver.
     pub(crate) fn unbind(self) -> Result<(), Failure> {
-        let machine = Machine::default();
-        let steps = machine.unbind_steps(self.pci).map_err(|error| failed("unbind", self.pci, &error))?;
-        self.finish(&machine, &steps, "unbind", &format!("{} is with the kernel", self.pci))
+        let sysfs = Sysfs::default();
+        let steps = sysfs.unbind_steps(self.pci).map_err(|error| failed("unbind", self.pci, &error))?;
+        self.finish(&sysfs, &steps, "unbind", &format!("{} is with the kernel", self.pci))
     }
 
-    fn finish(&self, machine: &Machine, steps: &[BindStep], verb: &str, done: &str) -> Result<(), Failure> {
+    fn finish(&self, sysfs: &Sysfs, steps: &[BindStep], verb: &str, done: &str) -> Result<(), Failure> {
         if self.dry_run {
             for BindStep { file, text } in steps {
                 println!("echo {} > {}", text.trim(), file.display());
             }
             return Ok(());
         }
-        machine.carry_out(self.pci, steps).map_err(|error| failed(verb, self.pci, &error))?;
+        sysfs.apply(self.pci, steps).map_err(|error| failed(verb, self.pci, &error))?;
         println!("{done}");
         Ok(())
     }
@@ -54,7 +54,7 @@ fn failed(verb: &str, pci: PciAddress, error: &BindError) -> Failure {
     let (exit, help) = match error {
         BindError::NotFound(_) => (Exit::NotFound, "lspci -D shows what there is"),
         BindError::InUse { .. } => (Exit::Refused, "nothing was changed; stop what uses it first"),
-        BindError::Unseen { .. } => (Exit::Failed, "nothing was changed; it needs root"),
+        BindError::CheckFailed { .. } => (Exit::Failed, "nothing was changed; it needs root"),
         BindError::Step { .. } => (Exit::Failed, "the same command again goes on from there; it needs root"),
         _ => (Exit::Failed, ""),
     };

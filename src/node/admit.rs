@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::locate::Wanted;
 use super::probe::{Contents, Sighting};
 use super::storage::check_not_member;
-use super::{RunningNode, image, paths, unhurried};
+use super::{RunningNode, image, paths, run_blocking};
 
 impl RunningNode {
     /// Checks the disk that `action` names, if it names one, for what the control state cannot see.
@@ -62,7 +62,7 @@ impl RunningNode {
         let claimed = others().filter(|disk| !disk.is_displaced()).map(|disk| disk.path().to_owned());
         let (claimed, asked): (Vec<_>, _) = (claimed.collect(), path.to_owned());
         let known = move || paths::known_as(claimed.iter().map(String::as_str), &asked).map(str::to_owned);
-        if let Some(known) = unhurried(known).await {
+        if let Some(known) = run_blocking(known).await {
             state.check_unused(&known)?;
         }
         // An open disk is locked. Another with its serial number, as cheap USB bridges have, is another disk.
@@ -127,7 +127,8 @@ impl RunningNode {
         path: &mut String,
     ) -> Result<DiskIdentity, Reason> {
         let asked = path.clone();
-        *path = unhurried(move || image::find(&asked)).await.map_err(|(kind, why)| Reason::new(kind, why))?;
+        *path =
+            run_blocking(move || image::find(&asked)).await.map_err(|(kind, why)| Reason::new(kind, why))?;
         // Hosts may have written anything to the volume's own disk.
         let seen = self.storage.examine(path).await;
         let is_own = seen.is_some_and(|seen| volume.identity.matches(&seen.identity) == Some(true));

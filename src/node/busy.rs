@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_runtime::{NoReply, ReactorHandle};
 
-use super::unhurried;
+use super::run_blocking;
 
 /// How long to wait before a reactor whose inbox is full is asked again.
 const AGAIN: Duration = Duration::from_millis(10);
@@ -22,7 +22,7 @@ where
     loop {
         let act = act.clone();
         match reactor.call(move |_, _| act()).await {
-            Err(NoReply::Busy) => unhurried(|| std::thread::sleep(AGAIN)).await,
+            Err(NoReply::Busy) => run_blocking(|| std::thread::sleep(AGAIN)).await,
             answer => return answer,
         }
     }

@@ -8,14 +8,14 @@ use ashlar_cluster::state::{
 };
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId;
-use ashlar_runtime::{OpenDevice, OpenError, OpenOptions, PCI_PREFIX, Road};
+use ashlar_runtime::{Backend, OpenDevice, OpenError, OpenOptions, PCI_PREFIX};
 
 use super::locate::{Wanted, image_advice, image_mismatch};
 use super::paths::kept;
 use super::probe::{Contents, Sighting, identity_of};
 use super::reactor::{Backing, here};
 use super::storage::check_not_member;
-use super::{PREDECESSOR_TIME_MAX, RunningNode, kind_of, once_free_in_time, unhurried};
+use super::{PREDECESSOR_TIME_MAX, RunningNode, kind_of, once_free_in_time, run_blocking};
 
 /// What can be done about a disk that lost writes, or failed.
 const AS_IT_IS: &str = "`ashlar volume reopen` serves what is there; hosts that have written to it must begin anew, for they take it \
@@ -29,7 +29,7 @@ impl RunningNode {
         let Stored::Image { path } = &mut new.backing else { return Ok(()) };
         let refuse = |kind, why| Refusal::new(kind, what.clone(), why);
         let asked = path.clone();
-        let found = unhurried(move || find(&asked)).await.map_err(|(kind, why)| refuse(kind, why))?;
+        let found = run_blocking(move || find(&asked)).await.map_err(|(kind, why)| refuse(kind, why))?;
         path.clone_from(&found);
         let (at, read_only) = (PathBuf::from(&found), new.read_only);
         let disk = at.clone();
@@ -42,7 +42,7 @@ impl RunningNode {
         let (device, read_only) = opened.map_err(|error| refuse(kind_of(&error), error.to_string()))?;
         new.read_only |= read_only;
         let opened = device.clone();
-        new.identity = identity_of(unhurried(move || opened.names()).await);
+        new.identity = identity_of(run_blocking(move || opened.names()).await);
         if new.identity.names.is_empty() {
             tracing::warn!(
                 path = found,
@@ -70,13 +70,13 @@ impl RunningNode {
         let prepared = self.book.lock().expect("no panic while held").prepared.take();
         if let Some((_, device)) = prepared.filter(|(id, _)| id.0 == volume.id.0) {
             // The end of it may be less than a block.
-            device.narrow(volume.size_bytes);
+            device.limit_size(volume.size_bytes);
             return Ok(Backing::Device(device));
         }
         let deadline = self.started + PREDECESSOR_TIME_MAX;
         let (at, read_only) = (PathBuf::from(path), volume.read_only);
         let open = move || open_image(&at, read_only);
-        let opened = unhurried(move || once_free_in_time(deadline, open.clone())).await;
+        let opened = run_blocking(move || once_free_in_time(deadline, open.clone())).await;
         let (device, read_only) = opened?;
         self.check_identity(volume, path, &device).await?;
         if read_only && !volume.read_only {
@@ -87,7 +87,7 @@ impl RunningNode {
             return Err(format!("{path} has {has} bytes, and the volume has {}", volume.size_bytes));
         }
         // It may have been made smaller than its disk.
-        device.narrow(volume.size_bytes);
+        device.limit_size(volume.size_bytes);
         Ok(Backing::Device(device))
     }
 
@@ -107,7 +107,7 @@ impl RunningNode {
             let seen = Sighting::at(&at).ok();
             (identity_of(opened.names()), if is_first { seen.map(Sighting::read) } else { seen })
         };
-        let (found, seen) = unhurried(examine).await;
+        let (found, seen) = run_blocking(examine).await;
         let is_trusted = is_first || seen.as_ref().is_none_or(|seen| !seen.is_kernel_name);
         let state = self.control.get().map(|control| control.state());
         let ambiguity = seen.as_ref().zip(state.as_ref()).and_then(|(seen, state)| {
@@ -183,7 +183,7 @@ impl RunningNode {
         let opened = self.storage.once_closed(Path::new(path), move || open_image(&at, read_only)).await;
         let (device, _) = opened.map_err(|error| error.to_string())?;
         self.check_identity(volume, path, &device).await?;
-        device.narrow(volume.size_bytes);
+        device.limit_size(volume.size_bytes);
         let given = device.clone();
         let put_in = self.reactors[home].call(move |_, _| async move { here().put_in(id, given) }).await;
         let put_in = put_in.map_err(|error| error.to_string())?;
@@ -203,7 +203,7 @@ impl RunningNode {
     /// the devices: these may be other namespaces of it.
     pub(super) fn home_of(&self, backing: &Backing) -> ReactorId {
         if let Backing::Device(device) = backing
-            && device.road() == Road::Vfio
+            && device.backend() == Backend::Vfio
         {
             return self.storage.devices_at();
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_cluster::state::{Backing, Device, DiskIdentity, State, Volume};
 use ashlar_engine::store::format::PAGE_BYTES;
-use ashlar_runtime::{Machine, PCI_PREFIX, PciPath, unclaimed_block_devices};
+use ashlar_runtime::{PCI_PREFIX, PciPath, Sysfs, unclaimed_block_devices};
 use uuid::Uuid;
 
 use super::probe::{Contents, Prober, Sighting, Survey};
@@ -273,7 +273,7 @@ pub(super) fn image_advice(volume: &Volume) -> String {
 
 /// Returns false if `path` names an NVMe controller that is absent or not bound to VFIO.
 pub(super) fn may_be_there(path: &str) -> bool {
-    let is_bound = |pci: PciPath| Machine::default().driver(pci.address).as_deref() == Some("vfio-pci");
+    let is_bound = |pci: PciPath| Sysfs::default().driver(pci.address).as_deref() == Some("vfio-pci");
     path.parse().ok().is_none_or(is_bound)
 }
 

@@ -48,7 +48,7 @@ use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::hub::HubConfig;
 use ashlar_nvmeof::view::Port;
 use ashlar_runtime::{
-    OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, aside,
+    OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, spawn_blocking,
 };
 use ashlar_volume::SharedReservations;
 use ashlar_volume::qos::Limits;
@@ -465,8 +465,8 @@ impl RunningNode {
 
 /// Makes a call that a disk may keep waiting for minutes, and lets the control plane go on meanwhile: hosts' reservations, and what logs
 /// must know, are kept by the same thread.
-async fn unhurried<T: Send + 'static>(call: impl Fn() -> T + Clone + Send + 'static) -> T {
-    match aside(call.clone()).await {
+async fn run_blocking<T: Send + 'static>(call: impl Fn() -> T + Clone + Send + 'static) -> T {
+    match spawn_blocking(call.clone()).await {
         Ok(done) => done,
         Err(_) => call(),
     }
@@ -491,7 +491,7 @@ fn once_free_in_time<T: Send + 'static>(
 ) -> Result<T, String> {
     let time = deadline.saturating_duration_since(Instant::now()) + OPENING_TIME_MAX;
     let again = open.clone();
-    let opened = match aside(move || once_free(deadline, open)).wait_for(time) {
+    let opened = match spawn_blocking(move || once_free(deadline, open)).wait_timeout(time) {
         Some(Ok(opened)) => opened,
         // There was no thread to be had.
         Some(Err(_)) => once_free(deadline, again),

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_cluster::state::DiskIdentity;
 use ashlar_engine::store::format::{Damage, Geometry, PAGE_BYTES, Superblock};
-use ashlar_runtime::{DiskNames, DiskProbe, aside};
+use ashlar_runtime::{DiskNames, DiskProbe, spawn_blocking};
 use uuid::Uuid;
 
 /// The longest that one [`Prober::survey`] waits for disks.
@@ -143,7 +143,7 @@ impl Prober {
         for _ in 0..threads {
             let (probes, queue, results) = (Arc::clone(&self.0), Arc::clone(&queue), results.clone());
             let next = move || queue.lock().expect("no panic while held").pop_first();
-            drop(aside(move || {
+            drop(spawn_blocking(move || {
                 while let Some((path, read_from_bytes)) = next() {
                     if let Some(seen) = probe(&probes, &path, read_from_bytes) {
                         let _ = results.send((path, seen));

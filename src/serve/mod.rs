@@ -80,8 +80,7 @@ fn serve(
     let name = node_name(config)?;
     let (store, state) = service::open(&data.join(CONTROL_FILE), &name, &config.iscsi.listen)?;
     let unassigned_api = UnassignedAddress::of_api(config.api.listen);
-    let early =
-        unassigned_api.as_ref().and_then(|_| ashlar_runtime::listen_before_assigned(config.api.listen).ok());
+    let early = unassigned_api.as_ref().and_then(|_| ashlar_runtime::listen_freebind(config.api.listen).ok());
     let api = early.map_or_else(|| http::bind(config.api.listen), Ok)?;
     let api_address = api.local_addr().unwrap_or(config.api.listen);
 

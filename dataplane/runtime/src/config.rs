@@ -19,7 +19,7 @@ impl Spin {
 /// Whether I/O buffers are registered with io_uring. Registration saves a page lookup per disk operation, but
 /// pins all buffers at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Register {
+pub enum BufferRegistration {
     /// Only if they are in hugepages, which are resident anyway.
     Hugepages,
     /// Always. Even an idle reactor then has all its buffers resident.
@@ -39,7 +39,7 @@ pub struct RuntimeConfig {
     /// again. Memory is committed on first use.
     pub buffer_bytes: usize,
     /// Whether the buffers are registered with io_uring.
-    pub register: Register,
+    pub register: BufferRegistration,
     /// How many messages each link between two reactors holds.
     pub link_capacity: usize,
     /// Maximum number of queued requests from other threads, per reactor.
@@ -58,7 +58,7 @@ impl Default for RuntimeConfig {
             cores: vec![0],
             spin: Spin::Adaptive(Duration::from_micros(50)),
             buffer_bytes: 64 << 20,
-            register: Register::Hugepages,
+            register: BufferRegistration::Hugepages,
             link_capacity: 1024,
             inbox_capacity: 256,
             ring_depth: 512,

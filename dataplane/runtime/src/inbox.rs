@@ -34,7 +34,7 @@ impl<M> Inbox<M> {
     /// Queues a request and wakes the reactor.
     pub(crate) fn push(&self, job: Job<M>) -> Result<(), NoReply> {
         if self.ended.load(Ordering::SeqCst) {
-            return Err(NoReply::Ended);
+            return Err(NoReply::Stopped);
         }
         self.jobs.push(job).map_err(|_| NoReply::Busy)?;
         self.doorbell.ring();

@@ -98,7 +98,7 @@ pub struct TcpListener {
 ///
 /// # Errors
 /// The kernel's, such as a port that is in use.
-pub fn listen_before_assigned(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+pub fn listen_freebind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let fd = sys::tcp_socket(address)?;
     sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
     // Linux honours the IPv4 option on IPv6 sockets, too.

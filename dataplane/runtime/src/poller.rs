@@ -114,7 +114,7 @@ impl<M: Send + 'static> Poller<M> {
         let now = engine.now_ns();
         let passed = now.saturating_sub(self.turn_ns);
         self.turn_ns = now;
-        engine.stats.turns.add(1);
+        engine.stats.iterations.add(1);
         if worked {
             engine.stats.busy_ns.add(passed);
         } else {

@@ -14,7 +14,7 @@ pub enum NoReply {
     Busy,
     /// the reactor stopped before it replied
     #[error("the reactor has ended")]
-    Ended,
+    Stopped,
     /// the request panicked
     #[error("the request failed by a panic on its reactor")]
     Panicked,
@@ -37,7 +37,7 @@ pub struct Reply<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// The sending side of a reply. If dropped unused, it replies with [`NoReply::Ended`].
+/// The sending side of a reply. If dropped unused, it replies with [`NoReply::Stopped`].
 pub(crate) struct Promise<T> {
     shared: Arc<Shared<T>>,
 }
@@ -49,9 +49,9 @@ pub(crate) fn reply<T>() -> (Promise<T>, Reply<T>) {
 
 /// Runs the blocking `call` on a new thread, so that the calling thread stays responsive. The reply is an
 /// error if the thread cannot be started or the call panics.
-pub fn aside<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Reply<T> {
+pub fn spawn_blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Reply<T> {
     let (promise, answer) = reply();
-    let _ = std::thread::Builder::new().name("aside".into()).spawn(move || promise.settle(Ok(call())));
+    let _ = std::thread::Builder::new().name("blocking".into()).spawn(move || promise.settle(Ok(call())));
     answer
 }
 
@@ -76,7 +76,7 @@ impl<T> Promise<T> {
 
 impl<T> Drop for Promise<T> {
     fn drop(&mut self) {
-        self.finish(Err(NoReply::Ended));
+        self.finish(Err(NoReply::Stopped));
     }
 }
 
@@ -96,7 +96,7 @@ impl<T> Reply<T> {
     }
 
     /// Blocks like [`Self::wait`] for at most `time`. Returns `None` on timeout; a later reply is dropped.
-    pub fn wait_for(self, time: Duration) -> Option<Result<T, NoReply>> {
+    pub fn wait_timeout(self, time: Duration) -> Option<Result<T, NoReply>> {
         let state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
         let waits = |state: &mut State<T>| matches!(state, State::Waiting(_));
         let waited = self.shared.done.wait_timeout_while(state, time, waits);
@@ -108,7 +108,7 @@ impl<T> Reply<T> {
 fn take<T>(state: &mut State<T>) -> Result<T, NoReply> {
     match std::mem::replace(state, State::Taken) {
         State::Done(result) => result,
-        State::Waiting(_) | State::Taken => Err(NoReply::Ended),
+        State::Waiting(_) | State::Taken => Err(NoReply::Stopped),
     }
 }
 
@@ -136,11 +136,11 @@ mod tests {
         assert_eq!(answer.wait(), Ok(7));
         let (promise, answer) = reply::<()>();
         drop(promise);
-        assert_eq!(answer.wait(), Err(NoReply::Ended));
-        assert_eq!(aside(|| 7).wait(), Ok(7));
-        assert_eq!(aside(|| 7).wait_for(Duration::from_secs(60)), Some(Ok(7)));
+        assert_eq!(answer.wait(), Err(NoReply::Stopped));
+        assert_eq!(spawn_blocking(|| 7).wait(), Ok(7));
+        assert_eq!(spawn_blocking(|| 7).wait_timeout(Duration::from_secs(60)), Some(Ok(7)));
         let (promise, answer) = reply::<()>();
-        assert_eq!(answer.wait_for(Duration::from_millis(1)), None);
+        assert_eq!(answer.wait_timeout(Duration::from_millis(1)), None);
         promise.settle(Ok(()));
     }
 }

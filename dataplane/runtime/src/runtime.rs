@@ -15,7 +15,7 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, ReactorId, Spawn};
 use glommio::{LocalExecutorBuilder, Placement};
 
-use crate::config::{Register, RuntimeConfig};
+use crate::config::{BufferRegistration, RuntimeConfig};
 use crate::doorbell::Doorbell;
 use crate::engine::{Engine, RingPlan};
 use crate::env::ReactorEnv;
@@ -23,7 +23,7 @@ use crate::inbox::{Inbox, Job};
 use crate::memory::{BufferMemory, Slab};
 use crate::mesh::{self, Ends, MeshEnd};
 use crate::poller::Poller;
-use crate::reply::{NoReply, Promise, Reply, aside, reply};
+use crate::reply::{NoReply, Promise, Reply, reply, spawn_blocking};
 use crate::ring::SlabRange;
 use crate::stats::ReactorStats;
 use crate::{memory, sys, topology};
@@ -212,7 +212,7 @@ impl<M: Send + 'static> ReactorHandle<M> {
     /// Calls `begin` on the reactor and spawns the returned future there.
     ///
     /// # Errors
-    /// [`NoReply::Busy`] or [`NoReply::Ended`]; nothing was started.
+    /// [`NoReply::Busy`] or [`NoReply::Stopped`]; nothing was started.
     pub fn spawn<F>(
         &self,
         begin: impl FnOnce(ReactorEnv, MeshEnd<M>) -> F + Send + 'static,
@@ -283,9 +283,9 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
     };
     let (hosts, own) = (map()?, map()?);
     let registers = |slabs: &[Slab]| match config.register {
-        Register::Hugepages => slabs.iter().all(|slab| slab.huge),
-        Register::Always => true,
-        Register::Never => false,
+        BufferRegistration::Hugepages => slabs.iter().all(|slab| slab.huge),
+        BufferRegistration::Always => true,
+        BufferRegistration::Never => false,
     };
     let registered = [&hosts, &own].into_iter().take_while(|slabs| registers(slabs));
     let ranges = registered.flatten().map(Slab::range).collect();
@@ -306,7 +306,7 @@ fn guard(body: impl FnOnce()) {
         // Standard error may be stalled or closed, and neither may delay the abort for long.
         let last_line =
             b"ashlar: a reactor failed; the process ends so that hosts use another path at once\n";
-        let _ = aside(|| io::stderr().write_all(last_line)).wait_for(Duration::from_millis(500));
+        let _ = spawn_blocking(|| io::stderr().write_all(last_line)).wait_timeout(Duration::from_millis(500));
         std::process::abort();
     }
 }

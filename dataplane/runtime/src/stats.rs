@@ -38,7 +38,7 @@ pub struct ReactorStats {
     /// How often it went to sleep in the kernel.
     pub parks: Counter,
     /// Loop iterations of the poller.
-    pub turns: Counter,
+    pub iterations: Counter,
     /// Tasks started.
     pub tasks_spawned: Counter,
     /// Tasks alive.

@@ -13,7 +13,7 @@ use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Env, Spawn};
 use ashlar_runtime::{
-    Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Register, Runtime, RuntimeConfig, Spin,
+    BufferRegistration, Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin,
 };
 use common::{SHORT, runtime};
 
@@ -156,7 +156,7 @@ fn registered_buffers_are_used_like_others() {
     let config = RuntimeConfig {
         cores: vec![0, 0],
         buffer_bytes: 1 << 20,
-        register: Register::Always,
+        register: BufferRegistration::Always,
         ..RuntimeConfig::default()
     };
     let runtime = Runtime::<()>::start(config).unwrap();

@@ -209,7 +209,7 @@ fn a_task_that_never_waits_does_not_block_shutdown() {
 fn an_idle_reactor_takes_no_processor_time() {
     let runtime = runtime::<()>(2, Spin::Adaptive(Duration::from_micros(50)));
     std::thread::sleep(Duration::from_millis(50));
-    let turns = || runtime.reactors().iter().map(|r| r.stats().turns.get()).sum::<u64>();
+    let turns = || runtime.reactors().iter().map(|r| r.stats().iterations.get()).sum::<u64>();
     let before = turns();
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(turns(), before, "an idle reactor takes no turn");
@@ -223,11 +223,11 @@ fn a_trickle_of_work_does_not_make_it_spin() {
         for _ in 0..20 {
             env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
         }
-        let before = env.stats().turns.get();
+        let before = env.stats().iterations.get();
         for _ in 0..20 {
             env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
         }
-        env.stats().turns.get() - before
+        env.stats().iterations.get() - before
     });
     // Spinning for 200 us would take hundreds of iterations each time.
     assert!(turns.wait().unwrap() < 20 * 20);
@@ -360,10 +360,10 @@ fn a_shutdown_drops_tasks_and_fails_pending_calls() {
     runtime.shutdown();
     assert!(start.elapsed() < Duration::from_secs(5));
     for answer in answers {
-        assert_eq!(answer.wait(), Err(NoReply::Ended));
+        assert_eq!(answer.wait(), Err(NoReply::Stopped));
     }
     assert_eq!(dropped.load(Ordering::SeqCst), 3);
-    assert_eq!(reactor.spawn(|_, _| async {}), Err(NoReply::Ended));
+    assert_eq!(reactor.spawn(|_, _| async {}), Err(NoReply::Stopped));
 }
 
 #[test]

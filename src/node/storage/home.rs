@@ -408,7 +408,7 @@ impl Home {
     /// Reads a device that another reactor has, as well. Where that cannot be, it is asked for what is read.
     pub fn lend(&self, id: Uuid, device: OpenDevice) {
         let Some(near) = self.groups.near() else { return };
-        match device.attach_to_read(&self.env) {
+        match device.attach_read_only(&self.env) {
             Ok(disk) => near.lend(id, disk),
             Err(error) => tracing::debug!(device = %id, "it is read by its own reactor alone: {error}"),
         }

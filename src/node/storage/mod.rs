@@ -55,7 +55,7 @@ use super::message::NodeMessage;
 use super::metrics::EngineCounts;
 use super::reactor::{Backing, Place, VolumeSpec, here};
 use super::reservations::Control;
-use super::{OPENING_TIME_MAX, unhurried};
+use super::{OPENING_TIME_MAX, run_blocking};
 pub(crate) use home::take_in;
 use home::{Home, SetUp};
 pub(super) use inspect::check_not_member;
@@ -478,7 +478,7 @@ impl NodeStorage {
             let _ = self.seats.run_surely(|home| async move { home.rest(OPENING_TIME_MAX).await }).await;
             None
         };
-        futures_lite::future::or(async { Some(unhurried(call).await) }, over).await
+        futures_lite::future::or(async { Some(run_blocking(call).await) }, over).await
     }
 
     /// Opens the disk at `path`. One that does not answer is closed when it does.

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use ashlar_cluster::api::{DeviceRoad, DeviceRoute};
 use ashlar_config::{Device, Road as Wanted};
-use ashlar_runtime::{OpenDevice, OpenError, OpenOptions, Road};
+use ashlar_runtime::{Backend, OpenDevice, OpenError, OpenOptions};
 use uuid::Uuid;
 
 use crate::node::paths::canonical;
@@ -38,13 +38,13 @@ impl Roads {
 
     /// Takes note of how a device is reached, or the image of a volume of that identity.
     pub fn note(&self, id: Uuid, opened: &OpenDevice) {
-        let road = match opened.road() {
-            Road::File => DeviceRoad::File,
-            Road::Block => DeviceRoad::Block,
-            Road::Passthrough => DeviceRoad::Passthrough,
-            Road::Vfio => DeviceRoad::Vfio,
+        let road = match opened.backend() {
+            Backend::File => DeviceRoad::File,
+            Backend::Block => DeviceRoad::Block,
+            Backend::Passthrough => DeviceRoad::Passthrough,
+            Backend::Vfio => DeviceRoad::Vfio,
         };
-        let route = DeviceRoute { road, detour: opened.detour().map(str::to_owned) };
+        let route = DeviceRoute { road, detour: opened.fallback_reason().map(str::to_owned) };
         self.taken.lock().expect("no panic while held").insert(id, route);
     }
 

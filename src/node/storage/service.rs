@@ -26,7 +26,7 @@ use super::{CLOSING, NodeStorage, SILENT, check, report};
 use crate::node::paths::kept;
 use crate::node::probe::identity_of;
 use crate::node::reservations::Control;
-use crate::node::{kind_of, once_free, unhurried};
+use crate::node::{kind_of, once_free, run_blocking};
 
 /// Opens a new device, or makes the file that it is to be.
 fn open_new(new: &NewDevice, roads: &Roads) -> Result<OpenDevice, Reason> {
@@ -80,7 +80,7 @@ impl Storage for NodeStorage {
             new.size_bytes = Some(device.size_bytes());
             let (id, force, lent) = (new.id, new.force, device.clone());
             let opened = device.clone();
-            new.identity = identity_of(unhurried(move || opened.names()).await);
+            new.identity = identity_of(run_blocking(move || opened.names()).await);
             let known = after.devices().clone();
             let node = after.node().expect("a node has its identity before it takes changes").id;
             let format =

@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 use ashlar_env::disk::Durability;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Disk, Env, Spawn};
-use ashlar_runtime::{OpenDevice, OpenOptions, ReactorEnv, Register, Road, Runtime, RuntimeConfig, Spin};
+use ashlar_runtime::{
+    Backend, BufferRegistration, OpenDevice, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin,
+};
 use ashlar_sim::conformance::disk;
 
 /// The number and size of the blocks that a second reactor reads concurrently.
@@ -38,13 +40,13 @@ fn open(path: &str, passthrough: bool) -> Result<OpenDevice, String> {
     OpenDevice::open(Path::new(path), options).map_err(|error| error.to_string())
 }
 
-fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Road, String> {
-    let road = open.road();
-    if let Some(why) = open.detour() {
-        println!("{path}: {road}, because {why}");
+fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Backend, String> {
+    let backend = open.backend();
+    if let Some(why) = open.fallback_reason() {
+        println!("{path}: {backend}, because {why}");
     }
     // Test both registered and unregistered buffers.
-    let register = if spin == Spin::NEVER { Register::Never } else { Register::Always };
+    let register = if spin == Spin::NEVER { BufferRegistration::Never } else { BufferRegistration::Always };
     let config = RuntimeConfig { spin, buffer_bytes: BUFFER_BYTES, register, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).map_err(|error| error.to_string())?;
     let ran = runtime.reactors()[0].call(move |env, _| async move {
@@ -54,12 +56,12 @@ fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Road, String> {
     });
     let result = ran.wait().map_err(|error| error.to_string());
     runtime.shutdown();
-    result?.map(|()| road)
+    result?.map(|()| backend)
 }
 
 /// Writes on the reactor that owns the device, and reads the data back on another.
-fn read_on_second_reactor(open: OpenDevice) -> Result<Road, String> {
-    let (road, owned) = (open.road(), open.clone());
+fn read_on_second_reactor(open: OpenDevice) -> Result<Backend, String> {
+    let (backend, owned) = (open.backend(), open.clone());
     let config = RuntimeConfig { cores: vec![0, 0], buffer_bytes: BUFFER_BYTES, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).map_err(|error| error.to_string())?;
     let is_over = Arc::new(AtomicBool::new(false));
@@ -73,7 +75,7 @@ fn read_on_second_reactor(open: OpenDevice) -> Result<Road, String> {
     // Stop the driving reactor first, as a stopping node does. The next open must still find the device free.
     std::thread::sleep(STOPPING);
     runtime.shutdown();
-    ran.map(|()| road)
+    ran.map(|()| backend)
 }
 
 /// Fills each block with its number, then holds the device until `is_over` is set: a controller can be read
@@ -98,7 +100,7 @@ async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBo
 
 /// Reads all the blocks concurrently, several times. Holds the device until the reactor stops.
 async fn read_together(env: ReactorEnv, open: OpenDevice) -> Result<(), String> {
-    let device = open.attach_to_read(&env).map_err(|error| error.to_string())?;
+    let device = open.attach_read_only(&env).map_err(|error| error.to_string())?;
     for _ in 0..20 {
         let mut reads = Vec::new();
         for block in 0..SHARED_READ_BLOCKS {
@@ -120,11 +122,11 @@ async fn read_together(env: ReactorEnv, open: OpenDevice) -> Result<(), String> 
 }
 
 /// Runs one test on a device and prints the result.
-fn passes(path: &str, name: &str, test: impl FnOnce() -> Result<Road, String>) -> bool {
+fn passes(path: &str, name: &str, test: impl FnOnce() -> Result<Backend, String>) -> bool {
     let began = Instant::now();
     let result = test();
     match &result {
-        Ok(road) => println!("PASS {path} {name}, {road} ({} ms)", began.elapsed().as_millis()),
+        Ok(backend) => println!("PASS {path} {name}, {backend} ({} ms)", began.elapsed().as_millis()),
         Err(error) => println!("FAIL {path} {name}: {error}"),
     }
     result.is_ok()

@@ -21,7 +21,7 @@ use super::{check_range, identity};
 use crate::engine::Engine;
 use crate::helper;
 use crate::op::{Held, Kind, Op};
-use crate::reply::aside;
+use crate::reply::spawn_blocking;
 use crate::ring::Run;
 use crate::sysdisk;
 
@@ -446,7 +446,9 @@ impl Disk for KernelDisk {
             if is_local {
                 return probe();
             }
-            aside(probe).await.unwrap_or_else(|_| Err(DiskError::Medium("cannot start a thread".into())))
+            spawn_blocking(probe)
+                .await
+                .unwrap_or_else(|_| Err(DiskError::Medium("cannot start a thread".into())))
         }
     }
 

@@ -1,6 +1,7 @@
 //! Device backends: files and block devices through io_uring, kernel NVMe namespaces through io_uring
 //! passthrough, NVMe controllers through VFIO, RAM disks and null disks.
 
+pub(crate) mod backend;
 pub(crate) mod block;
 mod bounce;
 mod identity;
@@ -11,7 +12,6 @@ pub(crate) mod open;
 pub(crate) mod overlaid;
 pub(crate) mod passthrough;
 pub(crate) mod probe;
-pub(crate) mod road;
 
 use std::future::Future;
 use std::pin::Pin;

@@ -10,16 +10,16 @@ use std::sync::{Arc, OnceLock};
 
 use ashlar_env::disk::DiskInfo;
 
+use super::backend::Backend;
 use super::kernel::{KernelDisk, Shared};
 use super::nvme::{NvmeDevice, OpenNamespace};
 use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unfit};
 use super::probe::DiskNames;
-use super::road::Road;
 use super::{Device, block};
 use crate::env::ReactorEnv;
 use crate::sysdisk;
 use crate::vfio::controller::Controller;
-use crate::vfio::{OpenFailure, PciPath};
+use crate::vfio::{PciPath, VfioError};
 
 /// The block size of files that use the page cache, in bytes.
 const CACHED_BLOCK_BYTES: u32 = 512;
@@ -107,7 +107,7 @@ pub enum OpenError {
         /// `pci:` and the address
         path: PathBuf,
         /// the cause
-        source: OpenFailure,
+        source: VfioError,
     },
     /// any other I/O error
     #[error("{path}: {source}")]
@@ -131,7 +131,7 @@ impl OpenError {
 pub struct OpenDevice {
     opened: Opened,
     /// The fallback reason, if a faster backend than the block device was considered.
-    detour: Option<String>,
+    fallback_reason: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -157,8 +157,8 @@ impl OpenDevice {
         if let Some(disk) = passthrough::disk_of(&metadata) {
             Self::open(&disk, OpenOptions { passthrough: true, ..options })
         } else if kind.is_block_device() {
-            let (opened, detour) = select_backend(path, block::open(path, options)?, options)?;
-            Ok(Self { opened, detour })
+            let (opened, fallback_reason) = select_backend(path, block::open(path, options)?, options)?;
+            Ok(Self { opened, fallback_reason })
         } else if kind.is_file() {
             let file = open_file(path, options, 0)?;
             file_device(path, file, options)
@@ -200,34 +200,34 @@ impl OpenDevice {
     }
 
     pub(crate) fn shared(shared: Arc<Shared>) -> Self {
-        Self { opened: Opened::Kernel(shared), detour: None }
+        Self { opened: Opened::Kernel(shared), fallback_reason: None }
     }
 
     pub(crate) fn generic(generic: OpenGeneric) -> Self {
-        Self { opened: Opened::Generic(generic), detour: None }
+        Self { opened: Opened::Generic(generic), fallback_reason: None }
     }
 
     pub(crate) fn namespace(namespace: OpenNamespace) -> Self {
-        Self { opened: Opened::Namespace(namespace), detour: None }
+        Self { opened: Opened::Namespace(namespace), fallback_reason: None }
     }
 
     /// Returns the device's I/O backend.
     #[must_use]
-    pub fn road(&self) -> Road {
+    pub fn backend(&self) -> Backend {
         match &self.opened {
-            Opened::Kernel(shared) if shared.is_block => Road::Block,
-            Opened::Kernel(_) => Road::File,
-            Opened::Generic(_) => Road::Passthrough,
-            Opened::Namespace(_) => Road::Vfio,
+            Opened::Kernel(shared) if shared.is_block => Backend::Block,
+            Opened::Kernel(_) => Backend::File,
+            Opened::Generic(_) => Backend::Passthrough,
+            Opened::Namespace(_) => Backend::Vfio,
         }
     }
 
     /// Returns a clause that explains why no faster backend is used, for devices that could have one.
     #[must_use]
-    pub fn detour(&self) -> Option<&str> {
-        match self.road() {
-            Road::Passthrough => Some("the kernel drives its controller (see `ashlar device bind`)"),
-            _ => self.detour.as_deref(),
+    pub fn fallback_reason(&self) -> Option<&str> {
+        match self.backend() {
+            Backend::Passthrough => Some("the kernel drives its controller (see `ashlar device bind`)"),
+            _ => self.fallback_reason.as_deref(),
         }
     }
 
@@ -244,7 +244,7 @@ impl OpenDevice {
 
     /// Restricts a kernel block device to its first `size_bytes`, for example after the disk has grown. Its
     /// contents are not modified. Has no effect on other devices.
-    pub fn narrow(&self, size_bytes: u64) {
+    pub fn limit_size(&self, size_bytes: u64) {
         if let Opened::Generic(OpenGeneric { block: shared, .. }) | Opened::Kernel(shared) = &self.opened
             && shared.is_block
         {
@@ -297,7 +297,7 @@ impl OpenDevice {
     ///
     /// # Errors
     /// The kernel refuses to create the reactor's ring, or the controller has no free I/O queue.
-    pub fn attach_to_read(mut self, env: &ReactorEnv) -> io::Result<Device> {
+    pub fn attach_read_only(mut self, env: &ReactorEnv) -> io::Result<Device> {
         if let Opened::Namespace(namespace) = self.opened {
             self.opened = Opened::Namespace(namespace.for_reading());
         }
@@ -337,7 +337,7 @@ fn select_backend(
 ) -> Result<(Opened, Option<String>), OpenError> {
     let found = match options {
         OpenOptions { passthrough: false, .. } => Err(Unfit::Because(
-            "its [[device]] does not say `road = \"auto\"`, nor its name /dev/ng...".into(),
+            "its [[device]] does not say `backend = \"auto\"`, nor its name /dev/ng...".into(),
         )),
         // Other processes may write to it through the page cache.
         OpenOptions { read_only: true, .. } => Err(Unfit::Because("it is opened for reading only".into())),
@@ -360,13 +360,13 @@ fn select_backend(
 /// Opens a namespace of a controller that this process drives itself.
 fn open_namespace(path: &Path, namespace: PciPath, options: OpenOptions) -> Result<OpenDevice, OpenError> {
     let controller = Controller::open(namespace.address).map_err(|failure| match failure {
-        OpenFailure::InUse => OpenError::InUse { path: path.to_owned() },
+        VfioError::InUse => OpenError::InUse { path: path.to_owned() },
         source => OpenError::Controller { path: path.to_owned(), source },
     })?;
     let (nsid, info) = controller
         .namespaces
         .find(namespace.namespace)
-        .map_err(|why| OpenError::Controller { path: path.to_owned(), source: OpenFailure::Unusable(why) })?;
+        .map_err(|why| OpenError::Controller { path: path.to_owned(), source: VfioError::Unusable(why) })?;
     let block_bytes = 1 << info.block_shift;
     if block_bytes > options.block_bytes_max {
         return Err(OpenError::BlockTooLarge { path: path.to_owned(), block_bytes });

@@ -42,7 +42,7 @@ pub enum BindError {
     },
     /// one of its disks could not be checked
     #[error("cannot find out whether {disk} is in use: {source}")]
-    Unseen {
+    CheckFailed {
         /// the disk or partition
         disk: String,
         /// the kernel's error
@@ -81,17 +81,17 @@ pub struct BindStep {
 
 /// The machine's sysfs and procfs below a root directory, which is `/` except in tests.
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub struct Sysfs {
     root: PathBuf,
 }
 
-impl Default for Machine {
+impl Default for Sysfs {
     fn default() -> Self {
         Self::at("/")
     }
 }
 
-impl Machine {
+impl Sysfs {
     /// The machine whose `/sys` and `/proc` lie below `root`.
     #[must_use]
     pub fn at(root: impl Into<PathBuf>) -> Self {
@@ -158,7 +158,7 @@ impl Machine {
     ///
     /// # Errors
     /// [`BindError::Step`], [`BindError::NoEffect`].
-    pub fn carry_out(&self, address: PciAddress, steps: &[BindStep]) -> Result<(), BindError> {
+    pub fn apply(&self, address: PciAddress, steps: &[BindStep]) -> Result<(), BindError> {
         for BindStep { file, text } in steps {
             fs::write(file, text).map_err(|source| {
                 let step = format!("write {} to {}", text.trim(), file.display());
@@ -302,8 +302,8 @@ mod tests {
             }
         }
 
-        fn machine(&self) -> Machine {
-            Machine::at(self.folder.path())
+        fn machine(&self) -> Sysfs {
+            Sysfs::at(self.folder.path())
         }
 
         fn texts(steps: &[BindStep]) -> Vec<(String, String)> {
@@ -327,7 +327,7 @@ mod tests {
             words(&[("driver_override", "vfio-pci"), ("unbind", ADDRESS), ("drivers_probe", ADDRESS)]);
         assert_eq!(Fake::texts(&steps), expected);
         // The kernel would have changed the driver.
-        assert!(matches!(machine.carry_out(fake.address, &steps), Err(BindError::NoEffect(..))));
+        assert!(matches!(machine.apply(fake.address, &steps), Err(BindError::NoEffect(..))));
         fake.drive(Some("vfio-pci"));
         assert_eq!(machine.bind_steps(fake.address).unwrap(), []);
         let back = machine.unbind_steps(fake.address).unwrap();

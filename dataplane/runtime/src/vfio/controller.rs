@@ -14,7 +14,7 @@ use ashlar_nvme::{
 
 use super::namespaces::{InUse, Namespaces};
 use super::platform::VfioPlatform;
-use super::{NO_IOMMU_VARIABLE, OpenFailure, PciAddress};
+use super::{NO_IOMMU_VARIABLE, PciAddress, VfioError};
 use crate::memory::BufferMemory;
 use crate::sys;
 
@@ -81,7 +81,7 @@ impl Core {
     }
 
     /// Maps the I/O buffers for DMA: host buffers immediately, internal buffers on first use.
-    pub(crate) fn map_for_dma(&mut self, memory: &BufferMemory) -> Result<(), OpenFailure> {
+    pub(crate) fn map_for_dma(&mut self, memory: &BufferMemory) -> Result<(), VfioError> {
         memory.own.iter().for_each(|&(range, huge)| self.platform.register_on_demand(range, huge));
         memory.hosts.iter().try_for_each(|&(range, huge)| self.platform.map_for_dma(range, huge))
     }
@@ -263,17 +263,17 @@ pub(crate) struct Controller {
 
 impl Controller {
     /// Opens and initializes the controller, or returns it if it is already open. Blocks.
-    pub(crate) fn open(address: PciAddress) -> Result<Arc<Self>, OpenFailure> {
+    pub(crate) fn open(address: PciAddress) -> Result<Arc<Self>, VfioError> {
         Self::open_by(address, Self::bring_up)
     }
 
     fn open_by(
         address: PciAddress,
-        bring_up: impl FnOnce(PciAddress) -> Result<Self, OpenFailure>,
-    ) -> Result<Arc<Self>, OpenFailure> {
+        bring_up: impl FnOnce(PciAddress) -> Result<Self, VfioError>,
+    ) -> Result<Arc<Self>, VfioError> {
         let _opening = OPENING.lock().expect("no panic while held");
         match Self::known(address) {
-            Some(controller) if controller.is_closing.load(Ordering::Relaxed) => Err(OpenFailure::InUse),
+            Some(controller) if controller.is_closing.load(Ordering::Relaxed) => Err(VfioError::InUse),
             Some(controller) => Ok(controller),
             None => {
                 let controller = Arc::new(bring_up(address)?);
@@ -293,7 +293,7 @@ impl Controller {
         open.iter().find(|(at, _)| *at == address).and_then(|(_, controller)| controller.upgrade())
     }
 
-    fn bring_up(address: PciAddress) -> Result<Self, OpenFailure> {
+    fn bring_up(address: PciAddress) -> Result<Self, VfioError> {
         // One queue per possible reactor: the driver's, and read queues for the others.
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         let queues = Layout::new(threads.min(usize::from(u16::MAX)) as u16, QUEUE_DEPTH);
@@ -366,15 +366,15 @@ impl Controller {
 }
 
 /// Initializes a controller and blocks until it is ready.
-fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<(), OpenFailure> {
+fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<(), VfioError> {
     let until = StdInstant::now() + BRING_UP_MAX;
     while !driver.is_ready() {
         driver.turn(platform, Instant(sys::monotonic_ns()));
         if let Some(why) = driver.ended() {
-            return Err(OpenFailure::Unusable(why.to_string()));
+            return Err(VfioError::Unusable(why.to_string()));
         }
         if StdInstant::now() >= until {
-            return Err(OpenFailure::Unusable("it was not ready in time".into()));
+            return Err(VfioError::Unusable("it was not ready in time".into()));
         }
         std::thread::sleep(Duration::from_micros(50));
     }
@@ -382,16 +382,11 @@ fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<
 }
 
 /// Creates read queues from all I/O queues but the first, as far as the controller has granted them.
-fn read_queues(
-    driver: &mut Driver,
-    platform: &VfioPlatform,
-    layout: Layout,
-) -> Result<Vec<Core>, OpenFailure> {
+fn read_queues(driver: &mut Driver, platform: &VfioPlatform, layout: Layout) -> Result<Vec<Core>, VfioError> {
     let mut read_queues = Vec::new();
     for queue in 1..layout.queues() {
         if let Some(read_queue) = driver.delegate(usize::from(queue)) {
-            let platform =
-                platform.read_queue(queue).map_err(OpenFailure::io("share it between reactors"))?;
+            let platform = platform.read_queue(queue).map_err(VfioError::io("share it between reactors"))?;
             read_queues.push(Core::new(Role::ReadQueue(Box::new(read_queue)), platform));
         }
     }
@@ -411,9 +406,9 @@ mod tests {
             let (tell, published) = mpsc::channel();
             std::thread::spawn(move || tell.send(controllers().len()));
             reports = published.recv_timeout(Duration::from_secs(10)).ok();
-            Err(OpenFailure::NotBound)
+            Err(VfioError::NotBound)
         });
-        assert!(matches!(opened, Err(OpenFailure::NotBound)));
+        assert!(matches!(opened, Err(VfioError::NotBound)));
         assert_eq!(reports, Some(0));
     }
 }

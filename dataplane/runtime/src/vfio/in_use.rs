@@ -13,7 +13,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::bind::{BindError, Machine, entries};
+use super::bind::{BindError, Sysfs, entries};
 
 /// How long to tolerate a brief open, such as udev's probe of a new disk.
 const BRIEF_OPEN_MAX: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ impl SysfsDisk {
     }
 }
 
-impl Machine {
+impl Sysfs {
     /// Fails if any of the disks and partitions, given as sysfs directories, is mounted, used as swap, a
     /// member of another device, or open.
     pub(super) fn check_free(&self, folders: Vec<PathBuf>) -> Result<(), BindError> {
@@ -105,7 +105,7 @@ impl Machine {
             Err(error) => match error.raw_os_error() {
                 Some(libc::EBUSY) => Ok(true),
                 Some(libc::ENXIO | libc::ENODEV | libc::ENOMEDIUM) => Ok(false),
-                _ => Err(BindError::Unseen { disk: place.device.clone(), source: error }),
+                _ => Err(BindError::CheckFailed { disk: place.device.clone(), source: error }),
             },
         }
     }

@@ -48,13 +48,13 @@ impl fmt::Debug for PciAddress {
 /// The text is not a PCI address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a PCI address, such as 0000:3b:00.0")]
-pub struct NoPciAddress;
+pub struct ParsePciAddressError;
 
 impl FromStr for PciAddress {
-    type Err = NoPciAddress;
+    type Err = ParsePciAddressError;
 
     /// `0000:3b:00.0`, or without the domain where it is 0.
-    fn from_str(text: &str) -> Result<Self, NoPciAddress> {
+    fn from_str(text: &str) -> Result<Self, ParsePciAddressError> {
         let parts: Vec<&str> = text.split([':', '.']).collect();
         let (domain, rest) = match parts.as_slice() {
             [domain, rest @ ..] if rest.len() == 3 => (*domain, rest),
@@ -63,9 +63,13 @@ impl FromStr for PciAddress {
         let hex = |text: &str, digits: usize| {
             let fits =
                 (1..=digits).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-            if fits { u32::from_str_radix(text, 16).map_err(|_| NoPciAddress) } else { Err(NoPciAddress) }
+            if fits {
+                u32::from_str_radix(text, 16).map_err(|_| ParsePciAddressError)
+            } else {
+                Err(ParsePciAddressError)
+            }
         };
-        let [bus, device, function] = rest else { return Err(NoPciAddress) };
+        let [bus, device, function] = rest else { return Err(ParsePciAddressError) };
         let address = Self {
             domain: hex(domain, 8)?,
             bus: hex(bus, 2)? as u8,
@@ -77,7 +81,7 @@ impl FromStr for PciAddress {
         if address.device < 32 && address.function < 8 && well_formed {
             Ok(address)
         } else {
-            Err(NoPciAddress)
+            Err(ParsePciAddressError)
         }
     }
 }
@@ -106,14 +110,14 @@ pub struct PciPath {
 }
 
 impl FromStr for PciPath {
-    type Err = NoPciAddress;
+    type Err = ParsePciAddressError;
 
-    fn from_str(text: &str) -> Result<Self, NoPciAddress> {
-        let rest = text.strip_prefix(PCI_PREFIX).ok_or(NoPciAddress)?;
+    fn from_str(text: &str) -> Result<Self, ParsePciAddressError> {
+        let rest = text.strip_prefix(PCI_PREFIX).ok_or(ParsePciAddressError)?;
         let (address, namespace) = match rest.split_once('/') {
             Some((address, number)) => {
-                let number: u32 = number.parse().map_err(|_| NoPciAddress)?;
-                (address, Some(number).filter(|&number| number > 0).map(Some).ok_or(NoPciAddress)?)
+                let number: u32 = number.parse().map_err(|_| ParsePciAddressError)?;
+                (address, Some(number).filter(|&number| number > 0).map(Some).ok_or(ParsePciAddressError)?)
             }
             None => (rest, None),
         };
@@ -130,7 +134,7 @@ impl fmt::Display for PciPath {
 
 /// Why a controller cannot be opened.
 #[derive(Debug, thiserror::Error)]
-pub enum OpenFailure {
+pub enum VfioError {
     /// it is not bound to vfio-pci
     #[error("it is not bound to vfio-pci; ashlar device bind does that")]
     NotBound,
@@ -156,7 +160,7 @@ pub enum OpenFailure {
     Unusable(String),
 }
 
-impl OpenFailure {
+impl VfioError {
     fn io(action: &'static str) -> impl Fn(io::Error) -> Self {
         move |source| Self::Io { action, source }
     }
@@ -183,7 +187,7 @@ mod tests {
         assert_eq!("10000:3B:1F.7".parse::<PciAddress>().unwrap().to_string(), "10000:3b:1f.7");
         for wrong in ["", "3b", "3b:20.0", "3b:00.8", "0000.3b:00:0", "0000:3b:00.0.1", "+3b:00.0", "3b:0g.0"]
         {
-            assert_eq!(wrong.parse::<PciAddress>(), Err(NoPciAddress), "{wrong}");
+            assert_eq!(wrong.parse::<PciAddress>(), Err(ParsePciAddressError), "{wrong}");
         }
     }
 
@@ -194,7 +198,7 @@ mod tests {
         assert_eq!("pci:01:00.0".parse::<PciPath>().unwrap().to_string(), "pci:0000:01:00.0");
         for wrong in ["0000:01:00.0", "pci:", "pci:0000:01:00.0/0", "pci:0000:01:00.0/x", "/dev/pci:01:00.0"]
         {
-            assert_eq!(wrong.parse::<PciPath>(), Err(NoPciAddress), "{wrong}");
+            assert_eq!(wrong.parse::<PciPath>(), Err(ParsePciAddressError), "{wrong}");
         }
     }
 }

@@ -13,7 +13,7 @@ use ashlar_nvme::{Platform, Run};
 
 use super::calls::{self, Interrupt, Registers};
 use super::memory::{self, DmaMappings, SharedMemory};
-use super::{OpenFailure, PciAddress, affinity};
+use super::{PciAddress, VfioError, affinity};
 use crate::ring::SlabRange;
 use crate::sys;
 
@@ -88,26 +88,24 @@ impl VfioPlatform {
         control_bytes: usize,
         interrupts: u16,
         allow_no_iommu: bool,
-    ) -> Result<Self, OpenFailure> {
+    ) -> Result<Self, VfioError> {
         let (container, group, iommu) = open_group(address, allow_no_iommu)?;
-        let device =
-            calls::device(&group, &address.to_string()).map_err(OpenFailure::io("open the device"))?;
+        let device = calls::device(&group, &address.to_string()).map_err(VfioError::io("open the device"))?;
         // Not every function can be reset; the driver's own reset follows in any case.
         let _ = calls::reset(&device);
-        let bar =
-            calls::region(&device, calls::REGION_BAR0).map_err(OpenFailure::io("find its registers"))?;
+        let bar = calls::region(&device, calls::REGION_BAR0).map_err(VfioError::io("find its registers"))?;
         if bar.size < 0x1008 {
-            return Err(OpenFailure::Unusable("it has no NVMe registers".into()));
+            return Err(VfioError::Unusable("it has no NVMe registers".into()));
         }
         let config = calls::region(&device, calls::REGION_CONFIG);
-        let config_at = config.map_err(OpenFailure::io("find its configuration space"))?.offset;
-        let registers = Registers::map(&device, bar).map_err(OpenFailure::io("map its registers"))?.into();
+        let config_at = config.map_err(VfioError::io("find its configuration space"))?.offset;
+        let registers = Registers::map(&device, bar).map_err(VfioError::io("map its registers"))?.into();
         let has = calls::interrupts(&device, Interrupt::Message);
-        let has = has.map_err(OpenFailure::io("count its interrupts (MSI-X)"))?;
+        let has = has.map_err(VfioError::io("count its interrupts (MSI-X)"))?;
         let events = (0..u32::from(interrupts).min(has).max(1)).map(|_| sys::eventfd());
-        let events = events.collect::<io::Result<_>>().map_err(OpenFailure::io("make events"))?;
-        let control = SharedMemory::new(control_bytes).map_err(OpenFailure::io("get memory for queues"))?;
-        let release_request = (sys::eventfd().map_err(OpenFailure::io("make an event"))?, false);
+        let events = events.collect::<io::Result<_>>().map_err(VfioError::io("make events"))?;
+        let control = SharedMemory::new(control_bytes).map_err(VfioError::io("get memory for queues"))?;
+        let release_request = (sys::eventfd().map_err(VfioError::io("make an event"))?, false);
         let mut platform = Self {
             open: Some(Open { registers, config_at, device, _group: group, container }),
             returning: Returning(None),
@@ -122,8 +120,8 @@ impl VfioPlatform {
         };
         let (range, huge) = (platform.control.range(), platform.control.is_huge());
         platform.map_for_dma(range, huge)?;
-        platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(OpenFailure::io("let it reach memory"))?;
-        platform.set_interrupts().map_err(OpenFailure::io("set up its interrupt (MSI-X)"))?;
+        platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(VfioError::io("let it reach memory"))?;
+        platform.set_interrupts().map_err(VfioError::io("set up its interrupt (MSI-X)"))?;
         Ok(platform)
     }
 
@@ -191,7 +189,7 @@ impl VfioPlatform {
     }
 
     /// Maps `range` for DMA. The memory must stay mapped for the lifetime of the process.
-    pub(crate) fn map_for_dma(&mut self, range: SlabRange, huge: bool) -> Result<(), OpenFailure> {
+    pub(crate) fn map_for_dma(&mut self, range: SlabRange, huge: bool) -> Result<(), VfioError> {
         if self.iommu {
             let bus = self.map(range)?;
             self.dma.add_mapped(range, bus);
@@ -199,21 +197,21 @@ impl VfioPlatform {
         }
         if !huge {
             let why = "without an IOMMU its memory must lie in hugepages, and there are not enough (vm.nr_hugepages)";
-            return Err(OpenFailure::Unusable(why.into()));
+            return Err(VfioError::Unusable(why.into()));
         }
-        self.dma.add_physical(range).map_err(OpenFailure::io("find out where memory lies"))
+        self.dma.add_physical(range).map_err(VfioError::io("find out where memory lies"))
     }
 
     /// Maps `range` in the IOMMU and returns its bus address.
-    fn map(&self, range: SlabRange) -> Result<u64, OpenFailure> {
+    fn map(&self, range: SlabRange) -> Result<u64, VfioError> {
         let mut mappings = self.mappings.lock().expect("no panic while held");
         let Mappings { mapped: Some(mapped), next_bus } = &mut *mappings else {
-            return Err(OpenFailure::Unusable("it was cut off from memory".into()));
+            return Err(VfioError::Unusable("it was cut off from memory".into()));
         };
         let bus = *next_bus;
         let done =
             (self.resources()).and_then(|open| calls::map(&open.container, range.address, bus, range.bytes));
-        done.map_err(OpenFailure::io("map memory for it (ulimit -l, or fewer buffers)"))?;
+        done.map_err(VfioError::io("map memory for it (ulimit -l, or fewer buffers)"))?;
         mapped.push((bus, range.bytes));
         *next_bus = bus + range.bytes.next_multiple_of(memory::HUGE_BYTES) as u64;
         Ok(bus)
@@ -231,12 +229,12 @@ impl VfioPlatform {
     ///
     /// # Errors
     /// A page cannot be mapped. It is not retried.
-    pub(crate) fn map_on_demand(&mut self, address: usize, len: usize) -> Result<(), OpenFailure> {
+    pub(crate) fn map_on_demand(&mut self, address: usize, len: usize) -> Result<(), VfioError> {
         while let Some(page) = self.dma.missing(address, len) {
             let bus = if self.iommu {
                 self.map(page)
             } else {
-                memory::physical(page.address).map_err(OpenFailure::io("find out where memory lies"))
+                memory::physical(page.address).map_err(VfioError::io("find out where memory lies"))
             };
             self.dma.settle(page, bus.as_ref().ok().copied());
             bus?;
@@ -284,35 +282,35 @@ impl VfioPlatform {
 
 /// Opens the function's IOMMU group in a new container. Returns the container, the group, and whether there
 /// is an IOMMU.
-fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, bool), OpenFailure> {
-    let number = address.iommu_group().ok_or(OpenFailure::NotBound)?;
+fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, bool), VfioError> {
+    let number = address.iommu_group().ok_or(VfioError::NotBound)?;
     let open = |path: &str| File::options().read(true).write(true).open(path);
-    let container = open("/dev/vfio/vfio").map_err(OpenFailure::io("open /dev/vfio/vfio"))?;
-    if !calls::version_fits(&container).map_err(OpenFailure::io("ask for VFIO's version"))? {
-        return Err(OpenFailure::Unusable("the kernel's VFIO is of another version".into()));
+    let container = open("/dev/vfio/vfio").map_err(VfioError::io("open /dev/vfio/vfio"))?;
+    if !calls::version_fits(&container).map_err(VfioError::io("ask for VFIO's version"))? {
+        return Err(VfioError::Unusable("the kernel's VFIO is of another version".into()));
     }
     let (group, iommu) = match open(&format!("/dev/vfio/{number}")) {
         Ok(group) => (group, true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let path = format!("/dev/vfio/noiommu-{number}");
             if !allow_no_iommu && std::path::Path::new(&path).exists() {
-                return Err(OpenFailure::NoIommu);
+                return Err(VfioError::NoIommu);
             }
             let group = open(&path);
-            (group.map_err(|error| OpenFailure::of_group(error, OpenFailure::NotBound))?, false)
+            (group.map_err(|error| VfioError::of_group(error, VfioError::NotBound))?, false)
         }
-        Err(error) => return Err(OpenFailure::of_group(error, OpenFailure::InUse)),
+        Err(error) => return Err(VfioError::of_group(error, VfioError::InUse)),
     };
-    if !calls::is_viable(&group).map_err(OpenFailure::io("look at its IOMMU group"))? {
-        return Err(OpenFailure::Unusable(format!(
+    if !calls::is_viable(&group).map_err(VfioError::io("look at its IOMMU group"))? {
+        return Err(VfioError::Unusable(format!(
             "other devices of its IOMMU group {number} are with drivers of the kernel; bind them to vfio-pci as well"
         )));
     }
-    calls::set_container(&group, &container).map_err(OpenFailure::io("use its IOMMU group"))?;
+    calls::set_container(&group, &container).map_err(VfioError::io("use its IOMMU group"))?;
     let models: &[u32] = if iommu { &[calls::TYPE1_V2, calls::TYPE1] } else { &[calls::NO_IOMMU] };
     let model = models.iter().find(|&&model| calls::has_extension(&container, model));
-    let model = model.ok_or_else(|| OpenFailure::Unusable("the kernel has no type 1 IOMMU for it".into()))?;
-    calls::set_iommu(&container, *model).map_err(OpenFailure::io("set up the IOMMU"))?;
+    let model = model.ok_or_else(|| VfioError::Unusable("the kernel has no type 1 IOMMU for it".into()))?;
+    calls::set_iommu(&container, *model).map_err(VfioError::io("set up the IOMMU"))?;
     Ok((container, group, iommu))
 }
 

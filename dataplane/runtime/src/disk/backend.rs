@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A device's I/O backend, ordered from the longest I/O path to the shortest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Road {
+pub enum Backend {
     /// io_uring on a file in a file system.
     File,
     /// io_uring through the kernel's block layer.
@@ -15,7 +15,7 @@ pub enum Road {
     Vfio,
 }
 
-impl fmt::Display for Road {
+impl fmt::Display for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::File => "io_uring on a file",
