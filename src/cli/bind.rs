@@ -2,6 +2,8 @@
 //!
 //! Both commands act on the local machine and need no running node.
 
+use std::io::ErrorKind;
+
 use ashlar_runtime::{BindError, BindStep, PciAddress, Sysfs};
 use clap::Args;
 
@@ -51,12 +53,48 @@ impl Bind {
 }
 
 fn failed(verb: &str, pci: PciAddress, error: &BindError) -> Failure {
-    let (exit, help) = match error {
-        BindError::NotFound(_) => (Exit::NotFound, "lspci -D shows what there is"),
-        BindError::InUse { .. } => (Exit::Refused, "nothing was changed; stop what uses it first"),
-        BindError::CheckFailed { .. } => (Exit::Failed, "nothing was changed; it needs root"),
-        BindError::Step { .. } => (Exit::Failed, "the same command again goes on from there; it needs root"),
-        _ => (Exit::Failed, ""),
-    };
+    let (exit, help) = exit_and_help(error);
     Failure::new(exit, format_args!("cannot {verb} {pci}: {error}"), help)
+}
+
+fn exit_and_help(error: &BindError) -> (Exit, &'static str) {
+    match error {
+        BindError::NotFound(_) => (Exit::NotFound, "list the PCI devices with `lspci -D`"),
+        BindError::InUse { .. } => (Exit::Refused, "nothing was changed; stop using the disk first"),
+        BindError::CheckFailed { source, .. } => {
+            let help = match source.kind() {
+                ErrorKind::PermissionDenied => "nothing was changed; run the command as root",
+                // The disk appears in sysfs before its device node does.
+                ErrorKind::NotFound => {
+                    "nothing was changed; the kernel may still be probing the controller, so retry shortly"
+                }
+                _ => "nothing was changed",
+            };
+            (Exit::Failed, help)
+        }
+        BindError::Step { source, .. } if source.kind() == ErrorKind::PermissionDenied => {
+            (Exit::Failed, "run the command again as root; it resumes at this step")
+        }
+        BindError::Step { .. } => (Exit::Failed, "run the command again; it resumes at this step"),
+        _ => (Exit::Failed, ""),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_permission_errors_suggest_root() {
+        for kind in [ErrorKind::PermissionDenied, ErrorKind::NotFound, ErrorKind::ResourceBusy] {
+            let errors = [
+                BindError::CheckFailed { disk: "/dev/nvme0n1".into(), source: kind.into() },
+                BindError::Step { step: "write".into(), source: kind.into() },
+            ];
+            for error in errors {
+                let (_, help) = exit_and_help(&error);
+                assert_eq!(help.contains("root"), kind == ErrorKind::PermissionDenied, "{error}: {help}");
+            }
+        }
+    }
 }
