@@ -96,33 +96,34 @@ impl Engine {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, unit, gauge.metric_type())?)
         };
-        gauge("ashlar_scrub_running", "Whether scrubbing is under way", None, scrub.running.into())?;
-        let help = "What the passes of scrubbing that are under way have done";
+        gauge("ashlar_scrub_running", "1 while a scrub pass is running", None, scrub.running.into())?;
+        let help = "Bytes that the running scrub passes have verified";
         gauge("ashlar_scrub_done", help, Some(&Unit::Bytes), scrub.done_bytes)?;
-        let help = "What the passes of scrubbing that are under way do in all";
+        let help = "Total bytes that the running scrub passes will verify";
         gauge("ashlar_scrub_size", help, Some(&Unit::Bytes), scrub.total_bytes)?;
         let Some(age) = scrub.ended_age_ms else { return Ok(()) };
-        let help = "Time since a pass of scrubbing ended; absent where none has since the node was started";
-        gauge("ashlar_scrub_ended_age", help, Some(&Unit::Seconds), age / 1000)
+        let help = "Time since the last scrub pass ended; absent if none has ended since startup";
+        gauge("ashlar_scrub_last_pass_age", help, Some(&Unit::Seconds), age / 1000)
     }
 }
 
 impl Collector for Engine {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let bytes = ConstCounter::new(self.counts.bytes.load(Ordering::Relaxed));
-        let help = "Bytes that scrubbing has read and verified";
+        let help = "Bytes read and verified by scrubbing";
         let metric =
             encoder.encode_descriptor("ashlar_scrub_read", help, Some(&Unit::Bytes), bytes.metric_type())?;
         bytes.encode(metric)?;
         let damaged = ConstGauge::new(self.counts.damaged.load(Ordering::Relaxed));
-        let help = "Blocks and metadata that scrubbing found damaged and that still are";
-        let metric = encoder.encode_descriptor("ashlar_scrub_damaged", help, None, damaged.metric_type())?;
+        let help = "Corrupt blocks and metadata structures found by scrubbing and not yet repaired";
+        let metric =
+            encoder.encode_descriptor("ashlar_scrub_corruptions", help, None, damaged.metric_type())?;
         damaged.encode(metric)?;
         self.encode_scrub(&mut encoder)?;
-        let help = "Copies of segments made again, because they were damaged or missing";
-        counter(&mut encoder, "ashlar_repaired_copies", help, &self.counts.repaired)?;
-        let help = "Damaged copies of segments that no other copy could mend";
-        counter(&mut encoder, "ashlar_unrepaired_copies", help, &self.counts.unrepaired)
+        let help = "Corrupt or missing segment replicas that were rebuilt";
+        counter(&mut encoder, "ashlar_repaired_replicas", help, &self.counts.repaired)?;
+        let help = "Repairs of a corrupt segment replica that failed because no replica was intact";
+        counter(&mut encoder, "ashlar_failed_replica_repairs", help, &self.counts.unrepaired)
     }
 }
 
@@ -133,7 +134,7 @@ struct Copies;
 impl Collector for Copies {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let kind = ConstCounter::new(0_u64).metric_type();
-        let help = "Bytes of hosts' data that were copied between socket and device";
+        let help = "Payload bytes copied in memory between socket and device, by code path";
         let mut metrics = encoder.encode_descriptor("ashlar_copied", help, Some(&Unit::Bytes), kind)?;
         for path in CopyPath::ALL {
             let label = [("path", path.as_str())];
@@ -147,37 +148,68 @@ impl Collector for Copies {
 #[derive(Debug)]
 struct Controllers;
 
-/// Name, help and value of what is told of a controller; `None` where it has not said.
-type ControllerRow = (&'static str, &'static str, fn(&ControllerReport) -> Option<u64>);
+/// Name, help and value of a controller metric. The value is `None` until the controller has reported it.
+type ControllerRow<T> = (&'static str, &'static str, fn(&ControllerReport) -> Option<T>);
 
-const CONTROLLERS: [ControllerRow; 10] = [
-    ("ashlar_controller_failed", "Whether no more writes go to a controller", |c| Some(c.failed.into())),
-    ("ashlar_controller_commands", "Commands sent to a controller, again included", |c| {
+const CONTROLLER_COUNTERS: [ControllerRow<u64>; 5] = [
+    ("ashlar_controller_commands", "Commands submitted to the NVMe controller, including retries", |c| {
         Some(c.counters.sent)
     }),
-    ("ashlar_controller_retried_commands", "Commands sent to a controller again", |c| {
+    ("ashlar_controller_retried_commands", "Commands resubmitted to the NVMe controller", |c| {
         Some(c.counters.retried)
     }),
-    ("ashlar_controller_aborts", "Aborts of late commands", |c| Some(c.counters.aborts)),
-    ("ashlar_controller_resets", "Resets of a controller or a queue of it", |c| {
+    ("ashlar_controller_aborts", "Abort commands issued for timed-out commands", |c| Some(c.counters.aborts)),
+    ("ashlar_controller_resets", "Resets of the NVMe controller or one of its queues", |c| {
         Some(c.counters.resets + c.counters.queue_resets)
     }),
-    ("ashlar_controller_critical_warning", "The bits of SMART's critical warning", |c| {
-        c.health.map(|health| health.critical_warning.into())
-    }),
-    ("ashlar_controller_temperature_kelvin", "A controller's temperature", |c| {
-        c.health.map(|health| health.temperature_k.into())
-    }),
-    ("ashlar_controller_available_spare_percent", "Spare that a controller has left, as it says", |c| {
-        c.health.map(|health| health.spare_percent.into())
-    }),
-    ("ashlar_controller_life_used_percent", "How much of a controller's life is used, as it says", |c| {
-        c.health.map(|health| health.used_percent.into())
-    }),
-    ("ashlar_controller_media_errors", "Errors of a controller's medium, as it says", |c| {
+    ("ashlar_controller_media_errors", "Media and data integrity errors in the SMART log", |c| {
         c.health.map(|health| u64::try_from(health.media_errors).unwrap_or(u64::MAX))
     }),
 ];
+
+const CONTROLLER_STATES: [ControllerRow<u64>; 2] = [
+    ("ashlar_controller_failed", "1 if the NVMe controller has failed and receives no more writes", |c| {
+        Some(c.failed.into())
+    }),
+    ("ashlar_controller_critical_warning", "Critical Warning bit field of the SMART log", |c| {
+        c.health.map(|health| health.critical_warning.into())
+    }),
+];
+
+const CONTROLLER_READINGS: [ControllerRow<f64>; 3] = [
+    ("ashlar_controller_temperature_celsius", "Composite temperature in the SMART log", |c| {
+        c.health.map(|health| f64::from(health.temperature_k) - 273.0)
+    }),
+    (
+        "ashlar_controller_available_spare_ratio",
+        "Remaining spare capacity in the SMART log, from 0 to 1",
+        |c| c.health.map(|health| f64::from(health.spare_percent) / 100.0),
+    ),
+    (
+        "ashlar_controller_endurance_used_ratio",
+        "Share of the rated endurance that is used; may exceed 1",
+        |c| c.health.map(|health| f64::from(health.used_percent) / 100.0),
+    ),
+];
+
+/// Encodes each row once per controller, as the kind of metric that `metric` creates.
+fn encode_controllers<T: Default, M: EncodeMetric>(
+    encoder: &mut DescriptorEncoder<'_>,
+    controllers: &[ControllerReport],
+    rows: &[ControllerRow<T>],
+    metric: fn(T) -> M,
+) -> Result<(), std::fmt::Error> {
+    for (name, help, value) in rows {
+        let mut metrics = encoder.encode_descriptor(name, help, None, metric(T::default()).metric_type())?;
+        for controller in controllers {
+            if let Some(value) = value(controller) {
+                let label = [("pci", controller.address.as_str())];
+                metric(value).encode(metrics.encode_family(&label)?)?;
+            }
+        }
+    }
+    Ok(())
+}
 
 impl Collector for Controllers {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
@@ -185,17 +217,9 @@ impl Collector for Controllers {
         if controllers.is_empty() {
             return Ok(());
         }
-        for (name, help, value) in CONTROLLERS {
-            let gauge = |value| ConstGauge::new(value);
-            let mut metrics = encoder.encode_descriptor(name, help, None, gauge(0_u64).metric_type())?;
-            for controller in &controllers {
-                if let Some(value) = value(controller) {
-                    let label = [("pci", controller.address.as_str())];
-                    gauge(value).encode(metrics.encode_family(&label)?)?;
-                }
-            }
-        }
-        Ok(())
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_STATES, ConstGauge::new)?;
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_COUNTERS, ConstCounter::new)?;
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_READINGS, ConstGauge::new)
     }
 }
 
@@ -220,13 +244,13 @@ impl Collector for Throttled {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let rows = self.waits.lock().expect("no panic while held").clone();
         let kind = ConstCounter::new(0_u64).metric_type();
-        let help = "Operations that waited for the limits of a volume or a host";
+        let help = "Operations delayed by the QoS limits of a volume or host";
         let mut metrics = encoder.encode_descriptor("ashlar_throttled_operations", help, None, kind)?;
         for (what, name, waits) in &rows {
             let label = [(*what, name.as_str())];
             ConstCounter::new(waits.get().0).encode(metrics.encode_family(&label)?)?;
         }
-        let help = "How long operations waited for the limits of a volume or a host, in all";
+        let help = "Total delay caused by the QoS limits of a volume or host";
         let mut metrics = encoder.encode_descriptor("ashlar_throttled", help, Some(&Unit::Seconds), kind)?;
         for (what, name, waits) in &rows {
             let label = [(*what, name.as_str())];
@@ -250,29 +274,29 @@ impl std::fmt::Debug for Reactors {
 type Row<C> = (&'static str, &'static str, Option<Unit>, fn(&C) -> u64);
 
 const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 8] = [
-    ("ashlar_nvme_reads", "Read commands completed", None, |c| c.reads),
-    ("ashlar_nvme_writes", "Write commands completed", None, |c| c.writes),
-    ("ashlar_nvme_other_commands", "Other I/O commands completed", None, |c| c.others),
-    ("ashlar_nvme_read", "Bytes sent to hosts by reads", Some(Unit::Bytes), |c| c.read_bytes),
-    ("ashlar_nvme_written", "Bytes taken from hosts by writes", Some(Unit::Bytes), |c| c.written_bytes),
-    ("ashlar_nvme_failed_commands", "I/O commands that failed", None, |c| c.failed),
-    ("ashlar_nvme_connections", "Connections accepted", None, |c| c.connections),
-    ("ashlar_nvme_refused_connections", "Connections refused by a limit", None, |c| c.refused),
+    ("ashlar_nvme_reads", "NVMe read commands completed", None, |c| c.reads),
+    ("ashlar_nvme_writes", "NVMe write commands completed", None, |c| c.writes),
+    ("ashlar_nvme_other_commands", "Other NVMe I/O commands completed", None, |c| c.others),
+    ("ashlar_nvme_read", "Bytes read by NVMe hosts", Some(Unit::Bytes), |c| c.read_bytes),
+    ("ashlar_nvme_written", "Bytes written by NVMe hosts", Some(Unit::Bytes), |c| c.written_bytes),
+    ("ashlar_nvme_failed_commands", "NVMe I/O commands that failed", None, |c| c.failed),
+    ("ashlar_nvme_connections", "NVMe/TCP connections accepted", None, |c| c.connections),
+    ("ashlar_nvme_refused_connections", "NVMe/TCP connections refused at a limit", None, |c| c.refused),
 ];
 
 const ISCSI: [Row<ashlar_iscsi::server::stats::IoCounts>; 12] = [
-    ("ashlar_iscsi_reads", "Commands that read, completed", None, |c| c.reads),
-    ("ashlar_iscsi_writes", "Commands that wrote, completed", None, |c| c.writes),
+    ("ashlar_iscsi_reads", "SCSI read commands completed", None, |c| c.reads),
+    ("ashlar_iscsi_writes", "SCSI write commands completed", None, |c| c.writes),
     ("ashlar_iscsi_other_commands", "Other SCSI commands completed", None, |c| c.others),
-    ("ashlar_iscsi_read", "Bytes sent to initiators by reads", Some(Unit::Bytes), |c| c.read_bytes),
-    ("ashlar_iscsi_written", "Bytes taken from initiators by writes", Some(Unit::Bytes), |c| c.written_bytes),
-    ("ashlar_iscsi_failed_commands", "SCSI commands that did not end well", None, |c| c.failed),
-    ("ashlar_iscsi_connections", "Connections accepted", None, |c| c.connections),
-    ("ashlar_iscsi_refused_connections", "Connections refused by a limit", None, |c| c.refused),
-    ("ashlar_iscsi_logins", "Logins that led to a session", None, |c| c.logins),
-    ("ashlar_iscsi_refused_logins", "Logins refused", None, |c| c.refused_logins),
-    ("ashlar_iscsi_received_pdus", "PDUs received", None, |c| c.received_pdus),
-    ("ashlar_iscsi_sent_pdus", "PDUs sent", None, |c| c.sent_pdus),
+    ("ashlar_iscsi_read", "Bytes read by iSCSI initiators", Some(Unit::Bytes), |c| c.read_bytes),
+    ("ashlar_iscsi_written", "Bytes written by iSCSI initiators", Some(Unit::Bytes), |c| c.written_bytes),
+    ("ashlar_iscsi_failed_commands", "SCSI commands that failed", None, |c| c.failed),
+    ("ashlar_iscsi_connections", "iSCSI connections accepted", None, |c| c.connections),
+    ("ashlar_iscsi_refused_connections", "iSCSI connections refused at a limit", None, |c| c.refused),
+    ("ashlar_iscsi_logins", "Successful iSCSI logins", None, |c| c.logins),
+    ("ashlar_iscsi_refused_logins", "iSCSI logins refused", None, |c| c.refused_logins),
+    ("ashlar_iscsi_received_pdus", "iSCSI PDUs received", None, |c| c.received_pdus),
+    ("ashlar_iscsi_sent_pdus", "iSCSI PDUs sent", None, |c| c.sent_pdus),
 ];
 
 /// Encodes the sum over the reactors of each row.
@@ -308,7 +332,7 @@ mod tests {
         let metrics = NodeMetrics::new(Registry::default(), Vec::new(), counts, WaitsByName::default());
         for (live, answers) in [(Some(Live::default()), 1), (None, 0)] {
             let text = metrics.render(&State::default(), live.as_ref());
-            assert!(text.contains(&format!("ashlar_data_path_answers {answers}\n")), "{text}");
+            assert!(text.contains(&format!("ashlar_data_path_up {answers}\n")), "{text}");
         }
     }
 }

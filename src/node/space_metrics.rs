@@ -45,57 +45,59 @@ pub(super) struct SpaceMetrics(pub Arc<Mutex<Told>>);
 type Row<V> = (&'static str, &'static str, fn(&V) -> Option<u64>);
 
 const DEVICES: [Row<DeviceView>; 4] = [
-    ("ashlar_device_size", "The size of a device", |device| Some(device.size_bytes)),
-    ("ashlar_device_used", "What is taken of a device, compaction's debt included", |device| {
-        device.space.used_bytes
-    }),
-    ("ashlar_device_reserved", "What is kept of a device for checkpoints and compaction", |device| {
+    ("ashlar_device_size", "Size of the device", |device| Some(device.size_bytes)),
+    (
+        "ashlar_device_used",
+        "Used space on the device, including space that compaction can reclaim",
+        |device| device.space.used_bytes,
+    ),
+    ("ashlar_device_reserved", "Space on the device reserved for checkpoints and compaction", |device| {
         device.space.reserved_bytes
     }),
-    ("ashlar_device_free", "What hosts can still take of a device", |device| device.space.free_bytes),
+    ("ashlar_device_free", "Space on the device available for host writes", |device| device.space.free_bytes),
 ];
 
 const GROUPS: [Row<VolumeGroupView>; 6] = [
-    ("ashlar_group_logical", "What is written to a group's volumes, as hosts see it", |group| {
+    ("ashlar_group_logical", "Mapped data in the group's volumes, before compression", |group| {
         group.space.logical_bytes
     }),
-    ("ashlar_group_stored", "What each volume of a group alone stores", |group| group.space.stored_bytes),
-    ("ashlar_group_shared", "What else lives in a group: shared blocks, snapshots, maps", |group| {
+    ("ashlar_group_stored", "Data exclusive to one of the group's volumes, after compression", |group| {
+        group.space.stored_bytes
+    }),
+    ("ashlar_group_shared", "Other live data of the group: shared blocks, snapshots and maps", |group| {
         group.space.shared_bytes
     }),
-    ("ashlar_group_compressed", "What compression saves of a group's volumes", |group| {
+    ("ashlar_group_compressed", "Space saved by compression in the group's volumes", |group| {
         group.space.compressed_bytes
     }),
-    ("ashlar_group_physical", "What a group takes on devices, compaction's debt included", |group| {
+    ("ashlar_group_physical", "Device space used by the group, including reclaimable space", |group| {
         group.space.physical_bytes
     }),
-    (
-        "ashlar_group_reserved",
-        "What a group's thick volumes have space for beside what they store",
-        |group| group.space.reserved_bytes,
-    ),
+    ("ashlar_group_reserved", "Unused space reservation of the group's thick volumes", |group| {
+        group.space.reserved_bytes
+    }),
 ];
 
 const VOLUMES: [Row<VolumeView>; 7] = [
-    ("ashlar_volume_size", "The size of a volume as hosts see it", |volume| Some(volume.size_bytes)),
-    ("ashlar_volume_logical", "What is written to a volume and not deallocated, as hosts see it", |volume| {
+    ("ashlar_volume_size", "Provisioned size of the volume", |volume| Some(volume.size_bytes)),
+    ("ashlar_volume_logical", "Mapped data in the volume, before compression", |volume| {
         volume.space.logical_bytes
     }),
-    ("ashlar_volume_stored", "What a volume alone stores, after compression", |volume| {
+    ("ashlar_volume_stored", "Data exclusive to the volume, after compression", |volume| {
         volume.space.stored_bytes
     }),
     (
         "ashlar_volume_shared",
-        "What a volume stores, and snapshots, clones or copies hold as well",
+        "Data that the volume shares with snapshots, clones or offloaded copies",
         |volume| volume.space.shared_bytes,
     ),
-    ("ashlar_volume_compressed", "What compression saves of a volume", |volume| {
+    ("ashlar_volume_compressed", "Space saved by compression in the volume", |volume| {
         volume.space.compressed_bytes
     }),
-    ("ashlar_volume_physical", "What a volume alone stores, all copies", |volume| {
+    ("ashlar_volume_physical", "Data exclusive to the volume, summed over all replicas", |volume| {
         volume.space.physical_bytes
     }),
-    ("ashlar_volume_reserved", "What a thick volume has space for beside what it alone stores", |volume| {
+    ("ashlar_volume_reserved", "Space reserved for a thick volume beyond its exclusive data", |volume| {
         volume.space.reserved_bytes
     }),
 ];
@@ -128,7 +130,7 @@ impl Collector for SpaceMetrics {
         let Space { is_low, devices, groups, volumes } = &told.space;
         if told.load.is_some() {
             let low = ConstGauge::new(u64::from(*is_low));
-            let help = "Whether less space is free than `space.warn_below` of the configuration wants";
+            let help = "1 if free space is below the configured `space.warn_below`";
             low.encode(encoder.encode_descriptor("ashlar_space_low", help, None, low.metric_type())?)?;
         }
         let devices = devices.iter().map(|one| (one.path.as_str(), one.id.to_string(), one));

@@ -21,22 +21,24 @@ pub(super) struct Volumes(pub Arc<Mutex<Told>>);
 type Row = (&'static str, &'static str, Option<Unit>, fn(&IoCountersView) -> u64);
 
 const COUNTERS: [Row; 7] = [
-    ("ashlar_volume_reads", "Commands that read a volume", None, |io| io.reads),
-    ("ashlar_volume_writes", "Commands that wrote to a volume", None, |io| io.writes),
-    ("ashlar_volume_read", "What hosts read of a volume", Some(Unit::Bytes), |io| io.read_bytes),
-    ("ashlar_volume_written", "What hosts wrote to a volume", Some(Unit::Bytes), |io| io.written_bytes),
-    ("ashlar_volume_flushes", "Flushes of a volume", None, |io| io.flushes),
-    ("ashlar_volume_deallocates", "Commands that deallocated or wrote zeros", None, |io| io.deallocates),
-    ("ashlar_volume_failed_commands", "Commands on a volume that failed", None, |io| io.errors),
+    ("ashlar_volume_reads", "Read commands on the volume", None, |io| io.reads),
+    ("ashlar_volume_writes", "Write commands on the volume", None, |io| io.writes),
+    ("ashlar_volume_read", "Bytes read from the volume", Some(Unit::Bytes), |io| io.read_bytes),
+    ("ashlar_volume_written", "Bytes written to the volume", Some(Unit::Bytes), |io| io.written_bytes),
+    ("ashlar_volume_flushes", "Flush commands on the volume", None, |io| io.flushes),
+    ("ashlar_volume_deallocates", "Deallocate and write-zeroes commands on the volume", None, |io| {
+        io.deallocates
+    }),
+    ("ashlar_volume_failed_commands", "Failed commands on the volume", None, |io| io.errors),
 ];
 
 type Histogram = (&'static str, &'static str, fn(&VolumeLoadView) -> &LatencyView);
 
 const HISTOGRAMS: [Histogram; 2] = [
-    ("ashlar_volume_read_latency", "How long reads took in the node, limits included", |volume| {
+    ("ashlar_volume_read_latency", "Read latency in the node, including QoS delays", |volume| {
         &volume.read_latency
     }),
-    ("ashlar_volume_write_latency", "How long writes took in the node, limits included", |volume| {
+    ("ashlar_volume_write_latency", "Write latency in the node, including QoS delays", |volume| {
         &volume.write_latency
     }),
 ];
@@ -66,10 +68,9 @@ impl Collector for Volumes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let told = self.0.lock().expect("no panic while held");
         let answers = ConstGauge::new(u64::from(told.load.is_some()));
-        let help =
-            "Whether the data path answers; where it does not, nothing is told of volumes and of space";
+        let help = "1 if the data path responds; otherwise 0, and volume and space metrics are absent";
         let kind = answers.metric_type();
-        answers.encode(encoder.encode_descriptor("ashlar_data_path_answers", help, None, kind)?)?;
+        answers.encode(encoder.encode_descriptor("ashlar_data_path_up", help, None, kind)?)?;
         let volumes = told.load.as_ref().map_or(&[][..], |load| &load.volumes);
         for (name, help, unit, value) in COUNTERS {
             let kind = ConstCounter::new(0_u64).metric_type();

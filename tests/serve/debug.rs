@@ -173,7 +173,7 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
     assert!(said.starts_with("volume db, block 3 of 4 KiB: a block has a wrong checksum"), "{said}");
     loop {
         let metrics = node.metrics();
-        if metrics.contains("ashlar_scrub_damaged 1\n") {
+        if metrics.contains("ashlar_scrub_corruptions 1\n") {
             let read = metrics.lines().find_map(|line| line.strip_prefix("ashlar_scrub_read_bytes_total "));
             assert!(read.unwrap().parse::<u64>().unwrap() >= 4096, "{metrics}");
             assert!(metrics.contains("ashlar_scrub_running "), "{metrics}");
