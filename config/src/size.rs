@@ -50,23 +50,25 @@ impl Bytes {
         self.0
     }
 
-    /// Formats the size for tables, rounded in a binary unit: `931.32 GiB`.
+    /// Formats the size for reading, rounded in a binary unit: `815.6 MiB`, `6.25 GiB`, `64 GiB`.
     ///
-    /// A size with a short exact form in either system is printed exactly (`1 TB`, `1.5 GiB`). [`Display`]
-    /// never rounds.
+    /// A size that is short and exact in a decimal unit keeps that unit (`1.5 TB`). [`Display`] never rounds.
     ///
     /// [`Display`]: fmt::Display
     pub fn rounded(self) -> String {
         let exact = self.to_string();
-        if exact.len() <= "1023.5 GiB".len() && !exact.ends_with(" B") || self.0 < 1024 {
+        if self.0 < 1024 || exact.len() <= "1.5 TB".len() && !exact.ends_with(" B") {
             return exact;
         }
-        let (name, unit) = UNITS
+        // Sizes that would round to 1024 of one unit belong to the next.
+        let (name, number) = UNITS
             .iter()
-            .rfind(|(name, unit)| name.ends_with("iB") && *unit <= self.0)
-            .expect("at least 1 KiB");
-        // Two decimals of a size below 1024 units: the precision of f64 is ample here.
-        format!("{:.2} {name}", self.0 as f64 / *unit as f64)
+            .filter(|(name, _)| name.ends_with("iB"))
+            .map(|(name, unit)| (name, self.0 as f64 / *unit as f64))
+            .find(|(_, number)| *number < 1023.95)
+            .expect("64 bits count at most 16 EiB");
+        let digits = if number < 100.0 { format!("{number:.2}") } else { format!("{number:.1}") };
+        format!("{} {name}", digits.trim_end_matches('0').trim_end_matches('.'))
     }
 }
 
@@ -199,10 +201,15 @@ mod tests {
     #[test]
     fn tables_get_a_short_form() {
         assert_eq!(Bytes::new(10 << 30).rounded(), "10 GiB");
-        assert_eq!(Bytes::new(1_000_204_886_016).rounded(), "931.51 GiB");
+        assert_eq!(Bytes::new(1_000_204_886_016).rounded(), "931.5 GiB");
         assert_eq!(Bytes::new(1023).rounded(), "1023 B");
-        assert_eq!(Bytes::new(u64::MAX).rounded(), "16.00 EiB");
-        assert_eq!(Bytes::new(1025).rounded(), "1.00 KiB");
+        assert_eq!(Bytes::new(u64::MAX).rounded(), "16 EiB");
+        assert_eq!(Bytes::new(1025).rounded(), "1 KiB");
+        assert_eq!(Bytes::from_kib(835_176).rounded(), "815.6 MiB");
+        assert_eq!(Bytes::from_mib(6400).rounded(), "6.25 GiB");
+        assert_eq!(Bytes::from_mib(100).rounded(), "100 MiB");
+        assert_eq!(Bytes::new((1 << 30) - 1).rounded(), "1 GiB");
+        assert_eq!(Bytes::new(1_500_000_000_000).rounded(), "1.5 TB");
     }
 
     proptest! {

@@ -195,7 +195,7 @@ mod tests {
     fn progress_is_told_as_far_as_it_is_known() {
         assert_eq!(progress(&view(Some(1 << 30), Some(3 << 30))), "33 % of 3 GiB");
         assert_eq!(progress(&view(Some(5), Some(0))), "100 % of 0 B");
-        assert_eq!(progress(&view(Some(u64::MAX), Some(u64::MAX))), "100 % of 16.00 EiB");
+        assert_eq!(progress(&view(Some(u64::MAX), Some(u64::MAX))), "100 % of 16 EiB");
         assert_eq!(progress(&view(None, None)), "running");
         let done =
             OperationView { state: OperationState::Done, ended_ms: Some(61_000), ..view(Some(1), Some(1)) };

@@ -182,9 +182,9 @@ fn volumes_are_listed_as_table_and_as_json() {
     let list = json!({ "volumes": [volume("db", 10 << 30), volume("logs", 1_000_204_886_016)] });
     let (stdout, _, seen) = run_with(&["volume", "list"], vec![(200, list.clone())], 0);
     let expected = "\
-NAME        SIZE  BLOCK  BACKING              LOGICAL  STORED  SHARED  COMPRESSED  PHYSICAL  RESERVED  STATE  ATTACHED
-db        10 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
-logs  931.51 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
+NAME       SIZE  BLOCK  BACKING              LOGICAL  STORED  SHARED  COMPRESSED  PHYSICAL  RESERVED  STATE  ATTACHED
+db       10 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
+logs  931.5 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
 ";
     assert_eq!(stdout, expected);
     assert_eq!(seen[0].0, "GET /v1/volumes");
