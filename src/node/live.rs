@@ -10,7 +10,7 @@ use ashlar_cluster::service::{Live, LiveController, LiveSession, Storage};
 use ashlar_cluster::state::{self, State};
 use ashlar_env::counts::VolumeCounts;
 use ashlar_iscsi::server::SessionReport;
-use ashlar_nvmeof::hub::ControllerReport;
+use ashlar_nvmeof::controller_manager::ControllerReport;
 use ashlar_nvmeof::view::addresses_on;
 
 use super::RunningNode;

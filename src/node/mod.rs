@@ -45,7 +45,7 @@ use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::Portal;
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::view::Port;
 use ashlar_runtime::{
     OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, spawn_blocking,
@@ -64,7 +64,7 @@ pub(crate) use metrics::{EngineCounts, NodeMetrics, ReactorStats};
 pub(crate) use monitor::Monitor;
 pub(crate) use paths::pending_mount;
 use qos::WaitsByName;
-use reactor::{Backing, Common, HUB_REACTOR, Place, TargetLimits, VolumeSpec, here};
+use reactor::{Backing, Common, MANAGER_REACTOR, Place, TargetLimits, VolumeSpec, here};
 use reservations::{Control, restore};
 use storage::NodeStorage;
 use watchdog::Watchdog;
@@ -436,7 +436,7 @@ impl RunningNode {
                 view::nvmeof::targets(state, &volumes, &away, open, &book.ports, &self.nvmeof.referrals);
             (Arc::new(nvmeof), Arc::new(view::iscsi::targets(state, &volumes, &away, open, &book.portals)))
         };
-        // The hub goes last: what it tells hosts of is served everywhere by then.
+        // The controller manager goes last: what it tells hosts of is served everywhere by then.
         self.follow_limits(state).await;
         for handle in self.reactors.iter().rev() {
             let (nvmeof, iscsi) = (Arc::clone(&nvmeof), Arc::clone(&iscsi));
@@ -520,7 +520,7 @@ fn set_up(
     common: &Common,
 ) -> Result<ReactorStats, String> {
     let (limits, common) = (limits.clone(), common.clone());
-    let hub = (handle.id() == HUB_REACTOR).then(|| HubConfig {
+    let manager = (handle.id() == MANAGER_REACTOR).then(|| ManagerConfig {
         limits: limits.nvmeof.clone(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,
@@ -529,7 +529,7 @@ fn set_up(
         first_session,
     });
     let set_up =
-        move |env, mesh| async move { reactor::set_up(&env, &mesh, &limits, hub, first_session, common) };
+        move |env, mesh| async move { reactor::set_up(&env, &mesh, &limits, manager, first_session, common) };
     handle.call(set_up).wait().map_err(|error| error.to_string())
 }
 

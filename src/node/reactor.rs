@@ -24,7 +24,7 @@ use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::scsi::units::GroupChange;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_iscsi::view::AluaState;
-use ashlar_nvmeof::hub::{ControllerReport, HubConfig};
+use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_runtime::{Device, MeshEnd, OpenDevice, ReactorEnv};
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
@@ -68,8 +68,8 @@ const GROUP_CHANGE_REST: Duration = Duration::from_millis(50);
 /// How long a change is waited for that does not end, as when the host that asked has gone.
 const GROUP_CHANGE_MAX: Duration = Duration::from_secs(5);
 
-/// The reactor that accepts connections and holds the hub.
-pub(crate) const HUB_REACTOR: ReactorId = ReactorId(0);
+/// The reactor that accepts connections and holds the controller manager.
+pub(crate) const MANAGER_REACTOR: ReactorId = ReactorId(0);
 
 /// Sessions of iSCSI are numbered apart from those of NVMe: above all microseconds since 1970.
 const ISCSI_SESSIONS: u64 = 1 << 62;
@@ -142,17 +142,17 @@ pub(crate) fn set_up(
     env: &ReactorEnv,
     mesh: &NodeMesh,
     limits: &TargetLimits,
-    hub: Option<HubConfig>,
+    manager: Option<ManagerConfig>,
     first_session: u64,
     common: Common,
 ) -> ReactorStats {
     let Common { iscsi: shared, cross_stripe_lock, control, refusals } = common;
-    let nvme = NvmeServer::new(env.clone(), mesh.clone(), limits.nvmeof.clone(), HUB_REACTOR, hub);
+    let nvme = NvmeServer::new(env.clone(), mesh.clone(), limits.nvmeof.clone(), MANAGER_REACTOR, manager);
     let iscsi = IscsiServer::new(
         env.clone(),
         mesh.clone(),
         limits.iscsi.clone(),
-        HUB_REACTOR,
+        MANAGER_REACTOR,
         Arc::clone(&shared),
         first_session | ISCSI_SESSIONS,
     );
@@ -167,9 +167,9 @@ pub(crate) fn set_up(
     nvme.on_refused(refusals.of(Protocol::Nvme));
     iscsi.on_refused(refusals.of(Protocol::Iscsi));
     // Whoever changes a reservation, hosts of both protocols hear of it.
-    shared.set_notice_forwarder(|notices| here().nvme.tell(notices));
+    shared.set_notice_forwarder(|notices| here().nvme.notify(notices));
     let iscsi_shared = Arc::clone(&shared);
-    nvme.carry_notices(move |notices| shared.notify(notices));
+    nvme.set_notice_forwarder(move |notices| shared.notify(notices));
     let stats = ReactorStats { nvme: nvme.stats(), iscsi: iscsi.stats() };
     let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
     let (to_nvme, to_iscsi) = (nvme.clone(), iscsi.clone());

@@ -1,5 +1,5 @@
 //! The NVMe/TCP target. Everything is sans-IO except the small `server` module.
-pub mod hub;
+pub mod controller_manager;
 pub mod io;
 pub mod limits;
 pub mod server;

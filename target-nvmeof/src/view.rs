@@ -24,7 +24,7 @@ impl Targets {
     /// Returns true if `local` belongs to one of the I/O ports. Any other listening address serves only
     /// discovery.
     #[must_use]
-    pub fn serve_io_at(&self, local: SocketAddr) -> bool {
+    pub fn is_io_port(&self, local: SocketAddr) -> bool {
         let local = canonical(local);
         self.ports.iter().any(|port| covers(port.listen, local))
     }

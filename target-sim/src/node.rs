@@ -9,14 +9,14 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Spawn, Volume};
 use ashlar_iscsi::scsi::Shared;
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::remote::{self, VolumeMessage};
 use ashlar_volume::{AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
 use crate::{iscsi, nvme};
 
-const HUB: ReactorId = ReactorId(0);
+const MANAGER_REACTOR: ReactorId = ReactorId(0);
 
 /// A message between the node's reactors.
 pub enum NodeMessage {
@@ -145,7 +145,7 @@ impl Service {
 
 fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, volume: AnyVol) -> Reactor {
     let first_session = incarnation << 32 | 1;
-    let hub = (end.here() == HUB).then(|| HubConfig {
+    let manager = (end.here() == MANAGER_REACTOR).then(|| ManagerConfig {
         limits: Default::default(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,
@@ -154,12 +154,12 @@ fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, v
         first_session,
     });
     Reactor {
-        nvme: NvmeServer::new(env.clone(), end.clone(), Default::default(), HUB, hub),
+        nvme: NvmeServer::new(env.clone(), end.clone(), Default::default(), MANAGER_REACTOR, manager),
         iscsi: IscsiServer::new(
             env.clone(),
             end,
             Default::default(),
-            HUB,
+            MANAGER_REACTOR,
             Arc::clone(shared),
             // The two protocols use disjoint session numbers, as on a real node.
             first_session | 1 << 31,

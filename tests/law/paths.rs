@@ -222,7 +222,8 @@ mod tests {
     #[test]
     fn only_deterministic_sources_are_covered() {
         assert!(
-            is_deterministic("target-nvmeof/src/hub/mod.rs") && is_deterministic("cluster/src/state/mod.rs")
+            is_deterministic("target-nvmeof/src/controller_manager/mod.rs")
+                && is_deterministic("cluster/src/state/mod.rs")
         );
         assert!(
             !is_deterministic("dataplane/runtime/src/sys.rs") && !is_deterministic("cluster/src/http/mod.rs")

@@ -7,10 +7,10 @@ use ashlar_cluster::state::{self, GroupId, State};
 use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
-use ashlar_nvmeof::hub::{ANA_GROUPS_MAX, NAMESPACES_MAX};
+use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 
-// The hub hides namespaces beyond its limits, so the control state must never produce one.
+// The controller manager hides namespaces beyond its limits, so the control state must never produce one.
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);
 const _: () = assert!(state::ANA_GROUP_ID_MAX <= ANA_GROUPS_MAX);
 
@@ -56,7 +56,7 @@ pub(crate) fn targets(
     Targets { subsystems: subsystems.collect(), ports: ports.to_vec(), referrals: referrals.to_vec() }
 }
 
-/// The ports of a node that listens on `bound` for I/O. Ports for discovery only are not among them: the hub serves
+/// The ports of a node that listens on `bound` for I/O. Ports for discovery only are not among them: the controller manager serves
 /// volumes at these ports alone, and discovery everywhere.
 pub(crate) fn ports(bound: &[SocketAddr], nvmeof: &Nvmeof) -> Vec<Port> {
     let port = |(at, &listen): (usize, &SocketAddr)| Port {

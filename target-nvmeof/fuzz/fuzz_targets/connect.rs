@@ -1,4 +1,4 @@
-//! See `ashlar_nvmeof_fuzz::hub`.
+//! See `ashlar_nvmeof_fuzz::manager`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| ashlar_nvmeof_fuzz::hub::connect(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| ashlar_nvmeof_fuzz::manager::connect(data));

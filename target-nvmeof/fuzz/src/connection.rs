@@ -16,7 +16,7 @@ use std::time::Duration;
 use ashlar_env::buf::Holder;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::{BufMut, Clock, DiskError, Env, Volume};
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
@@ -131,7 +131,7 @@ impl Bench {
         };
         let volume = PassThrough::new(world.clone(), disk.clone(), settings, NoStore).expect("a sound disk");
         let limits = Limits { controllers_max: 8, io_queues_max: 4, ..Limits::default() };
-        let hub = HubConfig {
+        let manager = ManagerConfig {
             limits: limits.clone(),
             cntlid_min: 1,
             cntlid_max: 100,
@@ -140,7 +140,7 @@ impl Bench {
             first_session: 1,
         };
         let max_transfer_bytes = limits.max_transfer_bytes as usize;
-        let server = TestServer::new(world.clone(), Alone, limits, Alone::HERE, Some(hub));
+        let server = TestServer::new(world.clone(), Alone, limits, Alone::HERE, Some(manager));
         server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
         server.listen(ADDRESS).expect("there is nobody else");
         let mut bench = Self {

@@ -7,8 +7,8 @@
 pub mod bytes;
 pub mod connection;
 pub mod disk;
-pub mod hub;
 pub mod io_command;
+pub mod manager;
 pub mod output;
 pub mod script;
 pub mod transport;

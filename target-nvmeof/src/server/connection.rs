@@ -1,4 +1,4 @@
-//! The per-connection task. It parses received bytes into commands, dispatches them to volumes or the hub,
+//! The per-connection task. It parses received bytes into commands, dispatches them to volumes or the controller manager,
 //! and sends the results, batching as much as possible into each system call.
 
 use std::cell::RefCell;
@@ -26,7 +26,7 @@ use super::io_queue::{Ended, IoQueue, Link, read_bytes};
 use super::message::{Message, Reply, Request};
 use super::parts::{self, Life};
 use super::{Accepted, Server};
-use crate::hub::{self, ConnectionId, Endpoints, Granted, QueueKind};
+use crate::controller_manager::{self, ConnectionId, Endpoints, Granted, QueueKind};
 use crate::io::completion;
 use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer, Transport};
 use crate::wire::sqe::admin;
@@ -38,11 +38,11 @@ const LINGER: Duration = Duration::from_secs(5);
 const LINGER_RECEIVES: usize = 16;
 /// Interval for checking whether an unresponsive host has sent traffic on another queue.
 const SILENCE_LOOK: Duration = Duration::from_millis(50);
-/// Backpressure threshold in bytes for the data of commands outstanding at the hub. The hub's responses use
+/// Backpressure threshold in bytes for the data of commands outstanding at the controller manager. The controller manager's responses use
 /// heap memory that no buffer pool bounds.
-const HUB_BYTES: usize = 64 << 10;
+const MANAGER_BYTES_MAX: usize = 64 << 10;
 
-/// Replies from the hub that the connection has not yet processed.
+/// Replies from the controller manager that the connection has not yet processed.
 #[derive(Default)]
 pub(super) struct Inbox {
     replies: RefCell<VecDeque<Reply>>,
@@ -73,7 +73,7 @@ impl Inbox {
 enum Stage<V> {
     /// No Connect has arrived yet, or it was rejected.
     Fresh,
-    /// The hub is processing the Connect in this slot.
+    /// The controller manager is processing the Connect in this slot.
     Connecting(Slot),
     /// An admin queue.
     Admin(Arc<Granted>),
@@ -92,13 +92,13 @@ struct Connection<E: Env, V: Volume, M, X> {
     inbox: Rc<Inbox>,
     stage: Stage<V>,
     life: Rc<Life>,
-    /// Total data length in bytes of the commands outstanding at the hub.
-    hub_bytes: usize,
-    /// True until the hub confirms [`Request::Abandon`]. A completion of the abandoned request may be in
+    /// Total data length in bytes of the commands outstanding at the controller manager.
+    manager_bytes: usize,
+    /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request may be in
     /// flight until then, and must not complete the command that reuses its CID.
     abandoning: bool,
     ticket: Ticket,
-    /// True once the hub or the node has asked the connection to close.
+    /// True once the controller manager or the node has asked the connection to close.
     closing: bool,
     why: Option<Closed>,
     timer: Option<(Instant, Boxed<()>)>,
@@ -134,7 +134,7 @@ pub(super) async fn serve<E, V, M, X>(
         inbox,
         stage,
         life: Rc::clone(&life),
-        hub_bytes: 0,
+        manager_bytes: 0,
         abandoning: false,
         ticket,
         closing: false,
@@ -153,7 +153,7 @@ pub(super) async fn serve<E, V, M, X>(
     if !terminated {
         stream.shutdown();
     }
-    let known_to_hub = !matches!(stage, Stage::Fresh);
+    let known_to_manager = !matches!(stage, Stage::Fresh);
     if let Stage::Io(_, queue) = &stage {
         queue.give_up();
     }
@@ -166,13 +166,13 @@ pub(super) async fn serve<E, V, M, X>(
             if let Ok(Outcome::Reservation { notices, .. }) = ended
                 && !notices.is_empty()
             {
-                server.tell_all(notices);
+                server.notify_all(notices);
             }
         }
         if slots.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    if known_to_hub {
+    if known_to_manager {
         server.request(Request::Disconnected { connection: id });
     }
     if terminated {
@@ -290,15 +290,17 @@ where
         self.closing && !waits && slots.is_empty() && !self.transport.has_output()
     }
 
-    /// Returns true if input is paused until the hub replies. The result never turns false within a time
+    /// Returns true if input is paused until the controller manager replies. The result never turns false within a time
     /// slice, so no bytes are received while earlier events are unprocessed.
-    fn waits_for_hub(&self) -> bool {
-        self.hub_bytes > HUB_BYTES || self.abandoning || matches!(self.stage, Stage::Connecting(_))
+    fn waits_for_manager(&self) -> bool {
+        self.manager_bytes > MANAGER_BYTES_MAX
+            || self.abandoning
+            || matches!(self.stage, Stage::Connecting(_))
     }
 
     /// Receives once. Returns `Ready(false)` if the connection has failed.
     fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> Poll<bool> {
-        if self.closing || self.transport.is_congested() || self.waits_for_hub() {
+        if self.closing || self.transport.is_congested() || self.waits_for_manager() {
             return Poll::Pending;
         }
         let mut room = self.transport.recv_slices();
@@ -356,7 +358,7 @@ where
         now: Instant,
         turn: &mut Turn,
     ) {
-        while !self.closing && turn.takes_more(self.transport.pending_bytes()) && !self.waits_for_hub() {
+        while !self.closing && turn.takes_more(self.transport.pending_bytes()) && !self.waits_for_manager() {
             let Some(event) = self.transport.next_event(now) else { break };
             if let Event::Closed(why) = event {
                 self.why = Some(why);
@@ -398,14 +400,14 @@ where
                     Err(status) => Admission::Refused(status),
                 };
                 match admission {
-                    Admission::Ready(data) => self.ask_hub(slot, data, now),
+                    Admission::Ready(data) => self.send_to_manager(slot, data, now),
                     Admission::Waiting => {}
                     Admission::Refused(status) => {
                         self.transport.complete(slot, completion(status), None, now);
                     }
                 }
             }
-            Event::Data(slot, data) => self.ask_hub(slot, Some(data), now),
+            Event::Data(slot, data) => self.send_to_manager(slot, Some(data), now),
             Event::BadData(slot) => {
                 self.transport.complete(slot, completion(Status::TRANSIENT_TRANSPORT), None, now);
             }
@@ -423,10 +425,10 @@ where
             Stage::Admin(_) => QueueKind::Admin,
             Stage::Io(..) => QueueKind::Io,
         };
-        hub::data_plan(sqe, kind, &self.server.inner.limits)
+        controller_manager::data_plan(sqe, kind, &self.server.inner.limits)
     }
 
-    fn ask_hub(&mut self, slot: Slot, data: Option<Buf>, now: Instant) {
+    fn send_to_manager(&mut self, slot: Slot, data: Option<Buf>, now: Instant) {
         let sqe = Box::new(*self.transport.sqe(slot));
         let data: Box<[u8]> = data.as_deref().unwrap_or_default().into();
         let connection = self.id;
@@ -441,12 +443,12 @@ where
                 self.transport.complete(slot, completion(Status::COMMAND_SEQUENCE_ERROR), None, now);
             }
             Stage::Admin(_) | Stage::Io(..) => {
-                // Only an admin queue sends this opcode to the hub. SPDK's host drops its event requests
+                // Only an admin queue sends this opcode to the controller manager. SPDK's host drops its event requests
                 // locally at detach, and reuses their CIDs for the shutdown.
                 if sqe.opcode == admin::ASYNC_EVENT {
                     self.transport.park(slot);
                 }
-                self.hub_bytes += sqe.sgl.length.get() as usize;
+                self.manager_bytes += sqe.sgl.length.get() as usize;
                 self.server.request(Request::Command { connection, sqe, data });
             }
         }
@@ -458,7 +460,7 @@ where
                 Reply::Connected(result) => self.connected(result, now),
                 Reply::Complete { cid, cqe, data } => {
                     if let Some(slot) = self.transport.find(cid) {
-                        self.hub_bytes -= self.transport.sqe(slot).sgl.length.get() as usize;
+                        self.manager_bytes -= self.transport.sqe(slot).sgl.length.get() as usize;
                         self.transport.complete(slot, cqe, data.map(Buf::from_heap), now);
                     }
                 }
@@ -474,7 +476,11 @@ where
         }
     }
 
-    fn connected(&mut self, result: Result<Arc<Granted>, (hub::Refused, Box<[u8]>)>, now: Instant) {
+    fn connected(
+        &mut self,
+        result: Result<Arc<Granted>, (controller_manager::Refused, Box<[u8]>)>,
+        now: Instant,
+    ) {
         let Stage::Connecting(slot) = std::mem::replace(&mut self.stage, Stage::Fresh) else { return };
         match result {
             Ok(granted) => {
@@ -486,7 +492,7 @@ where
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
             Err((refused, data)) => {
-                let (host, target) = hub::names_in(&data);
+                let (host, target) = controller_manager::names_in(&data);
                 let (from, at) = (self.stream.peer_addr(), self.stream.local_addr());
                 self.server.inner.on_refused.tell(&Refused { host, target, from, at, why: refused.why() });
                 self.transport.complete(slot, Cqe::new(0, refused.status, refused.dw0, 0), None, now);
@@ -499,7 +505,7 @@ where
             return Stage::Admin(granted);
         }
         let Some(namespaces) = self.server.inner.exports.subsystem(&granted.subsystem) else {
-            // The subsystem was removed during Connect; the hub will close the connection.
+            // The subsystem was removed during Connect; the controller manager will close the connection.
             self.closing = true;
             return Stage::Admin(granted);
         };
@@ -521,7 +527,7 @@ where
         let connection = self.id;
         if !queue.notices.is_empty() {
             let notices = std::mem::take(&mut queue.notices).into_boxed_slice();
-            self.server.tell_all(notices);
+            self.server.notify_all(notices);
         }
         for error in queue.errors.drain(..) {
             self.server.request(Request::IoError { connection, error });

@@ -22,7 +22,7 @@ use ashlar_env::volume::{Hold, InitiatorKey, Issuer, Operation, Outcome, Volume,
 use super::exports::Namespaces;
 use super::parts::Life;
 use super::stats::IoCounts;
-use crate::hub::{Granted, IoError};
+use crate::controller_manager::{Granted, IoError};
 use crate::io::fused::{Arrival, Fused, Half, Ready};
 use crate::io::{command, completion, operation, reservation, status, transfer};
 use crate::transport::{Admission, SENDING_BYTES_MAX, Slot, Transport};
@@ -53,7 +53,7 @@ pub(super) struct IoQueue<V> {
     reading_bytes: usize,
     /// The command and start time of each future slot; [`Instant::FAR_FUTURE`] for an unused slot.
     owners: Vec<(Owner, Instant)>,
-    /// Reservation notices to forward to the hub.
+    /// Reservation notices to forward to the controller manager.
     pub notices: Vec<Notice>,
     pub errors: Vec<IoError>,
     pub counts: IoCounts,
@@ -131,7 +131,7 @@ impl<V: Volume> IoQueue<V> {
             return;
         }
         if self.granted.has_ended() {
-            // The hub's close request is on its way, but may take some time.
+            // The controller manager's close request is on its way, but may take some time.
             return self.give_up();
         }
         let oldest = || self.owners.iter().map(|(_, began)| *began).min().unwrap_or(now);
@@ -480,7 +480,7 @@ impl<V: Volume> IoQueue<V> {
     }
 }
 
-/// Maximum number of errors reported to the hub per time slice; enough for the error log.
+/// Maximum number of errors reported to the controller manager per time slice; enough for the error log.
 const ERRORS_PER_TURN: usize = 8;
 
 /// The parts of the connection that an I/O queue borrows to process commands.

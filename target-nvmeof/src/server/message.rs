@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ashlar_env::reservation::Notice;
 
 use super::admission::Ticket;
-use crate::hub::{ConnectionId, Endpoints, Granted, IoError, Refused};
+use crate::controller_manager::{ConnectionId, Endpoints, Granted, IoError, Refused};
 use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
@@ -17,13 +17,13 @@ pub enum Message<A> {
         /// Its permit against the connection limits.
         ticket: Ticket,
     },
-    /// A request, sent to the hub's reactor.
+    /// A request, sent to the controller manager's reactor.
     Request(Request),
     /// A reply, sent to a connection's reactor with the connection's number on that reactor.
     Reply(u64, Reply),
 }
 
-/// A request from a connection to the hub.
+/// A request from a connection to the controller manager.
 pub enum Request {
     /// A Connect command.
     Connect {
@@ -68,7 +68,7 @@ pub enum Request {
     },
 }
 
-/// A message from the hub to a connection.
+/// A message from the controller manager to a connection.
 pub enum Reply {
     /// The result of Connect. A rejection includes the Connect data.
     Connected(Result<Arc<Granted>, (Refused, Box<[u8]>)>),

@@ -2,14 +2,14 @@
 //! decisions.
 //!
 //! There is one [`Server`] per reactor. One reactor accepts connections and distributes them round-robin. The
-//! [`Hub`](crate::hub::Hub) lives on one reactor; connections reach it by messages. Each connection is one
+//! [`ControllerManager`](crate::controller_manager::ControllerManager) lives on one reactor; connections reach it by messages. Each connection is one
 //! task that owns its socket, its [`Transport`](crate::transport::Transport) and its in-flight operations.
 
 pub mod admission;
 mod connection;
 pub mod exports;
-mod hub_task;
 mod io_queue;
+mod manager_task;
 pub mod message;
 mod outbox;
 mod parts;
@@ -33,13 +33,13 @@ use ashlar_env::turns::Turns;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 
-use crate::hub::{ConnectionId, ControllerReport, HubConfig};
+use crate::controller_manager::{ConnectionId, ControllerReport, ManagerConfig};
 use crate::limits::Limits;
 use crate::view::Targets;
 use admission::{Admission, Ticket};
 use connection::Inbox;
 use exports::Exports;
-use hub_task::HubTask;
+use manager_task::ManagerTask;
 use message::{Message, Reply, Request};
 use outbox::Outbox;
 use stats::IoStats;
@@ -64,8 +64,8 @@ struct Inner<E: Env, V: Volume, M, X> {
     env: E,
     outbox: Outbox<M, X>,
     limits: Limits,
-    hub_at: ReactorId,
-    hub: Option<HubTask>,
+    manager_reactor: ReactorId,
+    manager: Option<ManagerTask>,
     exports: Exports<V>,
     connections: RefCell<BTreeMap<u64, Rc<Inbox>>>,
     next_number: Cell<u64>,
@@ -73,13 +73,13 @@ struct Inner<E: Env, V: Volume, M, X> {
     next_reactor: Cell<u16>,
     draining: Cell<bool>,
     stats: Arc<IoStats>,
-    carrier: RefCell<Option<Carrier>>,
+    notice_forwarder: RefCell<Option<NoticeForwarder>>,
     on_refused: refused::Listener,
     turns: RefCell<Turns>,
 }
 
 /// Forwards reservation notices to the targets of other protocols.
-type Carrier = Rc<dyn Fn(&[Notice])>;
+type NoticeForwarder = Rc<dyn Fn(&[Notice])>;
 
 type Accepted<E> = <E as Net>::Accepted;
 
@@ -90,18 +90,24 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Creates the target on the reactor of `env`. Pass `hub` only on reactor `hub_at`, which runs the hub.
-    pub fn new(env: E, mesh: X, limits: Limits, hub_at: ReactorId, hub: Option<HubConfig>) -> Self {
+    /// Creates the target on the reactor of `env`. Pass `manager` only on reactor `manager_reactor`, which runs the controller manager.
+    pub fn new(
+        env: E,
+        mesh: X,
+        limits: Limits,
+        manager_reactor: ReactorId,
+        manager: Option<ManagerConfig>,
+    ) -> Self {
         let outbox = Outbox::new(mesh, &env);
-        let hub = hub.map(|config| HubTask::new(config, env.now()));
+        let manager = manager.map(|config| ManagerTask::new(config, env.now()));
         let admission = RefCell::new(Admission::new(&limits));
         let server = Self {
             inner: Rc::new(Inner {
                 env: env.clone(),
                 outbox,
                 limits,
-                hub_at,
-                hub,
+                manager_reactor,
+                manager,
                 exports: Exports::new(),
                 connections: RefCell::default(),
                 next_number: Cell::new(1),
@@ -109,12 +115,12 @@ where
                 next_reactor: Cell::new(0),
                 draining: Cell::new(false),
                 stats: Arc::default(),
-                carrier: RefCell::default(),
+                notice_forwarder: RefCell::default(),
                 on_refused: refused::Listener::default(),
                 turns: RefCell::default(),
             }),
         };
-        if server.inner.hub.is_some() {
+        if server.inner.manager.is_some() {
             env.spawn(server.clone().tick());
         }
         server
@@ -133,20 +139,20 @@ where
     }
 
     /// Sets the callback for rejected Connect commands on this reactor.
-    pub fn on_refused(&self, told: OnRefused) {
-        self.inner.on_refused.set(told);
+    pub fn on_refused(&self, callback: OnRefused) {
+        self.inner.on_refused.set(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
     pub fn set_targets(&self, targets: &Arc<Targets>, open: impl Fn(VolumeId) -> Option<V>) {
         self.inner.exports.update(targets, open);
-        self.with_hub(|hub, now| hub.set_targets(Arc::clone(targets), now));
+        self.with_manager(|manager, now| manager.set_targets(Arc::clone(targets), now));
     }
 
-    /// Returns the live controllers, or an empty list if the hub is on another reactor.
+    /// Returns the live controllers, or an empty list if the controller manager is on another reactor.
     #[must_use]
     pub fn controllers(&self) -> Vec<ControllerReport> {
-        self.inner.hub.as_ref().map(HubTask::report).unwrap_or_default()
+        self.inner.manager.as_ref().map(ManagerTask::report).unwrap_or_default()
     }
 
     /// Returns the per-volume I/O counters of this reactor.
@@ -158,18 +164,18 @@ where
     /// Drops the counters of a deleted volume that no subsystem exports any more.
     pub fn forget_volume(&self, volume: VolumeId) {
         self.inner.exports.forget(volume);
-        self.with_hub(|hub, _| hub.forget_volume(volume));
+        self.with_manager(|manager, _| manager.forget_volume(volume));
     }
 
     /// Sets the callback that forwards this reactor's reservation notices to the hosts of other protocols. It
     /// must not block.
-    pub fn carry_notices(&self, carrier: impl Fn(&[Notice]) + 'static) {
-        self.inner.carrier.replace(Some(Rc::new(carrier)));
+    pub fn set_notice_forwarder(&self, notice_forwarder: impl Fn(&[Notice]) + 'static) {
+        self.inner.notice_forwarder.replace(Some(Rc::new(notice_forwarder)));
     }
 
     /// Notifies NVMe hosts of reservation changes made through another protocol. Ignores notices for unknown
     /// hosts.
-    pub fn tell(&self, notices: &[Notice]) {
+    pub fn notify(&self, notices: &[Notice]) {
         self.request(Request::Notices(notices.into()));
     }
 
@@ -258,15 +264,15 @@ where
     }
 
     /// Notifies the hosts of all protocols of reservation changes.
-    fn tell_all(&self, notices: Box<[Notice]>) {
-        self.tell_others(&notices);
+    fn notify_all(&self, notices: Box<[Notice]>) {
+        self.forward_notices(&notices);
         self.request(Request::Notices(notices));
     }
 
-    fn tell_others(&self, notices: &[Notice]) {
-        let carrier = self.inner.carrier.borrow().clone();
-        if let Some(carrier) = carrier.filter(|_| !notices.is_empty()) {
-            carrier(notices);
+    fn forward_notices(&self, notices: &[Notice]) {
+        let notice_forwarder = self.inner.notice_forwarder.borrow().clone();
+        if let Some(notice_forwarder) = notice_forwarder.filter(|_| !notices.is_empty()) {
+            notice_forwarder(notices);
         }
     }
 
@@ -274,12 +280,12 @@ where
         self.inner.connections.borrow_mut().remove(&id.number);
     }
 
-    /// Sends a request to the hub.
+    /// Sends a request to the controller manager.
     fn request(&self, request: Request) {
-        if self.inner.hub.is_some() {
+        if self.inner.manager.is_some() {
             self.request_arrived(request);
         } else {
-            self.inner.outbox.send(self.inner.hub_at, Message::Request(request).into());
+            self.inner.outbox.send(self.inner.manager_reactor, Message::Request(request).into());
         }
     }
 }

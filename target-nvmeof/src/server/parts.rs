@@ -12,7 +12,7 @@ use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError, VolumeInfo};
 
 use super::io_queue::Ended;
-use crate::hub::Granted;
+use crate::controller_manager::Granted;
 
 /// Bytes zeroed or deallocated per part. A volume executes this much as one operation, ordered before all
 /// later ones.

@@ -15,7 +15,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError};
 
 use super::message::Message;
 use super::{Accepted, Server};
-use crate::hub::ConnectionId;
+use crate::controller_manager::ConnectionId;
 use crate::wire::Sqe;
 
 /// How long Identify waits for a measurement before it reports the previous one.
@@ -33,26 +33,26 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Returns the volume to measure before the hub executes `sqe`, if there is one.
+    /// Returns the volume to measure before the controller manager executes `sqe`, if there is one.
     pub(super) fn volume_to_measure(&self, connection: ConnectionId, sqe: &Sqe) -> Option<V> {
-        let task = self.inner.hub.as_ref()?;
-        let hub = task.hub.borrow();
-        let (nqn, nsid) = hub.needs_usage(connection, sqe)?;
+        let task = self.inner.manager.as_ref()?;
+        let manager = task.manager.borrow();
+        let (nqn, nsid) = manager.needs_usage(connection, sqe)?;
         let volume = self.inner.exports.subsystem(nqn)?.with(nsid, |export| export.volume.clone()).ok()?;
         let is_overdue = task.overdue.0.borrow().contains(&volume.info().id);
         (!is_overdue).then_some(volume)
     }
 
-    /// Measures `volume`, then has the hub execute the Identify command `sqe`.
+    /// Measures `volume`, then has the controller manager execute the Identify command `sqe`.
     pub(super) async fn measure_and_identify(self, volume: V, connection: ConnectionId, sqe: Box<Sqe>) {
-        let Some(task) = &self.inner.hub else { return };
+        let Some(task) = &self.inner.manager else { return };
         let (env, id) = (&self.inner.env, volume.info().id);
         let record = |usage: Result<Outcome, VolumeError>| {
             if let Ok(Outcome::Usage { allocated_blocks }) = usage {
-                self.with_hub(|hub, _| hub.set_allocated_blocks(id, allocated_blocks));
+                self.with_manager(|manager, _| manager.set_allocated_blocks(id, allocated_blocks));
             }
         };
-        let identify = || self.with_hub(|hub, now| hub.command(connection, &sqe, &[], now));
+        let identify = || self.with_manager(|manager, now| manager.command(connection, &sqe, &[], now));
 
         let mut usage = pin!(volume.execute(Issuer::new(HostId::default(), 0), Operation::Usage));
         let mut timeout = pin!(env.sleep_until(env.now().plus(TIMEOUT)));

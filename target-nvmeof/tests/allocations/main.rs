@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use ashlar_env::Volume;
 use ashlar_env::units::{BlockSize, VolumeId};
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
@@ -45,7 +45,7 @@ const MIXED: Mix = |n| match n % 4 {
 
 /// Serves `volume`.
 fn serve<V: Volume>(env: &StillEnv, volume: &V) {
-    let hub = HubConfig {
+    let manager = ManagerConfig {
         limits: Limits::default(),
         cntlid_min: 1,
         cntlid_max: 100,
@@ -58,7 +58,7 @@ fn serve<V: Volume>(env: &StillEnv, volume: &V) {
         SingleReactorMesh,
         Limits::default(),
         SingleReactorMesh::HERE,
-        Some(hub),
+        Some(manager),
     );
     server.set_targets(&Arc::new(targets(volume)), |_| Some(volume.clone()));
     server.listen(ADDRESS).unwrap();

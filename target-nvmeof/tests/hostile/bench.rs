@@ -15,7 +15,7 @@ use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation};
 use ashlar_env::{Clock, Env, Volume};
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
@@ -247,7 +247,7 @@ fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
 }
 
 fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
-    let config = HubConfig {
+    let config = ManagerConfig {
         limits: limits(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,
@@ -258,8 +258,8 @@ fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
     let mut servers = Vec::new();
     for (reactor, mesh) in sim.mesh::<Carried>(arena.target).into_iter().enumerate() {
         let env = sim.env(arena.target, reactor as u16);
-        let hub = (reactor == 0).then(|| config.clone());
-        let server = Server::new(env, mesh.clone(), limits(), ReactorId(0), hub);
+        let manager = (reactor == 0).then(|| config.clone());
+        let server = Server::new(env, mesh.clone(), limits(), ReactorId(0), manager);
         if reactor == 0 {
             server.listen(arena.address).expect("a free address");
         }
@@ -271,7 +271,7 @@ fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
             }
         });
         let carried = Rc::clone(&arena.carried);
-        server.carry_notices(move |notices| carried.borrow_mut().extend_from_slice(notices));
+        server.set_notice_forwarder(move |notices| carried.borrow_mut().extend_from_slice(notices));
         servers.push(server);
     }
     servers
@@ -452,7 +452,7 @@ impl Arena {
 
     /// Injects reservation notices from another protocol on the last reactor.
     pub fn tell(&self, notices: &[Notice]) {
-        self.servers[usize::from(REACTORS) - 1].tell(notices);
+        self.servers[usize::from(REACTORS) - 1].notify(notices);
     }
 
     /// Returns the last persisted reservation state of a namespace's volume.

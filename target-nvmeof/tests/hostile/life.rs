@@ -56,7 +56,7 @@ async fn no_io_queue(arena: &Arena, who: &Identity, cntlid: u16) -> Outcome {
 }
 
 /// Races Set Features for one I/O queue against a Connect for queue 4 on another connection. The command that
-/// reaches the hub second must be rejected.
+/// reaches the controller manager second must be rejected.
 async fn queue_count_races(arena: &Arena) -> Outcome {
     let who = identity(CULPRIT);
     let (mut connected, mut refused) = (0, 0);

@@ -16,7 +16,7 @@
 //! | N30 | plaintext, wrong keys and identities, alerts and stalls in the handshake | TLS |
 //!
 //! Until then, authentication commands are rejected (01h), Connect never requests authentication, and the
-//! Discovery log page reports no secure channel. The hub's unit tests cover this.
+//! Discovery log page reports no secure channel. The controller manager's unit tests cover this.
 
 mod bench;
 #[path = "../common/bytes.rs"]

@@ -12,7 +12,7 @@ use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Env, Spawn, Volume};
-use ashlar_nvmeof::hub::HubConfig;
+use ashlar_nvmeof::controller_manager::ManagerConfig;
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
@@ -24,8 +24,8 @@ use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, Vol
 use crate::flaw::{Flaw, Flawed};
 
 pub const PORT: u16 = 4420;
-/// The reactor that accepts connections and runs the hub.
-const HUB: ReactorId = ReactorId(0);
+/// The reactor that accepts connections and runs the controller manager.
+const MANAGER_REACTOR: ReactorId = ReactorId(0);
 
 type Mesh = SimMesh<NodeMessage>;
 type Any = Flawed<AnyVolume<SimEnv, SimDisk, Mesh, NodeMessage>>;
@@ -110,8 +110,8 @@ impl NodePlan {
         let mut servers = Vec::new();
         let mut exchanges = Vec::new();
         for (env, mesh) in envs.iter().zip(control.mesh::<NodeMessage>(self.node)) {
-            let hub = (env.reactor() == HUB.0).then(|| hub_config(&limits, lives));
-            let server = Server::new(env.clone(), mesh.clone(), limits.clone(), HUB, hub);
+            let manager = (env.reactor() == MANAGER_REACTOR.0).then(|| manager_config(&limits, lives));
+            let server = Server::new(env.clone(), mesh.clone(), limits.clone(), MANAGER_REACTOR, manager);
             let exchange: Exchange<Mesh, NodeMessage, Any> = Exchange::new(mesh, remote::Limits::default());
             let deliver = server.clone();
             env.spawn(exchange.clone().run(move |event| {
@@ -206,8 +206,8 @@ fn volume_id(number: usize) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(number as u128 + 1))
 }
 
-fn hub_config(limits: &Limits, lives: u64) -> HubConfig {
-    HubConfig {
+fn manager_config(limits: &Limits, lives: u64) -> ManagerConfig {
+    ManagerConfig {
         limits: limits.clone(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,

@@ -10,7 +10,7 @@ use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::Sqe;
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin as opcode_admin, io as opcode};
 use ashlar_nvmeof_fuzz::bytes::{self, Digests, Identity};
-use ashlar_nvmeof_fuzz::hub;
+use ashlar_nvmeof_fuzz::manager;
 use ashlar_nvmeof_fuzz::script::push;
 use ashlar_nvmeof_fuzz::transport::op;
 use zerocopy::IntoBytes;
@@ -121,7 +121,7 @@ fn reads_and_writes(script: &mut Vec<u8>) {
 }
 
 fn connect_record(sqe: &Sqe, data: &[u8]) -> Vec<u8> {
-    record(hub::op::CONNECT, &[sqe.as_bytes(), data].concat())
+    record(manager::op::CONNECT, &[sqe.as_bytes(), data].concat())
 }
 
 fn connect() -> Seeds {
@@ -152,7 +152,7 @@ fn enable() -> Vec<u8> {
 }
 
 fn command(sqe: &Sqe, data: &[u8]) -> Vec<u8> {
-    record(hub::op::COMMAND, &[&[0], sqe.as_bytes(), data].concat())
+    record(manager::op::COMMAND, &[&[0], sqe.as_bytes(), data].concat())
 }
 
 fn admin() -> Seeds {
@@ -185,12 +185,12 @@ fn admin() -> Seeds {
                 .map(|(of, len)| command(&sqe(opcode_admin::SET_FEATURES, len, of, 0), &[1; 512])),
         );
         let aer = command(&sqe(opcode_admin::ASYNC_EVENT, 0, 0, 0), &[]);
-        let change = record(hub::op::TARGETS, &[3]);
+        let change = record(manager::op::TARGETS, &[3]);
         one("events", &[aer.clone(), aer.clone(), change.clone(), command(&log(4, 4096), &[])]);
         one("events-many", &[aer.clone(), aer.clone(), aer.clone(), aer.clone(), aer, change]);
         one("abort", &[command(&sqe(opcode_admin::ABORT, 0, 0x7_0001, 0), &[])]);
         let keep_alive = command(&sqe(opcode_admin::KEEP_ALIVE, 0, 0, 0), &[]);
-        let wait = record(hub::op::WAIT, &6000u16.to_le_bytes());
+        let wait = record(manager::op::WAIT, &6000u16.to_le_bytes());
         one("keep-alive", &[wait.clone(), keep_alive, wait.clone(), wait.clone(), wait]);
         one("disable", &[command(&bytes::property_set(2, 0x14, 0), &[]), enable()]);
         one("shutdown", &[command(&bytes::property_set(2, 0x14, 0x46_4001), &[])]);

@@ -1,0 +1,152 @@
+//! Configuration updates: computes the differences, notifies hosts and terminates controllers that lost
+//! access.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ashlar_env::clock::Instant;
+
+use crate::view::{Subsystem, Targets};
+
+use super::events::Event;
+use super::shared::Traffic;
+use super::{ControllerManager, ana, discovery};
+
+/// Runtime state of a subsystem.
+#[derive(Debug, Default)]
+pub(super) struct SubsystemState {
+    /// Number of ANA changes so far (CHGCNT of the ANA log page).
+    pub ana_changes: u64,
+    /// For each non-empty ANA group, the change count at its last change.
+    pub group_changes: BTreeMap<u32, u64>,
+    /// Accumulated I/O counters of terminated controllers.
+    pub retired: Traffic,
+    /// Accumulated media errors of terminated controllers.
+    pub retired_media_errors: u64,
+}
+
+/// The changes that a configuration update made to one subsystem.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Difference {
+    namespaces: BTreeSet<u32>,
+    gone: BTreeSet<u32>,
+    ana_groups: BTreeSet<u32>,
+}
+
+fn difference(before: &Subsystem, after: &Subsystem) -> Difference {
+    let (old, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        (ana::shown(before).collect(), ana::shown(after).collect());
+    let (old_groups, new_groups) = (ana::groups(before), ana::groups(after));
+    Difference {
+        namespaces: differing(&old, &new),
+        gone: old.keys().filter(|nsid| !new.contains_key(nsid)).copied().collect(),
+        ana_groups: differing(&old_groups, &new_groups),
+    }
+}
+
+/// Returns the keys that have different values or are present in only one map.
+fn differing<V: PartialEq>(old: &BTreeMap<u32, V>, new: &BTreeMap<u32, V>) -> BTreeSet<u32> {
+    old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).copied().collect()
+}
+
+impl SubsystemState {
+    fn note(&mut self, difference: &Difference, after: &Subsystem) {
+        if difference.ana_groups.is_empty() {
+            return;
+        }
+        self.ana_changes += 1;
+        let groups = ana::groups(after);
+        for &id in &difference.ana_groups {
+            if groups.contains_key(&id) {
+                self.group_changes.insert(id, self.ana_changes);
+            } else {
+                self.group_changes.remove(&id);
+            }
+        }
+    }
+}
+
+impl ControllerManager {
+    /// Replaces the configuration. Terminates a controller if its subsystem was removed or no longer listens
+    /// on the address it connected to, or if its host is no longer allowed. Notifies the other hosts of the
+    /// changes.
+    pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
+        let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
+        self.end_unwelcome(&targets);
+        for controller in self.controllers.values() {
+            // The host may set up its block device through another controller, which reports no volatile
+            // cache.
+            if self.subsystem_of(controller.cntlid).is_some_and(|it| !it.volatile_cache) {
+                controller.shared.volatile_cache_announced.store(false, Ordering::Relaxed);
+            }
+        }
+        self.subsystems.retain(|nqn, _| targets.subsystems.contains_key(nqn));
+        for (nqn, after) in &targets.subsystems {
+            let state = self.subsystems.entry(nqn.clone()).or_default();
+            let Some(before) = before.subsystems.get(nqn) else { continue };
+            let difference = difference(before, after);
+            if difference != Difference::default() {
+                state.note(&difference, after);
+                self.tell(nqn, &difference);
+            }
+        }
+        self.tell_discovery(&before, &targets);
+    }
+
+    fn end_unwelcome(&mut self, targets: &Targets) {
+        let unwelcome: Vec<u16> = (self.controllers.values())
+            .filter(|controller| !controller.discovery)
+            .filter(|controller| {
+                let subsystem = targets.subsystems.get(&controller.subsystem);
+                !subsystem.is_some_and(|subsystem| {
+                    subsystem.access.allows(&controller.host_nqn) && subsystem.is_reached_at(controller.local)
+                })
+            })
+            .map(|controller| controller.cntlid)
+            .collect();
+        for cntlid in unwelcome {
+            self.end_controller(cntlid);
+        }
+    }
+
+    fn tell(&mut self, nqn: &str, difference: &Difference) {
+        let concerned: Vec<u16> =
+            (self.controllers.values()).filter(|c| c.subsystem == nqn).map(|c| c.cntlid).collect();
+        for cntlid in concerned {
+            let controller = self.controller_mut(cntlid);
+            for &nsid in &difference.namespaces {
+                controller.events.changed.add(nsid);
+            }
+            for &nsid in &difference.gone {
+                controller.notifications.forget(nsid);
+            }
+            if !difference.namespaces.is_empty() {
+                controller.events.raise(Event::Namespaces);
+            }
+            if !difference.ana_groups.is_empty() {
+                controller.events.raise(Event::Ana);
+            }
+            self.deliver_events(cntlid);
+        }
+    }
+
+    fn tell_discovery(&mut self, before: &Targets, after: &Targets) {
+        if !discovery::differs(before, after) {
+            return;
+        }
+        self.discovery_generation += 1;
+        let concerned: Vec<u16> = (self.controllers.values())
+            .filter(|controller| controller.discovery)
+            .filter(|controller| {
+                let records = |targets| discovery::records(targets, &controller.host_nqn, controller.local);
+                records(before) != records(after)
+            })
+            .map(|controller| controller.cntlid)
+            .collect();
+        for cntlid in concerned {
+            self.controller_mut(cntlid).events.raise(Event::Discovery);
+            self.deliver_events(cntlid);
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! The controller manager for all subsystems of a node.
+//!
+//! The controller manager is a sans-IO object on one reactor. Connections on any reactor forward their Connect, Fabrics and
+//! admin commands to it and apply the effects it returns. I/O commands bypass it. The caller passes in the
+//! time; [`ControllerManager::next_deadline`] returns when to call [`ControllerManager::tick`].
+//!
+//! **Invariants.** A controller lives exactly as long as its admin queue's connection. Terminating it first
+//! sets [`ControllerShared::dead`], then closes all its connections. Every command completes exactly once,
+//! except Asynchronous Event Requests (completed by an event, or never) and commands on closed connections.
+//! All state that a host can create is bounded: controllers, queues, events, notifications and errors.
+//!
+//! **Why VS is 1.4.** Linux needs no later version for any implemented feature, and ESXi 7.0U3 predates NVMe
+//! 2.0. Newer features have their own capability bits (for example Copy in ONCS), which are what hosts check.
+//! The data structures and log pages that 2.0 requires are also supported, for hosts that request them
+//! anyway.
+
+mod ana;
+mod answer;
+mod command;
+mod config;
+mod connect;
+mod controller;
+mod discovery;
+mod error_log;
+mod events;
+mod features;
+mod identify;
+mod keep_alive;
+mod log_pages;
+mod plan;
+mod property;
+mod report;
+mod reservation;
+mod shared;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use ashlar_env::ReactorId;
+use ashlar_env::clock::Instant;
+use ashlar_env::reservation::{HostId, ReservationAction};
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::Issuer;
+
+use crate::limits::Limits;
+use crate::view::Targets;
+use crate::wire::{Cqe, Status};
+
+use config::SubsystemState;
+pub use connect::{Endpoints, names_in};
+use controller::Controller;
+
+pub use error_log::IoError;
+pub use plan::{QueueKind, data_plan};
+pub use report::ControllerReport;
+pub use shared::ControllerShared;
+
+/// Identifies a connection; unique until the node restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId {
+    /// The reactor that owns the connection.
+    pub reactor: ReactorId,
+    /// Sequence number on that reactor, never reused.
+    pub number: u64,
+}
+
+/// Configuration of the controller manager.
+#[derive(Clone, Debug)]
+pub struct ManagerConfig {
+    /// Resource limits.
+    pub limits: Limits,
+    /// Lowest CNTLID to assign. The ranges of different cluster nodes do not overlap.
+    pub cntlid_min: u16,
+    /// Highest CNTLID to assign, at most FFEFh.
+    pub cntlid_max: u16,
+    /// Model Number (MN), at most 40 printable ASCII characters.
+    pub model: String,
+    /// Firmware Revision (FR), at most 8 printable ASCII characters.
+    pub firmware: String,
+    /// The first session number, greater than any that this node has assigned before. It also seeds the
+    /// Discovery log page's generation counter, so that the counter increases across restarts.
+    pub first_session: u64,
+}
+
+/// Maximum NSID and number of namespaces per subsystem (NN, MNAN). Together with [`ANA_GROUPS_MAX`] it keeps
+/// the ANA log page within the smallest MDTS, which Linux requires. Namespaces with higher NSIDs are not
+/// reported.
+pub const NAMESPACES_MAX: u32 = 4096;
+/// The largest ANA group id and number of ANA groups of a subsystem (ANAGRPMAX, NANAGRPID).
+pub const ANA_GROUPS_MAX: u32 = 2048;
+const _: () = assert!(ana::PAGE_BYTES_MAX <= 128 << 10);
+/// Maximum number of controllers per host and subsystem; exceeds any realistic number of paths.
+pub const CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX: usize = 64;
+
+/// An action that the controller manager's owner must perform.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// Send a completion. The transport fills in SQHD.
+    Complete {
+        /// The connection to send on.
+        connection: ConnectionId,
+        /// Command identifier.
+        cid: u16,
+        /// Completion queue entry.
+        cqe: Cqe,
+        /// Data to send before the completion, zero-padded to the length given by [`data_plan`].
+        data: Option<Box<[u8]>>,
+    },
+    /// Close the connection without sending anything more. Calling [`ControllerManager::disconnected`] is then optional.
+    Close {
+        /// The connection to close.
+        connection: ConnectionId,
+    },
+    /// Execute a reservation action on a volume (for feature 83h) and pass the result to [`ControllerManager::reserved`].
+    Reserve {
+        /// The connection that received the command.
+        connection: ConnectionId,
+        /// Command identifier.
+        cid: u16,
+        /// The volume to act on.
+        volume: VolumeId,
+        /// The host and session that issued the command.
+        issuer: Issuer,
+        /// The action to execute.
+        action: ReservationAction,
+    },
+}
+
+/// A queue created by a successful Connect.
+#[derive(Clone, Debug)]
+pub struct Granted {
+    /// The subsystem's NQN.
+    pub subsystem: String,
+    /// The host's identifier for reservations. Hosts with an NQN that leave HOSTID zero share one
+    /// registration. A host with neither gets an identifier unique to the controller.
+    pub host: HostId,
+    /// The host's NQN; may be empty on targets that allow any host.
+    pub host_nqn: String,
+    /// Controller ID.
+    pub cntlid: u16,
+    /// Queue ID; 0 is the admin queue.
+    pub qid: u16,
+    /// Maximum number of outstanding commands on the queue.
+    pub queue_entries: u16,
+    /// True if SQ flow control is disabled: SQHD is FFFFh, and the C2HData SUCCESS flag may be used.
+    pub sq_flow_control_disabled: bool,
+    /// The [`Issuer::session`] of this queue's I/O commands; never reused by the node.
+    pub session: u64,
+    /// True for a discovery controller.
+    pub discovery: bool,
+    /// State shared between the controller and its queues.
+    pub shared: Arc<ControllerShared>,
+    /// DW0 of the Connect response: CNTLID in bits 15:0. Bits 17:16 (ATR, ASCR), which would request
+    /// authentication, are clear.
+    pub dw0: u32,
+}
+
+impl Granted {
+    /// Returns true if the controller was terminated or reset after this I/O queue was created. No command of
+    /// the queue may take effect after that. The host may learn of it before the queue's connection is told
+    /// to close.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.shared.is_dead() || self.shared.session.load(Ordering::Acquire) != self.session
+    }
+}
+
+/// Why Connect failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Refused {
+    /// Completion status.
+    pub status: Status,
+    /// DW0 of the completion, which identifies the invalid parameter.
+    pub dw0: u32,
+}
+
+/// The controller and queue ID of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Queue {
+    cntlid: u16,
+    qid: u16,
+}
+
+/// The controller manager. See the module documentation.
+#[derive(Debug)]
+pub struct ControllerManager {
+    config: ManagerConfig,
+    started: Instant,
+    targets: Arc<Targets>,
+    subsystems: BTreeMap<String, SubsystemState>,
+    controllers: BTreeMap<u16, Controller>,
+    queues: BTreeMap<ConnectionId, Queue>,
+    /// One entry per controller with a running timer: the time to check it, no later than its deadline.
+    timers: BTreeSet<(Instant, u16)>,
+    effects: VecDeque<Effect>,
+    cntlid_next: u16,
+    session_next: u64,
+    discovery_generation: u64,
+    /// The latest measurement of each thin volume that a host has identified (NUSE).
+    allocated_blocks: BTreeMap<VolumeId, u64>,
+}
+
+impl ControllerManager {
+    /// Creates a controller manager without targets.
+    ///
+    /// # Panics
+    /// If the CNTLID range is empty or includes reserved values (0, FFF0h and above).
+    #[must_use]
+    pub fn new(config: ManagerConfig, now: Instant) -> Self {
+        assert!(
+            0 < config.cntlid_min && config.cntlid_min <= config.cntlid_max && config.cntlid_max < 0xFFF0
+        );
+        Self {
+            started: now,
+            targets: Arc::default(),
+            subsystems: BTreeMap::new(),
+            controllers: BTreeMap::new(),
+            queues: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            effects: VecDeque::new(),
+            cntlid_next: config.cntlid_min,
+            session_next: config.first_session,
+            discovery_generation: config.first_session.max(1),
+            allocated_blocks: BTreeMap::new(),
+            config,
+        }
+    }
+
+    /// Handles the loss of a connection. Losing an admin queue terminates its controller; losing an I/O queue
+    /// removes only that queue. Does nothing if the controller manager closed the connection itself or does not know it.
+    pub fn disconnected(&mut self, connection: ConnectionId) {
+        match self.queues.remove(&connection) {
+            None => {}
+            Some(Queue { cntlid, qid: 0 }) => self.end_controller(cntlid),
+            Some(Queue { cntlid, qid }) => {
+                self.controller_mut(cntlid).io.remove(&qid);
+            }
+        }
+    }
+
+    /// Returns the next pending effect. Any other call may queue more.
+    pub fn poll_effect(&mut self) -> Option<Effect> {
+        self.effects.pop_front()
+    }
+
+    fn close(&mut self, connection: ConnectionId) {
+        self.effects.push_back(Effect::Close { connection });
+    }
+
+    fn controller(&self, cntlid: u16) -> &Controller {
+        self.controllers.get(&cntlid).expect("a queue's controller lives")
+    }
+
+    fn controller_mut(&mut self, cntlid: u16) -> &mut Controller {
+        self.controllers.get_mut(&cntlid).expect("a queue's controller lives")
+    }
+
+    /// Removes the controller and closes all its connections.
+    fn end_controller(&mut self, cntlid: u16) {
+        let Some(controller) = self.controllers.remove(&cntlid) else { return };
+        controller.shared.end();
+        if let Some(at) = controller.keep_alive.armed {
+            self.timers.remove(&(at, cntlid));
+        }
+        for &connection in controller.io.values().chain([&controller.admin]) {
+            // A connection that has already disconnected is no longer in the map.
+            if self.queues.remove(&connection).is_some() {
+                self.close(connection);
+            }
+        }
+        if let Some(state) = self.subsystems.get_mut(&controller.subsystem) {
+            state.retired.add(&controller.shared);
+            state.retired_media_errors += controller.errors.media;
+        }
+    }
+
+    /// Closes the controller's I/O queues without terminating the controller.
+    fn close_io_queues(&mut self, cntlid: u16) {
+        let io = std::mem::take(&mut self.controller_mut(cntlid).io);
+        for connection in io.into_values() {
+            self.queues.remove(&connection);
+            self.close(connection);
+        }
+    }
+
+    fn new_session(&mut self) -> u64 {
+        let session = self.session_next;
+        self.session_next += 1;
+        session
+    }
+}

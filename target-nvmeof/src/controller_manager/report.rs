@@ -1,0 +1,54 @@
+//! Controller status for operators.
+
+use std::sync::Arc;
+
+use ashlar_env::clock::Instant;
+use ashlar_env::reservation::HostId;
+
+use super::{ControllerManager, ControllerShared};
+
+/// Status of one controller.
+#[derive(Clone, Debug)]
+pub struct ControllerReport {
+    /// The subsystem's NQN.
+    pub subsystem: String,
+    /// The host's NQN.
+    pub host_nqn: String,
+    /// The host's identifier.
+    pub host: HostId,
+    /// Controller ID.
+    pub cntlid: u16,
+    /// Current session number.
+    pub session: u64,
+    /// True for a discovery controller.
+    pub discovery: bool,
+    /// Number of connected I/O queues.
+    pub io_queues: u16,
+    /// Effective keep-alive timeout in milliseconds; 0 if disabled.
+    pub keep_alive_ms: u32,
+    /// When the host connected.
+    pub connected: Instant,
+    /// Ready state and I/O counters.
+    pub shared: Arc<ControllerShared>,
+}
+
+impl ControllerManager {
+    /// Returns the status of all controllers, ordered by CNTLID.
+    #[must_use]
+    pub fn report(&self) -> Vec<ControllerReport> {
+        (self.controllers.values())
+            .map(|controller| ControllerReport {
+                subsystem: controller.subsystem.clone(),
+                host_nqn: controller.host_nqn.clone(),
+                host: controller.host,
+                cntlid: controller.cntlid,
+                session: controller.session,
+                discovery: controller.discovery,
+                io_queues: controller.io.len() as u16,
+                keep_alive_ms: controller.keep_alive.timeout_ms,
+                connected: controller.connected,
+                shared: Arc::clone(&controller.shared),
+            })
+            .collect()
+    }
+}

@@ -1,0 +1,162 @@
+//! Drives the controller manager on its reactor: delivers requests, routes effects to the connections' reactors, and runs
+//! timers.
+
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+
+use ashlar_env::Env;
+use ashlar_env::clock::Instant;
+use ashlar_env::mesh::Mesh;
+use ashlar_env::reservation::ReservationAction;
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError};
+
+use super::message::{Message, Reply, Request};
+use super::usage::Overdue;
+use super::{Accepted, Server};
+use crate::controller_manager::{ConnectionId, ControllerManager, ControllerReport, Effect, ManagerConfig};
+
+/// The controller manager and the waker of its timer task.
+pub(super) struct ManagerTask {
+    pub manager: RefCell<ControllerManager>,
+    pub overdue: Overdue,
+    /// The deadline that the timer task is sleeping until.
+    armed: Cell<Instant>,
+    waker: RefCell<Option<Waker>>,
+}
+
+impl ManagerTask {
+    pub fn new(config: ManagerConfig, now: Instant) -> Self {
+        let manager = RefCell::new(ControllerManager::new(config, now));
+        Self {
+            manager,
+            overdue: Overdue::default(),
+            armed: Cell::new(Instant::FAR_FUTURE),
+            waker: RefCell::new(None),
+        }
+    }
+
+    pub fn report(&self) -> Vec<ControllerReport> {
+        self.manager.borrow().report()
+    }
+}
+
+impl<E, V, M, X> Server<E, V, M, X>
+where
+    E: Env,
+    V: Volume,
+    M: From<Message<Accepted<E>>> + Send + 'static,
+    X: Mesh<M>,
+{
+    /// Calls `act` on the controller manager, if it is on this reactor, and applies the resulting effects.
+    pub(super) fn with_manager(&self, act: impl FnOnce(&mut ControllerManager, Instant)) {
+        let Some(task) = &self.inner.manager else { return };
+        let mut manager = task.manager.borrow_mut();
+        act(&mut manager, self.inner.env.now());
+        while let Some(effect) = manager.poll_effect() {
+            match effect {
+                Effect::Complete { connection, cid, cqe, data } => {
+                    let data = data.map(Arc::from);
+                    self.reply(connection, Reply::Complete { cid, cqe, data });
+                }
+                Effect::Close { connection } => self.reply(connection, Reply::Close),
+                Effect::Reserve { connection, cid, volume, issuer, action } => {
+                    self.reserve(connection, cid, volume, issuer, action);
+                }
+            }
+        }
+        if manager.next_deadline() < task.armed.get()
+            && let Some(waker) = task.waker.borrow_mut().take()
+        {
+            waker.wake();
+        }
+    }
+
+    /// Executes a reservation action for an admin command and passes the result to the controller manager.
+    fn reserve(
+        &self,
+        connection: ConnectionId,
+        cid: u16,
+        volume: VolumeId,
+        issuer: Issuer,
+        action: ReservationAction,
+    ) {
+        let server = self.clone();
+        let volume = self.inner.exports.volume(volume);
+        self.inner.env.spawn(async move {
+            let ended = match volume {
+                Some(volume) => volume.execute(issuer, Operation::Reserve(action)).await,
+                None => Err(VolumeError::NotHere),
+            };
+            if let Ok(Outcome::Reservation { notices, .. }) = &ended {
+                server.forward_notices(notices);
+            }
+            let result = ended.map_err(|error| crate::io::status(&error));
+            server.with_manager(|manager, now| manager.reserved(connection, cid, result, now));
+        });
+    }
+
+    fn reply(&self, connection: ConnectionId, reply: Reply) {
+        let message = Message::Reply(connection.number, reply);
+        if connection.reactor == self.inner.outbox.here() {
+            self.deliver(message);
+        } else {
+            self.inner.outbox.send(connection.reactor, message.into());
+        }
+    }
+
+    pub(super) fn request_arrived(&self, request: Request) {
+        if let Request::Command { connection, sqe, .. } = &request
+            && let Some(volume) = self.volume_to_measure(*connection, sqe)
+        {
+            self.inner.env.spawn(self.clone().measure_and_identify(volume, *connection, sqe.clone()));
+            return;
+        }
+        let mut reply = None;
+        self.with_manager(|manager, now| match request {
+            Request::Connect { connection, endpoints, sqe, data } => {
+                let result = manager.connect(connection, endpoints, &sqe, &data, now);
+                reply = Some((connection, Reply::Connected(result.map_err(|refused| (refused, data)))));
+            }
+            Request::Abandon { connection, cid } => {
+                manager.abandon_event_request(connection, cid);
+                reply = Some((connection, Reply::Abandoned));
+            }
+            Request::Command { connection, sqe, data } => manager.command(connection, &sqe, &data, now),
+            Request::Disconnected { connection } => manager.disconnected(connection),
+            Request::Notices(notices) => manager.reservation_notices(&notices, now),
+            Request::IoError { connection, error } => manager.io_error(connection, error, now),
+        });
+        if let Some((connection, reply)) = reply {
+            self.reply(connection, reply);
+        }
+    }
+
+    /// Wakes the controller manager at its deadlines.
+    pub(super) async fn tick(self) {
+        let Some(task) = &self.inner.manager else { return };
+        let mut sleep: Option<Pin<Box<dyn Future<Output = ()>>>> = None;
+        loop {
+            poll_fn(|cx| {
+                *task.waker.borrow_mut() = Some(cx.waker().clone());
+                let deadline = task.manager.borrow().next_deadline();
+                if deadline < task.armed.get() || sleep.is_none() {
+                    task.armed.set(deadline);
+                    let far = deadline == Instant::FAR_FUTURE;
+                    sleep = (!far).then(|| Box::pin(self.inner.env.sleep_until(deadline)) as _);
+                }
+                match &mut sleep {
+                    Some(sleep) => sleep.as_mut().poll(cx),
+                    None => Poll::Pending,
+                }
+            })
+            .await;
+            sleep = None;
+            task.armed.set(Instant::FAR_FUTURE);
+            self.with_manager(|manager, now| manager.tick(now));
+        }
+    }
+}
