@@ -10,6 +10,7 @@ use ashlar_env::copies::{CopyPath, copied};
 use ashlar_runtime::ControllerReport;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::{Registry, Unit};
@@ -89,21 +90,22 @@ struct Engine {
 }
 
 impl Engine {
-    /// Nothing where there is none to tell of.
+    /// Encodes the progress of scrubbing. A metric whose value is unknown is described, but has no sample.
     fn encode_scrub(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
-        let Some(scrub) = *self.counts.scrub.lock().expect("no panic while held") else { return Ok(()) };
-        let mut gauge = |name, help, unit: Option<&Unit>, value: u64| {
-            let gauge = ConstGauge::new(value);
-            gauge.encode(encoder.encode_descriptor(name, help, unit, gauge.metric_type())?)
+        let scrub = *self.counts.scrub.lock().expect("no panic while held");
+        let mut gauge = |name, help, unit: Option<&Unit>, value: Option<u64>| {
+            let metric = encoder.encode_descriptor(name, help, unit, MetricType::Gauge)?;
+            value.map_or(Ok(()), |value| ConstGauge::new(value).encode(metric))
         };
-        gauge("ashlar_scrub_running", "1 while a scrub pass is running", None, scrub.running.into())?;
+        let help = "1 while a scrub pass is running";
+        gauge("ashlar_scrub_running", help, None, scrub.map(|scrub| scrub.running.into()))?;
         let help = "Bytes that the running scrub passes have verified";
-        gauge("ashlar_scrub_done", help, Some(&Unit::Bytes), scrub.done_bytes)?;
+        gauge("ashlar_scrub_done", help, Some(&Unit::Bytes), scrub.map(|scrub| scrub.done_bytes))?;
         let help = "Total bytes that the running scrub passes will verify";
-        gauge("ashlar_scrub_size", help, Some(&Unit::Bytes), scrub.total_bytes)?;
-        let Some(age) = scrub.ended_age_ms else { return Ok(()) };
+        gauge("ashlar_scrub_size", help, Some(&Unit::Bytes), scrub.map(|scrub| scrub.total_bytes))?;
+        let age_ms = scrub.and_then(|scrub| scrub.ended_age_ms);
         let help = "Time since the last scrub pass ended; absent if none has ended since startup";
-        gauge("ashlar_scrub_last_pass_age", help, Some(&Unit::Seconds), age / 1000)
+        gauge("ashlar_scrub_last_pass_age", help, Some(&Unit::Seconds), age_ms.map(|age_ms| age_ms / 1000))
     }
 }
 
@@ -214,9 +216,6 @@ fn encode_controllers<T: Default, M: EncodeMetric>(
 impl Collector for Controllers {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let controllers = ashlar_runtime::controllers();
-        if controllers.is_empty() {
-            return Ok(());
-        }
         encode_controllers(&mut encoder, &controllers, &CONTROLLER_STATES, ConstGauge::new)?;
         encode_controllers(&mut encoder, &controllers, &CONTROLLER_COUNTERS, ConstCounter::new)?;
         encode_controllers(&mut encoder, &controllers, &CONTROLLER_READINGS, ConstGauge::new)

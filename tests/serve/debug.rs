@@ -176,7 +176,7 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
         if metrics.contains("ashlar_scrub_corruptions 1\n") {
             let read = metrics.lines().find_map(|line| line.strip_prefix("ashlar_scrub_read_bytes_total "));
             assert!(read.unwrap().parse::<u64>().unwrap() >= 4096, "{metrics}");
-            assert!(metrics.contains("ashlar_scrub_running "), "{metrics}");
+            assert!(metrics.contains("\nashlar_scrub_running "), "{metrics}");
             break;
         }
         assert!(std::time::Instant::now() < deadline, "{metrics}");
