@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use ashlar_cluster::api::{LoadView, ScrubView};
 use ashlar_cluster::service::{Live, load_view};
 use ashlar_cluster::state::State;
-use ashlar_env::copies::{CopyPath, copied};
+use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
 use ashlar_runtime::ControllerReport;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -140,7 +140,7 @@ impl Collector for Copies {
         let mut metrics = encoder.encode_descriptor("ashlar_copied", help, Some(&Unit::Bytes), kind)?;
         for path in CopyPath::ALL {
             let label = [("path", path.as_str())];
-            ConstCounter::new(copied(path)).encode(metrics.encode_family(&label)?)?;
+            ConstCounter::new(total_copied_bytes(path)).encode(metrics.encode_family(&label)?)?;
         }
         Ok(())
     }

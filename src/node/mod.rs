@@ -413,7 +413,7 @@ impl RunningNode {
         let stripes = Stripes::of_bytes(open.parts.len());
         let mut parts = Vec::with_capacity(open.parts.len());
         for (at, &(home, part)) in open.parts.iter().enumerate() {
-            let size_bytes = stripes.before(at, size_bytes);
+            let size_bytes = stripes.len_in_part(at, size_bytes);
             let resize = move |_, _| async move { here().resize(part.id, size_bytes).await };
             let resized = self.reactors[usize::from(home.0)].call(resize).await;
             parts.push((home, resized.map_err(|error| error.to_string())??));

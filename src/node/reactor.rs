@@ -156,16 +156,16 @@ pub(crate) fn set_up(
         Arc::clone(&shared),
         first_session | ISCSI_SESSIONS,
     );
-    let of_connections = ashlar_env::turns::Turns::default();
-    nvme.share_turns(&of_connections);
-    iscsi.share_turns(&of_connections);
+    let of_connections = ashlar_env::time_slice::TimeSlicer::default();
+    nvme.set_time_slicer(&of_connections);
+    iscsi.set_time_slicer(&of_connections);
     let changes = GroupChanges { env: env.clone(), control, busy: Rc::default() };
     iscsi.on_change_group(Rc::new(move |target, group, state| {
         let (changes, target) = (changes.clone(), target.to_owned());
         Box::pin(async move { changes.make(target, group, state).await })
     }));
-    nvme.on_refused(refusals.of(Protocol::Nvme));
-    iscsi.on_refused(refusals.of(Protocol::Iscsi));
+    nvme.on_rejection(refusals.of(Protocol::Nvme));
+    iscsi.on_rejection(refusals.of(Protocol::Iscsi));
     // Whoever changes a reservation, hosts of both protocols hear of it.
     shared.set_notice_forwarder(|notices| here().nvme.notify(notices));
     let iscsi_shared = Arc::clone(&shared);
@@ -185,7 +185,7 @@ pub(crate) fn set_up(
     let scratch = scratch_pool();
     let reactor = Reactor {
         env: env.clone(),
-        number: mesh.here(),
+        number: mesh.local_id(),
         nvme,
         iscsi,
         exchange,

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ashlar_env::refused::{OnRefused, Refused};
+use ashlar_env::rejection::{Rejection, RejectionCallback};
 
 use super::listen::Protocol;
 
@@ -26,13 +26,13 @@ pub(crate) struct Refusals(Arc<Mutex<Lately>>);
 
 impl Refusals {
     /// What is to be told of refusals by this protocol.
-    pub fn of(&self, protocol: Protocol) -> OnRefused {
+    pub fn of(&self, protocol: Protocol) -> RejectionCallback {
         let Self(lately) = self.clone();
         Rc::new(move |refused| {
             let mut lately = lately.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(left_out) = lately.note(refused, Instant::now()) else { return };
             drop(lately);
-            let Refused { host, target, from, at, why } = refused;
+            let Rejection { host, target, peer: from, local: at, reason: why } = refused;
             let (host, target) = (shown(host), shown(target));
             let left_out = Some(left_out).filter(|count| *count > 0);
             tracing::warn!(%protocol, %from, %at, ?host, ?target, left_out, "a host was turned away: {why}");
@@ -56,12 +56,12 @@ struct Lately {
 
 impl Lately {
     /// Whether this one is to be logged, and if so how many were not since the last line.
-    fn note(&mut self, refused: &Refused, now: Instant) -> Option<u64> {
+    fn note(&mut self, refused: &Rejection, now: Instant) -> Option<u64> {
         if self.since.is_none_or(|since| now.duration_since(since) >= WINDOW) {
             (self.since, self.told) = (Some(now), Vec::new());
         }
-        let from = refused.from.ip();
-        let one = (from, shown(&refused.host).to_owned(), shown(&refused.target).to_owned(), refused.why);
+        let from = refused.peer.ip();
+        let one = (from, shown(&refused.host).to_owned(), shown(&refused.target).to_owned(), refused.reason);
         let of_address = self.told.iter().filter(|(address, ..)| *address == from).count();
         if self.told.len() >= LINES_MAX || of_address >= LINES_PER_ADDRESS_MAX || self.told.contains(&one) {
             self.left_out += 1;
@@ -76,9 +76,9 @@ impl Lately {
 mod tests {
     use super::*;
 
-    fn refused(from: u8, host: &str) -> Refused {
+    fn refused(from: u8, host: &str) -> Rejection {
         let (from, at) = (([10, 0, 0, from], 1000).into(), ([10, 0, 0, 1], 3260).into());
-        Refused { host: host.into(), target: "vm".into(), from, at, why: "no reason" }
+        Rejection { host: host.into(), target: "vm".into(), peer: from, local: at, reason: "no reason" }
     }
 
     #[test]

@@ -145,7 +145,7 @@ impl Service {
 
 fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, volume: AnyVol) -> Reactor {
     let first_session = incarnation << 32 | 1;
-    let manager = (end.here() == MANAGER_REACTOR).then(|| ManagerConfig {
+    let manager = (end.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
         limits: Default::default(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,

@@ -1,4 +1,4 @@
-//! On the data path between socket and device, host data must be copied through `ashlar_env::copies`, which
+//! On the data path between socket and device, host data must be copied through `ashlar_env::memcpy`, which
 //! counts the bytes. Any other copy there must state why it need not be counted.
 
 use crate::Violation;
@@ -15,7 +15,7 @@ pub const DATA_PATH: [&str; 23] = [
     "dataplane/engine/src/log/send.rs",
     "dataplane/engine/src/log/writer.rs",
     "dataplane/env/src/buf.rs",
-    "dataplane/env/src/copies.rs",
+    "dataplane/env/src/memcpy.rs",
     "dataplane/runtime/src/disk/",
     "dataplane/runtime/src/net.rs",
     "dataplane/runtime/src/op.rs",
@@ -56,7 +56,7 @@ pub fn check(path: &str, text: &str) -> Vec<Violation> {
             Violation::new(
                 path,
                 line,
-                format!("`{word}` copies data and does not count them (env/src/copies.rs)"),
+                format!("`{word}` copies data and does not count them (env/src/memcpy.rs)"),
             )
         })
         .collect()
@@ -72,7 +72,7 @@ mod tests {
         assert_eq!(lines("a;\nto.copy_from_slice(from);\nlet b = from.to_vec();"), [2, 3]);
         let said = "// law: allows copy_from_slice, because it is a header\nto.copy_from_slice(from);";
         assert_eq!(lines(said), [0; 0]);
-        assert_eq!(lines("copies::copy(path, to, from);\n#[cfg(test)]\nmod tests { a.to_vec() }"), [0; 0]);
+        assert_eq!(lines("memcpy::copy(path, to, from);\n#[cfg(test)]\nmod tests { a.to_vec() }"), [0; 0]);
         assert!(is_covered("target-nvmeof/src/transport/send.rs"));
         assert!(!is_covered("target-nvmeof/src/transport/tests.rs") && !is_covered("src/main.rs"));
     }

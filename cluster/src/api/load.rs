@@ -1,6 +1,6 @@
 //! Load statistics of a node.
 
-use ashlar_env::counts::Latencies;
+use ashlar_env::counts::LatencyHistogram;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -65,8 +65,8 @@ pub struct LatencyCountView {
     pub count: u64,
 }
 
-impl From<&Latencies> for LatencyView {
-    fn from(latencies: &Latencies) -> Self {
+impl From<&LatencyHistogram> for LatencyView {
+    fn from(latencies: &LatencyHistogram) -> Self {
         let counts = latencies.iter().map(|(below_us, count)| LatencyCountView { below_us, count });
         Self { total_us: latencies.total_us(), counts: counts.collect() }
     }

@@ -12,9 +12,9 @@
 //! The node's internal I/O uses separate pools ([`Env::pool`](crate::Env::pool)), as many as are needed to
 //! avoid deadlock. They share a second slab, from which a pool borrows memory while a buffer is in use.
 //!
-//! Buffers allocated for a host count against its quota until they are freed; see [`Holder`].
+//! Buffers allocated for a host count against its quota until they are freed; see [`BufOwner`].
 
-mod holders;
+mod quota;
 
 use std::fmt;
 use std::future::Future;
@@ -27,8 +27,8 @@ use std::task::{Context, Poll, Waker};
 use crossbeam_queue::{ArrayQueue, SegQueue};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-pub use holders::Holder;
-use holders::{Accounts, Mark};
+pub use quota::BufOwner;
+use quota::{Accounts, Mark};
 
 /// The alignment of every buffer, in bytes.
 pub const ALIGN_BYTES: usize = 4096;
@@ -86,7 +86,7 @@ impl PoolPlan {
 #[derive(Clone)]
 pub struct BufPool {
     inner: Arc<Pool>,
-    holder: Holder,
+    owner: BufOwner,
 }
 
 struct Pool {
@@ -226,16 +226,16 @@ impl Class {
 
 impl Pool {
     /// Returns a host's account, or `None` for the node itself.
-    fn account(&self, holder: Holder) -> Option<(&Accounts, usize)> {
-        (holder != Holder::NODE).then(|| {
+    fn account(&self, owner: BufOwner) -> Option<(&Accounts, usize)> {
+        (owner != BufOwner::NODE).then(|| {
             let accounts = self.accounts.get_or_init(Accounts::new);
-            (accounts, accounts.find(holder))
+            (accounts, accounts.find(owner))
         })
     }
 
-    fn take_for(&self, holder: Holder, class: usize) -> Option<Arc<Chunk>> {
-        let Some((accounts, account)) = self.account(holder) else { return self.take(class, |_| 0) };
-        let chunk = self.take(class, |class| accounts.must_leave(account, holder, class))?;
+    fn take_for(&self, owner: BufOwner, class: usize) -> Option<Arc<Chunk>> {
+        let Some((accounts, account)) = self.account(owner) else { return self.take(class, |_| 0) };
+        let chunk = self.take(class, |class| accounts.must_leave(account, owner, class))?;
         accounts.take(account, chunk.class.into(), &chunk.mark);
         Some(chunk)
     }
@@ -273,10 +273,10 @@ impl Pool {
         }
     }
 
-    /// Registers `waker` to be woken when a buffer of this class or larger may be available for `holder`.
-    fn listen(&self, holder: Holder, class: usize, waker: &Waker) {
+    /// Registers `waker` to be woken when a buffer of this class or larger may be available for `owner`.
+    fn listen(&self, owner: BufOwner, class: usize, waker: &Waker) {
         let limit = self.classes[class].limit();
-        match self.account(holder).filter(|(all, account)| all.has_its_share(*account, class, limit)) {
+        match self.account(owner).filter(|(all, account)| all.has_its_share(*account, class, limit)) {
             Some((accounts, account)) => {
                 self.waiting_for_own.add(waker);
                 accounts.wait(account);
@@ -296,7 +296,7 @@ fn release(pool: &Pool, mut chunk: Arc<Chunk>) {
     }
 }
 
-fn write_off(chunk: Option<&Arc<Chunk>>) {
+fn leak(chunk: Option<&Arc<Chunk>>) {
     if let Some(chunk) = chunk {
         chunk.is_lost.store(true, Ordering::Relaxed);
     }
@@ -353,32 +353,32 @@ impl BufPool {
         });
         let (waiting, waiting_for_own) = Default::default();
         let inner = Pool { classes, lender, accounts: OnceLock::new(), waiting, waiting_for_own };
-        Self { inner: Arc::new(inner), holder: Holder::NODE }
+        Self { inner: Arc::new(inner), owner: BufOwner::NODE }
     }
 
-    /// Returns a handle to this pool that charges allocations to `holder`.
+    /// Returns a handle to this pool that charges allocations to `owner`.
     #[must_use]
-    pub fn for_holder(&self, holder: Holder) -> Self {
-        Self { inner: Arc::clone(&self.inner), holder }
+    pub fn for_owner(&self, owner: BufOwner) -> Self {
+        Self { inner: Arc::clone(&self.inner), owner }
     }
 
-    /// Returns the holder to which allocations are charged.
+    /// Returns the owner to which allocations are charged.
     #[must_use]
-    pub fn holder(&self) -> Holder {
-        self.holder
+    pub fn owner(&self) -> BufOwner {
+        self.owner
     }
 
     /// Allocates `len` bytes with unspecified contents. Returns `None` if `len` exceeds [`MAX_BYTES`], the
     /// pool is exhausted or the host is at its quota.
     #[must_use]
     pub fn try_alloc(&self, len: usize) -> Option<BufMut> {
-        self.try_alloc_for(self.holder, len)
+        self.try_alloc_for(self.owner, len)
     }
 
-    /// Allocates like [`Self::try_alloc`], but charges the buffer to `holder`.
+    /// Allocates like [`Self::try_alloc`], but charges the buffer to `owner`.
     #[must_use]
-    pub fn try_alloc_for(&self, holder: Holder, len: usize) -> Option<BufMut> {
-        let chunk = self.inner.take_for(holder, class_for(len)?)?;
+    pub fn try_alloc_for(&self, owner: BufOwner, len: usize) -> Option<BufMut> {
+        let chunk = self.inner.take_for(owner, class_for(len)?)?;
         Some(BufMut { chunk: Some(chunk), pool: Arc::clone(&self.inner), len })
     }
 
@@ -421,7 +421,7 @@ impl Future for Alloc {
             return Poll::Ready(buf);
         }
         let class = class_for(self.len).expect("the length was checked in alloc");
-        self.pool.inner.listen(self.pool.holder, class, cx.waker());
+        self.pool.inner.listen(self.pool.owner, class, cx.waker());
         // Retry: a buffer freed before the waker was registered caused no wakeup.
         self.pool.try_alloc(self.len).map_or(Poll::Pending, Poll::Ready)
     }
@@ -457,8 +457,8 @@ impl BufMut {
 
     /// Leaks the buffer's memory because a device may still write to it at any time. The pool replaces it
     /// with heap memory.
-    pub fn write_off(&self) {
-        write_off(self.chunk.as_ref());
+    pub fn leak(&self) {
+        leak(self.chunk.as_ref());
     }
 }
 
@@ -555,11 +555,11 @@ impl Buf {
         }
     }
 
-    /// Leaks the buffer's memory because a device may still read it; see [`BufMut::write_off`]. Heap memory
+    /// Leaks the buffer's memory because a device may still read it; see [`BufMut::leak`]. Heap memory
     /// outside any pool is leaked too.
-    pub fn write_off(&self) {
+    pub fn leak(&self) {
         match &self.inner {
-            Inner::Pooled { chunk, .. } => write_off(chunk.as_ref()),
+            Inner::Pooled { chunk, .. } => leak(chunk.as_ref()),
             Inner::Heap(bytes) => std::mem::forget(Arc::clone(bytes)),
             Inner::Static(_) => {}
         }
@@ -717,26 +717,26 @@ mod tests {
         let slab = |pages| Box::leak(vec![Page::ZERO; pages].into_boxed_slice());
         let plan = |limit| PoolPlan { limits: [limit, 0, 0, 0, 0] };
         let lender = BufPool::on_slab(plan(1), slab(1), 3);
-        let host = Holder::at([10, 0, 0, 1].into());
+        let host = BufOwner::for_address([10, 0, 0, 1].into());
         for pool in [BufPool::on_slab(plan(2), slab(2), 3), BufPool::borrowing(plan(2), &lender)] {
-            let pool = pool.for_holder(host);
+            let pool = pool.for_owner(host);
             let held = pool.try_alloc(1).unwrap();
             let address = held.as_ptr().addr();
             let mut waiting = Box::pin(pool.alloc(1));
             let mut cx = Context::from_waker(Waker::noop());
             assert!(waiting.as_mut().poll(&mut cx).is_pending(), "a host leaves some to others");
-            held.write_off();
+            held.leak();
             let held = held.freeze();
             let window = held.slice(0, 1);
-            window.write_off();
+            window.leak();
             drop((held, window));
             assert_eq!(pool.free_count(), 2);
             let Poll::Ready(first) = waiting.as_mut().poll(&mut cx) else {
                 panic!("the written-off buffer still counts against the host")
             };
-            let all = [first, pool.try_alloc_for(Holder::NODE, 1).unwrap()];
+            let all = [first, pool.try_alloc_for(BufOwner::NODE, 1).unwrap()];
             assert!(all.iter().all(|buf| buf.as_ptr().addr() != address));
-            assert!(pool.try_alloc_for(Holder::NODE, 1).is_none());
+            assert!(pool.try_alloc_for(BufOwner::NODE, 1).is_none());
         }
     }
 

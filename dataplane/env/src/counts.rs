@@ -23,9 +23,9 @@ pub struct VolumeCounts {
     /// Commands that failed.
     pub errors: u64,
     /// Latency histogram of reads that returned data.
-    pub read_latencies: Latencies,
+    pub read_latencies: LatencyHistogram,
     /// Latency histogram of successful writes.
-    pub write_latencies: Latencies,
+    pub write_latencies: LatencyHistogram,
 }
 
 impl VolumeCounts {
@@ -50,7 +50,7 @@ pub struct VolumeCounter(RefCell<VolumeCounts>);
 
 impl VolumeCounter {
     /// Counts the start of an operation.
-    pub fn begun(&self, operation: &Operation) {
+    pub fn record_start(&self, operation: &Operation) {
         let counts = &mut *self.0.borrow_mut();
         match operation {
             Operation::Read { .. } | Operation::Compare { .. } | Operation::Verify { .. } => {
@@ -58,7 +58,7 @@ impl VolumeCounter {
             }
             Operation::Write { data, .. }
             | Operation::CompareAndWrite { data, .. }
-            | Operation::CompareAndWriteWith { data, .. } => {
+            | Operation::CompareAndWritePart { data, .. } => {
                 counts.writes += 1;
                 counts.written_bytes += data.len() as u64;
             }
@@ -69,25 +69,25 @@ impl VolumeCounter {
             | Operation::Usage
             | Operation::Reserve(_)
             | Operation::ReserveNexus(_)
-            | Operation::Permit(_)
-            | Operation::Settle => {}
+            | Operation::CheckAccess(_)
+            | Operation::Barrier => {}
         }
     }
 
     /// Records a completed read of `bytes` bytes and its latency.
-    pub fn read(&self, bytes: u64, took: Duration) {
+    pub fn record_read(&self, bytes: u64, latency: Duration) {
         let counts = &mut *self.0.borrow_mut();
         counts.read_bytes += bytes;
-        counts.read_latencies.note(took);
+        counts.read_latencies.record(latency);
     }
 
     /// Records the latency of a successful write.
-    pub fn wrote(&self, took: Duration) {
-        self.0.borrow_mut().write_latencies.note(took);
+    pub fn record_write(&self, latency: Duration) {
+        self.0.borrow_mut().write_latencies.record(latency);
     }
 
     /// Counts a failed command.
-    pub fn failed(&self) {
+    pub fn record_error(&self) {
         self.0.borrow_mut().errors += 1;
     }
 
@@ -99,30 +99,30 @@ impl VolumeCounter {
 }
 
 /// The number of histogram buckets: 2 per power of two, up to 50 s.
-const BOUNDS: usize = 52;
+const BUCKETS: usize = 52;
 
 /// A latency histogram with exclusive upper bucket bounds of 2, 3, 4, 6, 8, 12 us and so on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Latencies {
-    counts: [u64; BOUNDS],
+pub struct LatencyHistogram {
+    counts: [u64; BUCKETS],
     total_us: u64,
 }
 
-impl Default for Latencies {
+impl Default for LatencyHistogram {
     fn default() -> Self {
-        Self { counts: [0; BOUNDS], total_us: 0 }
+        Self { counts: [0; BUCKETS], total_us: 0 }
     }
 }
 
-impl Latencies {
+impl LatencyHistogram {
     /// Records one sample.
-    pub fn note(&mut self, took: Duration) {
-        let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX).max(1);
+    pub fn record(&mut self, latency: Duration) {
+        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1);
         self.total_us = self.total_us.saturating_add(us);
         let doublings = us.ilog2() as usize;
         // Lower or upper half of this power of two.
         let half = if doublings == 0 { 1 } else { (us >> (doublings - 1)) & 1 };
-        self.counts[(2 * doublings + half as usize - 1).min(BOUNDS - 1)] += 1;
+        self.counts[(2 * doublings + half as usize - 1).min(BUCKETS - 1)] += 1;
     }
 
     /// Merges another histogram into this one.
@@ -155,20 +155,20 @@ mod tests {
         for (us, bound) in
             [(0, 2), (1, 2), (2, 3), (3, 4), (4, 6), (5, 6), (6, 8), (7, 8), (8, 12), (1000, 1024)]
         {
-            let mut latencies = Latencies::default();
-            latencies.note(Duration::from_micros(us));
+            let mut latencies = LatencyHistogram::default();
+            latencies.record(Duration::from_micros(us));
             assert_eq!(latencies.iter().collect::<Vec<_>>(), [(bound, 1)], "{us} us");
         }
-        let mut all = Latencies::default();
+        let mut all = LatencyHistogram::default();
         for us in 0..100_000 {
-            all.note(Duration::from_micros(us));
+            all.record(Duration::from_micros(us));
         }
         let mut below = 0;
         for (bound, count) in all.iter().filter(|(bound, _)| *bound < 100_000) {
             below += count;
             assert_eq!(below, bound);
         }
-        all.note(Duration::from_secs(100_000));
+        all.record(Duration::from_secs(100_000));
         assert_eq!(all.iter().map(|(_, count)| count).sum::<u64>(), 100_001);
     }
 }

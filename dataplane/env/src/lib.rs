@@ -10,20 +10,20 @@
 
 pub mod buf;
 pub mod clock;
-pub mod copies;
 pub mod counts;
 pub mod disk;
 pub mod join;
+pub mod memcpy;
 pub mod mesh;
 pub mod net;
 pub mod overlay;
-pub mod refused;
+pub mod rejection;
 pub mod reservation;
 pub mod rng;
 pub mod slots;
 pub mod spawn;
 pub mod stripes;
-pub mod turns;
+pub mod time_slice;
 pub mod units;
 pub mod volume;
 pub mod vote;

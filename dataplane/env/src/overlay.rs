@@ -46,7 +46,7 @@ impl Overlay {
     }
 
     /// Applies the overlay's blocks to `buf`, which was read from the underlying disk at `start`.
-    pub fn cover(&self, start: u64, buf: &mut [u8]) {
+    pub fn apply(&self, start: u64, buf: &mut [u8]) {
         let block = self.block();
         let first = start / block as u64;
         let end = first + (buf.len() / block) as u64;
@@ -107,10 +107,10 @@ mod tests {
         overlay.write(512, &[1; 1024]).unwrap();
         overlay.write_zeroes(ByteRange { start: 1024, len: 1024 }).unwrap();
         let mut read = [9; 2048];
-        overlay.cover(512, &mut read);
+        overlay.apply(512, &mut read);
         assert_eq!(read, [[1; 512], [0; 512], [0; 512], [9; 512]].concat()[..]);
         let mut before = [9; 512];
-        overlay.cover(0, &mut before);
+        overlay.apply(0, &mut before);
         assert_eq!(before, [9; 512]);
     }
 
@@ -121,7 +121,7 @@ mod tests {
             assert_eq!(overlay.write_zeroes(ByteRange { start, len }), Err(DiskError::OutOfRange));
         }
         let mut read = [9; 4096];
-        overlay.cover(0, &mut read);
+        overlay.apply(0, &mut read);
         assert_eq!(read, [9; 4096]);
     }
 }

@@ -86,7 +86,7 @@ pub enum Access {
     Write,
     /// Neither reads nor writes. Conflicts only with another host's SPC-2 reservation
     /// ([`NexusAction::ReserveUnit`]).
-    Attend,
+    NonMedia,
 }
 
 /// Reservation types, with the codes of NVMe's RTYPE field.

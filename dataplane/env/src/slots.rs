@@ -190,7 +190,7 @@ impl<F: Future> Slots<F> {
     /// # Panics
     /// If the future has ended or was cancelled.
     pub fn poll_one(&mut self, id: SlotId, cx: &mut Context<'_>) -> Poll<F::Output> {
-        assert!(self.holds(id), "a slot is polled until it ends and no longer");
+        assert!(self.contains(id), "a slot is polled until it ends and no longer");
         let at = id.index();
         if self.fresh == Some(id.at) {
             self.fresh = None;
@@ -246,7 +246,7 @@ impl<F: Future> Slots<F> {
 
     /// Drops the future if it is still in flight. Returns true if it was.
     pub fn cancel(&mut self, id: SlotId) -> bool {
-        let held = self.holds(id);
+        let held = self.contains(id);
         if held {
             self.vacate(id.index());
         }
@@ -255,7 +255,7 @@ impl<F: Future> Slots<F> {
 
     /// Whether the future is in flight.
     #[must_use]
-    pub fn holds(&self, id: SlotId) -> bool {
+    pub fn contains(&self, id: SlotId) -> bool {
         self.entries
             .get(id.index())
             .is_some_and(|slot| slot.generation == id.generation && slot.future.is_some())
@@ -371,7 +371,7 @@ mod tests {
         assert!(slots.cancel(first) && !slots.cancel(first));
         let second = slots.insert(gate.wait()).ok().unwrap();
         assert_eq!(first.index(), second.index());
-        assert!(!slots.holds(first) && slots.holds(second));
+        assert!(!slots.contains(first) && slots.contains(second));
         // A stale waker of the first future causes only a spurious poll of the second.
         gate.open(5);
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(Some((second, 5))));

@@ -12,7 +12,7 @@ pub trait Spawn {
 
     /// Yields: wakes the current task after the tasks that have new work. For a task that has used up its
     /// time slice. However many tasks have yielded, a newly woken task should wait for at most one of them.
-    fn step_back(&self, cx: &mut Context<'_>) {
+    fn yield_task(&self, cx: &mut Context<'_>) {
         cx.waker().wake_by_ref();
     }
 }

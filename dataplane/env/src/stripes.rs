@@ -57,32 +57,32 @@ impl Stripes {
 
     /// The length of a stripe.
     #[must_use]
-    pub const fn length(self) -> u64 {
+    pub const fn stripe_len(self) -> u64 {
         1 << self.shift
     }
 
     /// Maps the volume offset `at` to its part and the offset within that part.
     #[must_use]
-    pub const fn find(self, at: u64) -> (usize, u64) {
-        let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
+    pub const fn locate(self, at: u64) -> (usize, u64) {
+        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
         ((stripe % self.parts) as usize, ((stripe / self.parts) << self.shift) + within)
     }
 
-    /// Maps the offset `at` within `part` to a volume offset. The inverse of [`Self::find`].
+    /// Maps the offset `at` within `part` to a volume offset. The inverse of [`Self::locate`].
     #[must_use]
-    pub const fn whole(self, part: usize, at: u64) -> u64 {
-        let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
+    pub const fn volume_offset(self, part: usize, at: u64) -> u64 {
+        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
         ((stripe * self.parts + part as u64) << self.shift) + within
     }
 
     /// Returns how much of the volume range `0..at` is stored in `part`. For the volume's size, this is the
     /// part's size.
     #[must_use]
-    pub fn before(self, part: usize, at: u64) -> u64 {
-        let (stripe, within) = (at >> self.shift, at & (self.length() - 1));
+    pub fn len_in_part(self, part: usize, at: u64) -> u64 {
+        let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
         let (round, turn) = (stripe / self.parts, (stripe % self.parts) as usize);
         let more = match part.cmp(&turn) {
-            std::cmp::Ordering::Less => self.length(),
+            std::cmp::Ordering::Less => self.stripe_len(),
             std::cmp::Ordering::Equal => within,
             std::cmp::Ordering::Greater => 0,
         };
@@ -91,20 +91,20 @@ impl Stripes {
 
     /// Returns the portion of `range` stored in `part`, in that part's addresses, or `None` if it is empty.
     #[must_use]
-    pub fn share(self, part: usize, range: BlockRange) -> Option<BlockRange> {
-        let (first, end) = (self.before(part, range.first().0), self.before(part, range.end().0));
+    pub fn range_in_part(self, part: usize, range: BlockRange) -> Option<BlockRange> {
+        let (first, end) = (self.len_in_part(part, range.first().0), self.len_in_part(part, range.end().0));
         BlockRange::new(Lba(first), end - first).filter(|range| range.blocks() > 0)
     }
 
     /// Maps `range` to its part and the range within that part. Returns `None` if it crosses a stripe
     /// boundary.
     #[must_use]
-    pub const fn only(self, range: BlockRange) -> Option<(usize, BlockRange)> {
+    pub const fn within_one_stripe(self, range: BlockRange) -> Option<(usize, BlockRange)> {
         let (first, last) = (range.first().0, range.end().0.saturating_sub(1));
         if range.blocks() > 0 && first >> self.shift != last >> self.shift {
             return None;
         }
-        let (part, first) = self.find(first);
+        let (part, first) = self.locate(first);
         match BlockRange::new(Lba(first), range.blocks()) {
             Some(range) => Some((part, range)),
             None => None,
@@ -130,10 +130,10 @@ mod tests {
         #[test]
         fn every_offset_maps_to_one_part(parts in 1..=PARTS_MAX, shift in 0_u32..13, at in 0_u64..1 << 40) {
             let stripes = Stripes::new(parts, shift);
-            let (part, there) = stripes.find(at);
-            prop_assert_eq!(stripes.whole(part, there), at);
-            prop_assert_eq!(stripes.before(part, at), there);
-            let all: u64 = (0..parts).map(|part| stripes.before(part, at)).sum();
+            let (part, there) = stripes.locate(at);
+            prop_assert_eq!(stripes.volume_offset(part, there), at);
+            prop_assert_eq!(stripes.len_in_part(part, at), there);
+            let all: u64 = (0..parts).map(|part| stripes.len_in_part(part, at)).sum();
             prop_assert_eq!(all, at);
         }
 
@@ -141,16 +141,16 @@ mod tests {
         fn the_shares_of_a_range_cover_it_exactly(parts in 1..=PARTS_MAX, first in 0_u64..1 << 20, blocks in 1_u64..5000) {
             let stripes = Stripes::new(parts, 6);
             let range = BlockRange::new(Lba(first), blocks).unwrap();
-            let shares: Vec<_> = (0..parts).filter_map(|part| Some((part, stripes.share(part, range)?))).collect();
+            let shares: Vec<_> = (0..parts).filter_map(|part| Some((part, stripes.range_in_part(part, range)?))).collect();
             for at in first..first + blocks {
-                let (part, there) = stripes.find(at);
+                let (part, there) = stripes.locate(at);
                 let has = |(of, share): &&(usize, BlockRange)| {
                     *of == part && (share.first().0..share.end().0).contains(&there)
                 };
                 prop_assert_eq!(shares.iter().filter(has).count(), 1);
             }
             prop_assert_eq!(shares.iter().map(|(_, share)| share.blocks()).sum::<u64>(), blocks);
-            match stripes.only(range) {
+            match stripes.within_one_stripe(range) {
                 Some(one) => prop_assert_eq!(&shares[..], &[one][..]),
                 None => prop_assert!(first >> 6 != (first + blocks - 1) >> 6),
             }

@@ -6,7 +6,7 @@
 
 use std::future::Future;
 
-use crate::buf::{Buf, Holder};
+use crate::buf::{Buf, BufOwner};
 use crate::disk::{DiskError, Durability};
 use crate::reservation::{Access, HostId, NexusAction, Notice, ReservationAction, ReservationReport};
 use crate::units::{BlockRange, BlockSize, Lba, VolumeId};
@@ -20,16 +20,16 @@ pub struct Issuer {
     /// The session (NVMe: controller) that carried the command. Unique until the node restarts.
     pub session: u64,
     /// The session's queue that carried the command, or the command itself if commands can be aborted
-    /// individually. [`Volume::give_up`] selects operations by this field.
+    /// individually. [`Volume::abort_queued`] selects operations by this field.
     pub queue: u16,
     /// The host's identity for rate limits.
     pub initiator: InitiatorKey,
     /// The host's identity for buffer quotas.
-    pub holder: Holder,
+    pub owner: BufOwner,
 }
 
 impl Issuer {
-    /// Matches all queues of a session in [`Volume::give_up`].
+    /// Matches all queues of a session in [`Volume::abort_queued`].
     pub const ANY_QUEUE: u16 = u16::MAX;
 
     /// The queue of work that continues after its command has completed. Aborting commands does not abort it.
@@ -37,13 +37,13 @@ impl Issuer {
 
     /// Returns true if pausing this issuer also pauses the operations of `other`, including background work.
     #[must_use]
-    pub fn holds(self, other: Self) -> bool {
+    pub fn pauses(self, other: Self) -> bool {
         self.session == other.session && (self.queue == other.queue || self.queue == Self::ANY_QUEUE)
     }
 
     /// Returns true if aborting this issuer also aborts the operations of `other`.
     #[must_use]
-    pub fn gives_up(self, other: Self) -> bool {
+    pub fn aborts(self, other: Self) -> bool {
         let is_queue = self.queue == other.queue
             || self.queue == Self::ANY_QUEUE && other.queue != Self::BACKGROUND_QUEUE;
         self.session == other.session && is_queue
@@ -52,7 +52,7 @@ impl Issuer {
     /// Creates an issuer that has no host rate limit and whose buffers are charged to the node.
     #[must_use]
     pub const fn new(host: HostId, session: u64) -> Self {
-        Self { host, session, queue: 0, initiator: InitiatorKey::NODE, holder: Holder::NODE }
+        Self { host, session, queue: 0, initiator: InitiatorKey::NODE, owner: BufOwner::NODE }
     }
 }
 
@@ -156,7 +156,7 @@ pub enum Operation {
     /// Compare, and write only if all participants of the commit vote match too. Fails with
     /// [`VolumeError::Aborted`] if this range matches and another does not. Internal to striped volumes:
     /// hosts issue [`Self::CompareAndWrite`].
-    CompareAndWriteWith {
+    CompareAndWritePart {
         /// the range to compare and write
         range: BlockRange,
         /// the expected contents
@@ -166,7 +166,7 @@ pub enum Operation {
         /// durable before completion or by the next flush
         durability: Durability,
         /// this part's handle in the commit vote
-        others: CommitVote,
+        vote: CommitVote,
     },
     /// Read without transferring data, to detect medium errors.
     Verify {
@@ -206,9 +206,9 @@ pub enum Operation {
     /// Apply a SCSI-only reservation action; answered by [`Outcome::Reservation`].
     ReserveNexus(Box<NexusAction>),
     /// Only check reservations: fail if they deny the issuer this type of access.
-    Permit(Access),
+    CheckAccess(Access),
     /// A barrier: complete once all operations that were in flight before it have completed.
-    Settle,
+    Barrier,
 }
 
 impl Operation {
@@ -221,7 +221,7 @@ impl Operation {
                 | Self::WriteZeroes { .. }
                 | Self::Unmap { .. }
                 | Self::CompareAndWrite { .. }
-                | Self::CompareAndWriteWith { .. }
+                | Self::CompareAndWritePart { .. }
                 | Self::Copy { .. }
                 | Self::CopyFrom { .. }
         )
@@ -299,7 +299,7 @@ pub enum VolumeError {
     Aborted,
     /// the volume is not (or no longer) served here; another path may have it
     #[error("the volume is not served here")]
-    NotHere,
+    NotServed,
     /// the medium failed to read the data
     #[error("unrecovered read error")]
     ReadFault,
@@ -316,7 +316,7 @@ impl VolumeError {
             DiskError::OutOfRange => Self::OutOfRange,
             DiskError::NoSpace => Self::NoSpace,
             DiskError::ReadOnly => Self::ReadOnly,
-            DiskError::Gone => Self::NotHere,
+            DiskError::Gone => Self::NotServed,
             DiskError::Unsupported => Self::Unsupported,
             DiskError::Medium(_) | DiskError::Latched(_) => Self::WriteFault,
         }
@@ -350,51 +350,51 @@ pub trait Volume: Clone + 'static {
     /// Synchronous fast path: returns the result of [`Self::execute`] if the operation succeeds immediately
     /// without changing anything, such as a read from memory. Otherwise does nothing and returns `None`; the
     /// caller must then call [`Self::execute`].
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let _ = (issuer, operation);
         None
     }
 
     /// Fails the throttled, not yet started operations of the issuer's session and queue (or
     /// [`Issuer::ANY_QUEUE`]) with [`VolumeError::Aborted`]. Operations already started continue.
-    fn give_up(&self, _issuer: Issuer) {}
+    fn abort_queued(&self, _issuer: Issuer) {}
 
     /// Pauses, aborts or resumes the not yet started writes of the issuer's session and queue (or
     /// [`Issuer::ANY_QUEUE`]), such as throttled writes and later steps of a long command. Applies to all
     /// volumes of the reactor. Used when a host is unresponsive: it may have retried those writes on another
     /// path and overwritten the blocks since.
-    fn hold(&self, _issuer: Issuer, _policy: WritePolicy) {}
+    fn set_write_policy(&self, _issuer: Issuer, _policy: WritePolicy) {}
 }
 
-/// How to treat writes that have not started; see [`Volume::hold`].
+/// How to treat writes that have not started; see [`Volume::set_write_policy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePolicy {
     /// They start normally.
     Run,
-    /// They are paused until the next call of [`Volume::hold`].
+    /// They are paused until the next call of [`Volume::set_write_policy`].
     Pause,
     /// They fail with [`VolumeError::Aborted`].
     Abort,
 }
 
-/// A guard that pauses an issuer's writes ([`Volume::hold`]) until it is dropped.
-pub struct Hold(Box<dyn Fn(WritePolicy)>);
+/// A guard that pauses an issuer's writes ([`Volume::set_write_policy`]) until it is dropped.
+pub struct WritePause(Box<dyn Fn(WritePolicy)>);
 
-impl Hold {
+impl WritePause {
     /// Pauses the writes of `issuer` on `volume` and all other volumes of the reactor.
     #[must_use]
     pub fn new(volume: impl Volume, issuer: Issuer) -> Self {
-        volume.hold(issuer, WritePolicy::Pause);
-        Self(Box::new(move |policy| volume.hold(issuer, policy)))
+        volume.set_write_policy(issuer, WritePolicy::Pause);
+        Self(Box::new(move |policy| volume.set_write_policy(issuer, policy)))
     }
 
     /// Aborts the paused writes. Call it once the host is known to be gone.
-    pub fn end(&self) {
+    pub fn abort(&self) {
         (self.0)(WritePolicy::Abort);
     }
 }
 
-impl Drop for Hold {
+impl Drop for WritePause {
     fn drop(&mut self) {
         (self.0)(WritePolicy::Run);
     }

@@ -10,63 +10,63 @@ use std::task::{Poll, Waker};
 
 /// One participant's handle in a commit vote. Clones refer to the same participant.
 #[derive(Clone, Debug)]
-pub struct CommitVote(Arc<Party>);
+pub struct CommitVote(Arc<Participant>);
 
 #[derive(Debug)]
-struct Party {
-    table: Arc<Mutex<Table>>,
+struct Participant {
+    tally: Arc<Mutex<Tally>>,
     has_voted: AtomicBool,
 }
 
 #[derive(Debug)]
-struct Table {
+struct Tally {
     outstanding: usize,
     all_yes: bool,
     waiting: Vec<Waker>,
 }
 
 impl CommitVote {
-    /// Creates a vote and returns one handle for each of its `parties` participants.
+    /// Creates a vote and returns one handle for each of its `participants` participants.
     #[must_use]
-    pub fn among(parties: usize) -> Vec<Self> {
-        let table = Table { outstanding: parties, all_yes: true, waiting: Vec::new() };
-        let table = Arc::new(Mutex::new(table));
-        let party = |_| Party { table: Arc::clone(&table), has_voted: AtomicBool::new(false) };
-        (0..parties).map(party).map(Arc::new).map(Self).collect()
+    pub fn new_ballot(participants: usize) -> Vec<Self> {
+        let tally = Tally { outstanding: participants, all_yes: true, waiting: Vec::new() };
+        let tally = Arc::new(Mutex::new(tally));
+        let participant = |_| Participant { tally: Arc::clone(&tally), has_voted: AtomicBool::new(false) };
+        (0..participants).map(participant).map(Arc::new).map(Self).collect()
     }
 
     /// Casts this participant's vote and waits for all others. Returns true if all voted yes.
-    pub async fn agree(&self, can: bool) -> bool {
-        self.0.vote(can);
+    pub async fn cast(&self, yes: bool) -> bool {
+        self.0.vote(yes);
         poll_fn(|cx| {
-            let mut table = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
-            if table.outstanding == 0 {
-                return Poll::Ready(table.all_yes);
+            let mut tally = self.0.tally.lock().unwrap_or_else(PoisonError::into_inner);
+            if tally.outstanding == 0 {
+                return Poll::Ready(tally.all_yes);
             }
-            table.waiting.push(cx.waker().clone());
+            tally.waiting.push(cx.waker().clone());
             Poll::Pending
         })
         .await
     }
 }
 
-impl Party {
+impl Participant {
     /// Records a vote. Only a participant's first vote counts.
-    fn vote(&self, can: bool) {
+    fn vote(&self, yes: bool) {
         if self.has_voted.swap(true, Ordering::Relaxed) {
             return;
         }
         let waiting = {
-            let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-            table.outstanding -= 1;
-            table.all_yes &= can;
-            if table.outstanding == 0 { std::mem::take(&mut table.waiting) } else { Vec::new() }
+            let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
+            tally.outstanding -= 1;
+            tally.all_yes &= yes;
+            if tally.outstanding == 0 { std::mem::take(&mut tally.waiting) } else { Vec::new() }
         };
         waiting.into_iter().for_each(Waker::wake);
     }
 }
 
-impl Drop for Party {
+impl Drop for Participant {
     fn drop(&mut self) {
         self.vote(false);
     }
@@ -87,21 +87,21 @@ mod tests {
     #[test]
     fn all_or_none() {
         for (one, other) in [(true, true), (true, false), (false, true)] {
-            let parties = CommitVote::among(2);
-            assert!(poll(parties[0].agree(one)).is_pending());
-            assert_eq!(poll(parties[1].agree(other)), Poll::Ready(one && other));
-            assert_eq!(poll(parties[0].agree(true)), Poll::Ready(one && other), "the first vote counts");
+            let participants = CommitVote::new_ballot(2);
+            assert!(poll(participants[0].cast(one)).is_pending());
+            assert_eq!(poll(participants[1].cast(other)), Poll::Ready(one && other));
+            assert_eq!(poll(participants[0].cast(true)), Poll::Ready(one && other), "the first vote counts");
         }
     }
 
     #[test]
     fn a_dropped_participant_votes_no() {
-        let mut parties = CommitVote::among(2);
-        let gone = parties.pop().unwrap();
-        let again = gone.clone();
-        drop(gone);
-        assert!(poll(parties[0].agree(true)).is_pending());
-        drop(again);
-        assert_eq!(poll(parties[0].agree(true)), Poll::Ready(false));
+        let mut participants = CommitVote::new_ballot(2);
+        let dropped = participants.pop().unwrap();
+        let clone = dropped.clone();
+        drop(dropped);
+        assert!(poll(participants[0].cast(true)).is_pending());
+        drop(clone);
+        assert_eq!(poll(participants[0].cast(true)), Poll::Ready(false));
     }
 }

@@ -16,7 +16,7 @@ const SWEEP_EVERY: Duration = Duration::from_secs(10);
 
 /// The watched block ranges of a node, shared by all reactors.
 #[derive(Debug, Default)]
-pub struct Watch {
+pub struct WriteWatch {
     /// The number of volumes with watched ranges.
     volumes: AtomicUsize,
     table: Mutex<Table>,
@@ -25,13 +25,13 @@ pub struct Watch {
 #[derive(Debug, Default)]
 struct Table {
     /// Never empty for a volume.
-    marks: BTreeMap<VolumeId, Vec<Weak<Mark>>>,
+    marks: BTreeMap<VolumeId, Vec<Weak<WatchedRanges>>>,
     sweep_at: Instant,
 }
 
 /// A watch on ranges of one volume. Active until it is dropped or expires.
 #[derive(Debug)]
-pub struct Mark {
+pub struct WatchedRanges {
     ranges: Box<[BlockRange]>,
     /// The bounding range of `ranges`, which rules out most unrelated writes with one comparison.
     hull: Option<BlockRange>,
@@ -39,7 +39,7 @@ pub struct Mark {
     changed: AtomicBool,
 }
 
-impl Mark {
+impl WatchedRanges {
     /// Returns the watched ranges.
     #[must_use]
     pub fn ranges(&self) -> &[BlockRange] {
@@ -53,7 +53,7 @@ impl Mark {
     }
 
     /// Extends the watch to at least `until`. Must be called before the watch expires.
-    pub fn keep(&self, until: Instant) {
+    pub fn extend(&self, until: Instant) {
         self.until.fetch_max(until.0, Ordering::Relaxed);
     }
 
@@ -62,14 +62,14 @@ impl Mark {
     }
 }
 
-impl Watch {
+impl WriteWatch {
     /// Starts watching `ranges` of `volume` until `until`. Writes already in flight count as earlier than the
     /// watch.
     #[must_use]
-    pub fn begin(&self, volume: VolumeId, ranges: Box<[BlockRange]>, until: Instant) -> Arc<Mark> {
+    pub fn watch(&self, volume: VolumeId, ranges: Box<[BlockRange]>, until: Instant) -> Arc<WatchedRanges> {
         let (until, changed) = (AtomicU64::new(until.0), AtomicBool::new(false));
         let hull = hull_of(&ranges);
-        let mark = Arc::new(Mark { ranges, hull, until, changed });
+        let mark = Arc::new(WatchedRanges { ranges, hull, until, changed });
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let marks = table.marks.entry(volume).or_default();
         if marks.len() == marks.capacity() {
@@ -83,13 +83,13 @@ impl Watch {
 
     /// Whether anything is watched.
     #[must_use]
-    pub fn is_on(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.volumes.load(Ordering::Acquire) > 0
     }
 
     /// Records that `operation` is about to start on `volume`.
-    pub fn note(&self, volume: VolumeId, operation: &Operation, now: impl FnOnce() -> Instant) {
-        if self.is_on() && operation.is_write() {
+    pub fn record(&self, volume: VolumeId, operation: &Operation, now: impl FnOnce() -> Instant) {
+        if self.is_active() && operation.is_write() {
             self.mark_overlapping(volume, operation, now());
         }
     }
@@ -110,7 +110,8 @@ impl Watch {
         }
         if now >= table.sweep_at {
             table.sweep_at = now.plus(SWEEP_EVERY);
-            let is_needed = |mark: &Weak<Mark>| mark.upgrade().is_some_and(|mark| !mark.is_over(now));
+            let is_needed =
+                |mark: &Weak<WatchedRanges>| mark.upgrade().is_some_and(|mark| !mark.is_over(now));
             table.marks.values_mut().for_each(|marks| marks.retain(is_needed));
         }
         table.marks.retain(|_, marks| !marks.is_empty());
@@ -125,14 +126,14 @@ fn hull_of(ranges: &[BlockRange]) -> Option<BlockRange> {
 }
 
 /// Whether the operation may change any of the blocks of `mark`.
-fn changes(operation: &Operation, mark: &Mark) -> bool {
+fn changes(operation: &Operation, mark: &WatchedRanges) -> bool {
     let is_near = |range: &BlockRange| mark.hull.is_none_or(|hull| hull.overlaps(*range));
     let meets = |range: &BlockRange| is_near(range) && mark.ranges.iter().any(|own| own.overlaps(*range));
     match operation {
         Operation::Write { range, .. }
         | Operation::WriteZeroes { range, .. }
         | Operation::CompareAndWrite { range, .. }
-        | Operation::CompareAndWriteWith { range, .. } => meets(range),
+        | Operation::CompareAndWritePart { range, .. } => meets(range),
         Operation::Unmap { ranges } => ranges.iter().any(meets),
         Operation::Copy { sources, to, .. } => {
             let sum = sources.iter().try_fold(0_u64, |sum, range| sum.checked_add(range.blocks()));
@@ -185,10 +186,10 @@ mod tests {
             (OTHER, 10, false),
         ] {
             for operation in changes_of(at) {
-                let watch = Watch::default();
-                let mark = watch.begin(VOLUME, Box::from([range(10, 5), range(30, 5)]), Instant(100));
-                watch.note(VOLUME, &Operation::Read { range: range(10, 1) }, || unreachable!("no change"));
-                watch.note(volume, &operation, || Instant(5));
+                let watch = WriteWatch::default();
+                let mark = watch.watch(VOLUME, Box::from([range(10, 5), range(30, 5)]), Instant(100));
+                watch.record(VOLUME, &Operation::Read { range: range(10, 1) }, || unreachable!("no change"));
+                watch.record(volume, &operation, || Instant(5));
                 assert_eq!(mark.is_changed(), seen, "{operation:?}");
                 assert_eq!(watch.volumes.load(Ordering::Relaxed), usize::from(!seen));
             }
@@ -197,17 +198,17 @@ mod tests {
 
     #[test]
     fn expired_and_dropped_marks_cost_nothing() {
-        let watch = Watch::default();
+        let watch = WriteWatch::default();
         let [write, ..] = changes_of(0);
-        watch.note(VOLUME, &write, || unreachable!("nothing is watched"));
+        watch.record(VOLUME, &write, || unreachable!("nothing is watched"));
         let (late, kept) = (Instant(0).plus(SWEEP_EVERY), Instant(0).plus(SWEEP_EVERY * 3));
-        let expired = watch.begin(VOLUME, Box::from([range(0, 1)]), Instant(5));
-        let dropped = watch.begin(OTHER, Box::from([range(0, 1)]), kept);
-        watch.note(VOLUME, &changes_of(7)[0], || Instant(1));
+        let expired = watch.watch(VOLUME, Box::from([range(0, 1)]), Instant(5));
+        let dropped = watch.watch(OTHER, Box::from([range(0, 1)]), kept);
+        watch.record(VOLUME, &changes_of(7)[0], || Instant(1));
         assert_eq!(watch.volumes.load(Ordering::Relaxed), 2);
         drop(dropped);
-        watch.note(VOLUME, &write, || late.plus(Duration::from_secs(1)));
+        watch.record(VOLUME, &write, || late.plus(Duration::from_secs(1)));
         assert!(!expired.is_changed());
-        watch.note(VOLUME, &write, || unreachable!("nothing is watched any more"));
+        watch.record(VOLUME, &write, || unreachable!("nothing is watched any more"));
     }
 }

@@ -13,7 +13,7 @@ const BATCHES: usize = 20;
 
 async fn pass(mesh: &MeshEnd<u64>, to: ReactorId, message: u64) {
     while mesh.try_send(to, message).is_err() {
-        poll_fn(|cx| mesh.poll_room(cx, to)).await;
+        poll_fn(|cx| mesh.poll_capacity(cx, to)).await;
     }
 }
 

@@ -82,7 +82,7 @@ impl Spawn for ReactorEnv {
         task::spawn(&self.inner.engine, task);
     }
 
-    fn step_back(&self, cx: &mut Context<'_>) {
+    fn yield_task(&self, cx: &mut Context<'_>) {
         self.inner.engine.yield_queue.push(cx.waker());
     }
 }

@@ -139,7 +139,7 @@ impl<M> MeshEnd<M> {
 }
 
 impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
-    fn here(&self) -> ReactorId {
+    fn local_id(&self) -> ReactorId {
         self.inner.here
     }
 
@@ -166,7 +166,7 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         Ok(())
     }
 
-    fn poll_room(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
+    fn poll_capacity(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
         let inner = &*self.inner;
         let sender = &inner.senders[usize::from(to.0)];
         if !sender.queue.borrow().is_full() {

@@ -27,8 +27,8 @@ impl Held {
     pub(crate) fn write_off(&self) {
         match self {
             Self::Nothing => {}
-            Self::Fills(buf) => buf.write_off(),
-            Self::Carries(buf) => buf.write_off(),
+            Self::Fills(buf) => buf.leak(),
+            Self::Carries(buf) => buf.leak(),
         }
     }
 }

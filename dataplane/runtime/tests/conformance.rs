@@ -81,7 +81,7 @@ fn links() {
             .map(|reactor| {
                 reactor.call(|env, end| async move {
                     mesh::participate(env, end.clone()).await;
-                    end.here()
+                    end.local_id()
                 })
             })
             .collect();

@@ -20,7 +20,7 @@ async fn recv<M: Send + 'static>(mesh: &MeshEnd<M>) -> (ReactorId, M) {
 async fn send<M: Send + 'static>(mesh: &MeshEnd<M>, to: ReactorId, mut message: M) {
     while let Err(back) = mesh.try_send(to, message) {
         message = back;
-        poll_fn(|cx| mesh.poll_room(cx, to)).await;
+        poll_fn(|cx| mesh.poll_capacity(cx, to)).await;
     }
 }
 
@@ -124,7 +124,7 @@ fn a_reactor_reaches_itself() {
         let sender = mesh.clone();
         env.spawn(async move {
             for message in 0..100 {
-                send(&sender, sender.here(), message).await;
+                send(&sender, sender.local_id(), message).await;
             }
         });
         let mut sum = 0;

@@ -73,7 +73,7 @@ impl<M: Send + 'static> SimMesh<M> {
 }
 
 impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
-    fn here(&self) -> ReactorId {
+    fn local_id(&self) -> ReactorId {
         ReactorId(self.env.reactor())
     }
 
@@ -115,7 +115,7 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
         Ok(())
     }
 
-    fn poll_room(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
+    fn poll_capacity(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
         let (at, _) = self.link(self.env.reactor(), to.0);
         let link = &mut self.links.borrow_mut().all[at];
         if link.queue.len() < self.env.world().profile.mesh_capacity {

@@ -116,12 +116,12 @@ where
         self.start(issuer, operation)
     }
 
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         match self {
-            Self::PassThrough(volume) => volume.at_once(issuer, operation),
-            Self::Null(volume) => volume.at_once(issuer, operation),
+            Self::PassThrough(volume) => volume.try_execute(issuer, operation),
+            Self::Null(volume) => volume.try_execute(issuer, operation),
             Self::Remote(_) => None,
-            Self::Striped(volume) => volume.at_once(issuer, operation),
+            Self::Striped(volume) => volume.try_execute(issuer, operation),
         }
     }
 }

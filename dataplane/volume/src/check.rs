@@ -25,11 +25,11 @@ pub fn access(operation: &Operation) -> Option<Access> {
         | O::WriteZeroes { .. }
         | O::Unmap { .. }
         | O::CompareAndWrite { .. }
-        | O::CompareAndWriteWith { .. }
+        | O::CompareAndWritePart { .. }
         | O::Copy { .. }
         | O::CopyFrom { .. } => Some(Access::Write),
-        O::Permit(access) => Some(*access),
-        O::Reserve(_) | O::ReserveNexus(_) | O::Settle | O::Usage => None,
+        O::CheckAccess(access) => Some(*access),
+        O::Reserve(_) | O::ReserveNexus(_) | O::Barrier | O::Usage => None,
     }
 }
 
@@ -48,7 +48,7 @@ pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError
         }
         O::Compare { range, expected } => transfer(info, *range, &[expected.len()]),
         O::CompareAndWrite { range, expected, data, .. }
-        | O::CompareAndWriteWith { range, expected, data, .. } => {
+        | O::CompareAndWritePart { range, expected, data, .. } => {
             transfer(info, *range, &[expected.len(), data.len()])?;
             writable(info)
         }
@@ -72,7 +72,7 @@ pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError
             within(info, BlockRange::new(*to, source.blocks()).ok_or(VolumeError::OutOfRange)?)?;
             writable(info)
         }
-        O::Flush | O::Reserve(_) | O::ReserveNexus(_) | O::Permit(_) | O::Settle | O::Usage => Ok(()),
+        O::Flush | O::Reserve(_) | O::ReserveNexus(_) | O::CheckAccess(_) | O::Barrier | O::Usage => Ok(()),
     }
 }
 

@@ -77,7 +77,7 @@ impl Volume for Null {
         self.start(&operation)
     }
 
-    fn at_once(&self, _: Issuer, operation: &Operation) -> Option<Outcome> {
+    fn try_execute(&self, _: Issuer, operation: &Operation) -> Option<Outcome> {
         self.answer(operation).ok()
     }
 }

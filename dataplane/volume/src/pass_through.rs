@@ -318,7 +318,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Volume for PassThrough<E, D, S> {
         self.start(issuer, operation)
     }
 
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let Operation::Read { range } = *operation else { return None };
         let inner = &self.inner;
         check(&inner.info.get(), operation).ok()?;
@@ -344,9 +344,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 }
                 let pool = self.env.buffers();
                 let len = self.byte_len(range) as usize;
-                let buf = match pool.try_alloc_for(issuer.holder, len) {
+                let buf = match pool.try_alloc_for(issuer.owner, len) {
                     Some(buf) => buf,
-                    None => pool.for_holder(issuer.holder).alloc(len).await,
+                    None => pool.for_owner(issuer.owner).alloc(len).await,
                 };
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
                 let _permit = self.admit(len as u64).await;
@@ -361,7 +361,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 Ok(Outcome::Done)
             }
             Operation::Flush => self.flush().await,
-            Operation::Permit(_) => Ok(Outcome::Done),
+            Operation::CheckAccess(_) => Ok(Outcome::Done),
             // Skips the scheduler: this read allocates a pool buffer, and queued operations may hold them
             // all.
             Operation::Read { .. } => Box::pin(self.run_slow_path(issuer, operation)).await,
@@ -403,10 +403,10 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 self.compare(self.bytes(range), &expected).await?;
                 self.write_any(range, data, durability).await?;
             }
-            O::CompareAndWriteWith { range, expected, data, durability, others } => {
+            O::CompareAndWritePart { range, expected, data, durability, vote } => {
                 let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
                 let equal = self.compare(self.bytes(range), &expected).await;
-                let all_are = others.agree(equal.is_ok()).await;
+                let all_are = vote.cast(equal.is_ok()).await;
                 equal?;
                 if !all_are {
                     return Err(VolumeError::Aborted);
@@ -422,8 +422,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             O::ReserveNexus(action) => {
                 return self.reservations.act_nexus(issuer, &action, &self.locks).await;
             }
-            O::Permit(_) => {}
-            O::Settle => self.locks.settle().await,
+            O::CheckAccess(_) => {}
+            O::Barrier => self.locks.settle().await,
         }
         Ok(Outcome::Done)
     }
@@ -450,7 +450,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             return None;
         }
         let len = self.byte_len(range) as usize;
-        let mut buf = self.env.buffers().try_alloc_for(issuer.holder, len)?;
+        let mut buf = self.env.buffers().try_alloc_for(issuer.owner, len)?;
         let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
         if permit.is_some_and(|permit| permit.waits()) {
             return None;

@@ -102,7 +102,7 @@ impl Reservations {
             return false;
         }
         let Some(held) = self.held else { return true };
-        if access == Access::Attend {
+        if access == Access::NonMedia {
             return true;
         }
         let reads = access == Access::Read;

@@ -1,25 +1,25 @@
-//! A volume that reports writes to the node's [`Watch`].
+//! A volume that reports writes to the node's [`WriteWatch`].
 
 use std::future::Future;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
-use ashlar_env::watch::Watch;
+use ashlar_env::watch::WriteWatch;
 use ashlar_env::{Clock, Instant, Volume, VolumeError};
 
-/// A reactor's handle to the node's [`Watch`]. Clones refer to the same handle.
+/// A reactor's handle to the node's [`WriteWatch`]. Clones refer to the same handle.
 #[derive(Clone)]
 pub struct Watcher(Rc<Inner>);
 
 struct Inner {
-    watch: Arc<Watch>,
+    watch: Arc<WriteWatch>,
     now: Box<dyn Fn() -> Instant>,
 }
 
 impl Watcher {
     /// Creates the handle for the reactor that owns `clock`.
-    pub fn new(watch: Arc<Watch>, clock: impl Clock + 'static) -> Self {
+    pub fn new(watch: Arc<WriteWatch>, clock: impl Clock + 'static) -> Self {
         Self(Rc::new(Inner { watch, now: Box::new(move || clock.now()) }))
     }
 }
@@ -59,21 +59,21 @@ impl<V: Volume> Volume for Watched<V> {
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
         let Inner { watch, now } = &*self.watcher.0;
-        if watch.is_on() {
-            watch.note(self.volume.info().id, &operation, now);
+        if watch.is_active() {
+            watch.record(self.volume.info().id, &operation, now);
         }
         self.volume.execute(issuer, operation)
     }
 
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        self.volume.at_once(issuer, operation)
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        self.volume.try_execute(issuer, operation)
     }
 
-    fn give_up(&self, issuer: Issuer) {
-        self.volume.give_up(issuer);
+    fn abort_queued(&self, issuer: Issuer) {
+        self.volume.abort_queued(issuer);
     }
 
-    fn hold(&self, issuer: Issuer, policy: WritePolicy) {
-        self.volume.hold(issuer, policy);
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.volume.set_write_policy(issuer, policy);
     }
 }

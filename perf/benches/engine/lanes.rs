@@ -133,7 +133,7 @@ pub fn main(mut arguments: Arguments) {
 async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>, size_bytes: u64) {
     let exchange = Exchange::new(mesh.clone(), Limits::default());
     let receive: Box<dyn Fn(ReactorId, StoreMessage)>;
-    let groups = if mesh.here() == ReactorId(0) {
+    let groups = if mesh.local_id() == ReactorId(0) {
         let groups = Groups::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
         let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
         let device = device.unwrap_or_else(|| Device::memory(size_bytes));
@@ -178,9 +178,9 @@ fn measure(
         let load = |reactor: &ReactorHandle<Message>| {
             let (places, cross_stripe_lock) = (places.clone(), cross_stripe_lock.clone());
             reactor.call(move |env, mesh| async move {
-                let volume = reach(&env, mesh.here(), &places, cross_stripe_lock);
+                let volume = reach(&env, mesh.local_id(), &places, cross_stripe_lock);
                 if case == 0 {
-                    fill(&env, &volume, mesh.here() == ReactorId(0)).await;
+                    fill(&env, &volume, mesh.local_id() == ReactorId(0)).await;
                 }
                 run(&env, &volume, CASES[case], size.seconds).await
             })
@@ -238,7 +238,8 @@ fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock:
         };
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);
-    let info = info_of(VOLUME, stripes.length(), &places.iter().map(|(_, info)| *info).collect::<Vec<_>>());
+    let info =
+        info_of(VOLUME, stripes.stripe_len(), &places.iter().map(|(_, info)| *info).collect::<Vec<_>>());
     AnyVolume::Striped(Striped::new(
         env.clone(),
         Components { info, stripes, parts, cross_stripe_lock, assembly_pool: assembly_pool() },

@@ -139,7 +139,7 @@ pub(crate) fn take_in(from: ReactorId, message: StoreMessage) {
 pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
     let SetUp { seats, config, space, counts, control, inventory } = engine;
     let at = seats.pool().id();
-    let (groups, way) = if mesh.here() == at {
+    let (groups, way) = if mesh.local_id() == at {
         let groups = Groups::new(env.clone(), Uuid::nil(), config);
         let server = PoolServer::start(env, mesh, groups.pool().clone());
         (groups, Way::Here(server))

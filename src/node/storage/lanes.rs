@@ -48,7 +48,7 @@ impl Lane {
 
     /// What it has of a volume of `size_bytes`, in bytes.
     pub fn share_of(&self, size_bytes: u64) -> u64 {
-        self.stripes.before(self.number, size_bytes)
+        self.stripes.len_in_part(self.number, size_bytes)
     }
 
     /// The name under which reactors know its part of a volume.
@@ -59,7 +59,7 @@ impl Lane {
     /// Where in the volume block `block` (4 KiB) of its share is.
     pub fn whole_block(&self, block: u64) -> u64 {
         const SHIFT: u32 = 12;
-        self.stripes.whole(self.number, block << SHIFT) >> SHIFT
+        self.stripes.volume_offset(self.number, block << SHIFT) >> SHIFT
     }
 }
 
@@ -177,11 +177,11 @@ pub(super) fn query_of(lane: &Lane, query: &DiffQuery) -> DiffQuery {
 
 /// What lanes told of their shares, as one answer.
 pub(super) fn joined(lanes: &[Lane], told: Vec<Diff>, query: &DiffQuery) -> Diff {
-    let whole = |at: usize, byte: u64| lanes[at].stripes.whole(lanes[at].number, byte);
+    let whole = |at: usize, byte: u64| lanes[at].stripes.volume_offset(lanes[at].number, byte);
     // What lies behind the first place that one of them has not looked at comes with the next answer.
     let next =
         told.iter().enumerate().filter_map(|(at, diff)| Some(whole(at, diff.next_offset_bytes?))).min();
-    let stripe = lanes[0].stripes.length();
+    let stripe = lanes[0].stripes.stripe_len();
     let mut rest: Vec<_> = told.into_iter().map(|diff| diff.extents.into_iter().peekable()).collect();
     let mut diff = Diff { next_offset_bytes: next, ..Diff::default() };
     loop {

@@ -63,7 +63,7 @@ pub fn failure(error: &VolumeError) -> Failure {
         E::TooManyRegistrants => Sense::illegal(Asc::NO_RESOURCES),
         E::Unsupported => Sense::illegal(Asc::OPERATION_CODE),
         E::Aborted => return Status::TaskAborted.into(),
-        E::NotHere => Sense::new(Key::NotReady, Asc::PORT_UNAVAILABLE),
+        E::NotServed => Sense::new(Key::NotReady, Asc::PORT_UNAVAILABLE),
         E::ReadFault => Sense::new(Key::MediumError, Asc::READ_ERROR),
         E::WriteFault => Sense::new(Key::MediumError, Asc::WRITE_ERROR),
     };
@@ -85,7 +85,7 @@ mod tests {
             (E::Invalid, 0x5, (0x24, 0x00)),
             (E::TooManyRegistrants, 0x5, (0x55, 0x00)),
             (E::Unsupported, 0x5, (0x20, 0x00)),
-            (E::NotHere, 0x2, (0x04, 0x0C)),
+            (E::NotServed, 0x2, (0x04, 0x0C)),
             (E::ReadFault, 0x3, (0x11, 0x00)),
             (E::WriteFault, 0x3, (0x0C, 0x00)),
         ] {

@@ -89,7 +89,7 @@ impl<V: Volume> Io<V> {
 
     /// Fails if a reservation denies `access`.
     pub async fn permit(&self, access: Access) -> Result<(), Failure> {
-        self.run(Operation::Permit(access), 0).await.map(|_| ())
+        self.run(Operation::CheckAccess(access), 0).await.map(|_| ())
     }
 
     fn bytes(&self, range: BlockRange) -> usize {

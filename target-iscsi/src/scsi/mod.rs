@@ -51,7 +51,7 @@ use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use ashlar_env::Buf;
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::volume::Operation;
 
 pub use finish::Finish;
@@ -240,7 +240,7 @@ impl Data {
             (None, _) => Buf::zeroes(0),
             (Some(one), None) => one.clone(),
             _ => {
-                copies::count(CopyPath::IscsiReceive, self.bytes());
+                memcpy::count(CopyPath::IscsiReceive, self.bytes());
                 Buf::from_heap(self.pieces().flat_map(|piece| piece.iter().copied()).collect())
             }
         }

@@ -146,7 +146,7 @@ impl Nexus {
     /// The abort takes effect after the current operation.
     pub fn abort_long(&self, unit: VolumeId, issuer: Issuer) {
         for command in self.long.borrow().iter() {
-            if command.unit == unit && issuer.gives_up(command.issuer) {
+            if command.unit == unit && issuer.aborts(command.issuer) {
                 command.aborted.set(true);
             }
         }

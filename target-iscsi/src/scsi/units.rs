@@ -366,7 +366,7 @@ fn permitted<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>, data: Da
         return Step::Done(Completion::good(data));
     };
     let finish = Finish { descriptor: unit.state.descriptor_sense(), kind: Kind::Deliver(data) };
-    Step::Operate { volume: unit.volume.clone(), operation: Operation::Permit(access), finish }
+    Step::Operate { volume: unit.volume.clone(), operation: Operation::CheckAccess(access), finish }
 }
 
 /// Returns the Data-Out length of a command in bytes.

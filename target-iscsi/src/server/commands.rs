@@ -6,12 +6,12 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use ashlar_env::buf::Holder;
+use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::slots::{SlotId, Slots};
-use ashlar_env::turns::Turn;
+use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{Hold, Issuer, Operation, Outcome, Volume, VolumeError};
+use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError, WritePause};
 
 use super::exports::{Counter, Export};
 use super::stats::{IoCounts, IoStats};
@@ -29,7 +29,7 @@ pub(super) struct Commands<V> {
     pub nexus: Nexus,
     pub export: Rc<Export<V>>,
     /// The buffer pool account that reads are charged to.
-    holder: Holder,
+    owner: BufOwner,
     /// The volume that each task addressed on arrival. The LUN may be remapped before the task starts.
     addressed: Vec<Option<VolumeId>>,
     /// Commands, with their Data-Out, that are dormant or wait for read budget; in the order in which they
@@ -43,7 +43,7 @@ pub(super) struct Commands<V> {
     /// Task management functions that wait for other sessions.
     pub managing: Vec<Management>,
     /// Set while writes that have not started are held back.
-    pub held: Option<Hold>,
+    pub held: Option<WritePause>,
     counts: IoCounts,
 }
 
@@ -73,11 +73,11 @@ pub(super) struct Link<'a, 'b, 'c, F> {
 }
 
 impl<V: Volume> Commands<V> {
-    pub fn new(nexus: Nexus, export: Rc<Export<V>>, holder: Holder) -> Self {
+    pub fn new(nexus: Nexus, export: Rc<Export<V>>, owner: BufOwner) -> Self {
         Self {
             nexus,
             export,
-            holder,
+            owner,
             addressed: Vec::new(),
             deferred: VecDeque::new(),
             reading_bytes: 0,
@@ -109,7 +109,7 @@ impl<V: Volume> Commands<V> {
     }
 
     fn abort_on_unit(&self, unit: &MappedUnit<V>, issuer: Issuer) {
-        unit.volume.give_up(issuer);
+        unit.volume.abort_queued(issuer);
         self.nexus.abort_long(unit.unit.volume.id, issuer);
         self.nexus.shared().copies.abort(unit.unit.volume.id, issuer);
     }
@@ -122,7 +122,7 @@ impl<V: Volume> Commands<V> {
         }
         let issuer = Issuer { queue: Issuer::ANY_QUEUE, ..self.nexus.issuer() };
         let unit = self.export.units.borrow().iter().next().map(|unit| unit.volume.clone());
-        self.held = unit.filter(|_| held).map(|volume| Hold::new(volume, issuer));
+        self.held = unit.filter(|_| held).map(|volume| WritePause::new(volume, issuer));
         true
     }
 
@@ -187,14 +187,14 @@ impl<V: Volume> Commands<V> {
         &mut self,
         link: &mut Link<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) -> bool {
         let mut any = self.drop_halted(link);
-        while turn.takes_more(link.session.pending_bytes())
+        while turn.may_receive(link.session.pending_bytes())
             && let Some(at) = self.next_deferred(link.session)
             && let Some((id, data)) = self.deferred.remove(at)
         {
-            turn.moved(link.session.request(id).in_bytes as usize);
+            turn.charge_transfer(link.session.request(id).in_bytes as usize);
             self.start(id, data, link, execute);
             any = true;
         }
@@ -239,11 +239,11 @@ impl<V: Volume> Commands<V> {
             }
             Step::Operate { volume, operation, finish } => {
                 if let Some(counter) = &counter {
-                    counter.begun(&operation);
+                    counter.record_start(&operation);
                 }
-                let issuer = Issuer { queue: id.0, holder: self.holder, ..self.nexus.issuer() };
+                let issuer = Issuer { queue: id.0, owner: self.owner, ..self.nexus.issuer() };
                 let kind = kind(&operation);
-                if let Some(outcome) = volume.at_once(issuer, &operation) {
+                if let Some(outcome) = volume.try_execute(issuer, &operation) {
                     let owner = Owner { id, finish: None, kind, counter, began };
                     return self.end(owner, finish.completion(Ok(outcome)), link);
                 }
@@ -271,20 +271,24 @@ impl<V: Volume> Commands<V> {
     }
 
     /// Processes completed volume operations until the time slice ends.
-    pub fn poll_ended<F: Future<Output = Ended>>(&mut self, link: &mut Link<'_, '_, '_, F>, turn: &mut Turn) {
-        while !turn.is_over()
+    pub fn poll_ended<F: Future<Output = Ended>>(
+        &mut self,
+        link: &mut Link<'_, '_, '_, F>,
+        turn: &mut TimeSlice,
+    ) {
+        while !turn.is_exhausted()
             && let Poll::Ready(Some((slot, ended))) = link.slots.poll_next(link.cx)
         {
             let before = link.session.pending_bytes();
             self.operation_ended(slot, ended, link);
-            turn.ended(link.session.pending_bytes().saturating_sub(before));
+            turn.charge_completion(link.session.pending_bytes().saturating_sub(before));
         }
-        while !turn.is_over()
+        while !turn.is_exhausted()
             && let Poll::Ready(Some((slot, completion))) = link.longs.poll_next(link.cx)
         {
             let before = link.session.pending_bytes();
             self.long_ended(slot, completion, link);
-            turn.ended(link.session.pending_bytes().saturating_sub(before));
+            turn.charge_completion(link.session.pending_bytes().saturating_sub(before));
         }
     }
 
@@ -322,9 +326,9 @@ impl<V: Volume> Commands<V> {
         self.counts.failed += u64::from(!good);
         let Some(volume) = &owner.counter else { return };
         match owner.kind {
-            _ if !good => volume.failed(),
-            Kind::Read => volume.read(read_bytes, now.since(owner.began)),
-            Kind::Write { .. } => volume.wrote(now.since(owner.began)),
+            _ if !good => volume.record_error(),
+            Kind::Read => volume.record_read(read_bytes, now.since(owner.began)),
+            Kind::Write { .. } => volume.record_write(now.since(owner.began)),
             Kind::Other => {}
         }
     }

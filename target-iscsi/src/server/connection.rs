@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_env::buf::Holder;
+use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::mesh::Mesh;
 use ashlar_env::net::Stream;
 use ashlar_env::slots::Slots;
-use ashlar_env::turns::{Seat, Turn};
-use ashlar_env::volume::{Hold, Issuer, Operation, Volume};
+use ashlar_env::time_slice::{SliceHandle, TimeSlice};
+use ashlar_env::volume::{Issuer, Operation, Volume, WritePause};
 use ashlar_env::{BufMut, Env};
 
 use super::admission::Ticket;
@@ -64,8 +64,8 @@ struct Connection<E: Env, V: Volume, M, X> {
     why: Option<Closed>,
     timer: Option<(Instant, Boxed<()>)>,
     /// The pending buffer allocation, with its size and pool account.
-    buffer: Option<((usize, Holder), Boxed<BufMut>)>,
-    seat: Seat,
+    buffer: Option<((usize, BufOwner), Boxed<BufMut>)>,
+    seat: SliceHandle,
 }
 
 /// Serves a connection until it closes.
@@ -83,7 +83,7 @@ pub(super) async fn serve<E, V, M, X>(
 {
     let env = server.inner.env.clone();
     let (limits, targets) = (&server.inner.limits, server.inner.exports.targets());
-    let buffers = env.buffers().for_holder(Holder::at(stream.peer_addr().ip()));
+    let buffers = env.buffers().for_owner(BufOwner::for_address(stream.peer_addr().ip()));
     let first_bursts = &server.inner.first_bursts;
     let session = Session::new(limits, targets, stream.local_addr(), buffers, first_bursts, &env, env.now());
     let tasks = usize::from(limits.queue_depth + IMMEDIATE_COMMANDS_MAX);
@@ -99,7 +99,7 @@ pub(super) async fn serve<E, V, M, X>(
         why: None,
         timer: None,
         buffer: None,
-        seat: server.inner.turns.borrow().join(),
+        seat: server.inner.turns.borrow().register(),
     };
     let execute = |volume: &V, issuer: Issuer, operation: Operation| {
         let volume = volume.clone();
@@ -117,7 +117,7 @@ pub(super) async fn serve<E, V, M, X>(
         Stage::Normal(commands) => {
             commands.abort_pending(|_| true);
             // The hold also covers volumes that have since been removed from the target.
-            commands.held.iter().for_each(Hold::end);
+            commands.held.iter().for_each(WritePause::abort);
             Some((commands.nexus, commands.export, commands.held))
         }
         _ => None,
@@ -207,7 +207,7 @@ where
                 commands.poll_ended(&mut Link { session, slots, longs, cx, now }, &mut turn);
             }
             let stopped = self.session.pending_bytes() > turn.batch_bytes;
-            if stopped || !turn.is_over() {
+            if stopped || !turn.is_exhausted() {
                 alive &= self.send(cx, now, &mut turn);
             }
             let left = self.session.pending_bytes();
@@ -218,9 +218,9 @@ where
                 }
                 continue;
             }
-            if alive && turn.is_over() {
+            if alive && turn.is_exhausted() {
                 // The next time slice resumes here and batches the unsent output with new replies.
-                self.server.inner.env.step_back(cx);
+                self.server.inner.env.yield_task(cx);
                 break;
             }
             if alive && self.start_deferred(cx, slots, longs, execute, now, &mut turn) {
@@ -235,7 +235,7 @@ where
                 // A command that completed in this iteration may be the last one that another session's
                 // function waits for.
                 Poll::Pending
-                    if self.session.has_events() && turn.takes_more(self.session.pending_bytes()) => {}
+                    if self.session.has_events() && turn.may_receive(self.session.pending_bytes()) => {}
                 Poll::Pending => break,
             }
         }
@@ -275,7 +275,7 @@ where
         longs: &mut Slots<Long>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
         now: Instant,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) -> bool {
         let Stage::Normal(commands) = &mut self.stage else { return false };
         let session = &mut self.session;
@@ -283,18 +283,18 @@ where
     }
 
     /// Receives once. Returns false if the connection has failed.
-    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> Poll<bool> {
+    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> Poll<bool> {
         if self.session.is_congested() {
             return Poll::Pending;
         }
         let mut room = self.session.recv_slices();
-        let mut slices = turn.fit(&mut room);
+        let mut slices = turn.limit_receive(&mut room);
         if slices.iter().all(|slice| slice.is_empty()) {
             return Poll::Pending;
         }
         match self.stream.poll_recv(cx, &mut slices) {
             Poll::Ready(Ok(n)) => {
-                turn.moved(n);
+                turn.charge_transfer(n);
                 self.session.received(n, now);
                 self.check_liveness(now);
                 Poll::Ready(true)
@@ -305,13 +305,13 @@ where
     }
 
     /// Sends until the socket is full. Returns false if the connection has failed.
-    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> bool {
+    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> bool {
         while self.session.has_output() {
             let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
             let count = self.session.send_slices(&mut slices);
             match self.stream.poll_send(cx, &slices[..count]) {
                 Poll::Ready(Ok(n)) => {
-                    turn.moved(n);
+                    turn.charge_transfer(n);
                     self.session.sent(n, now);
                 }
                 Poll::Ready(Err(_)) => return false,
@@ -328,21 +328,21 @@ where
         longs: &mut Slots<Long>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
         now: Instant,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) {
-        while turn.takes_more(self.session.pending_bytes()) {
+        while turn.may_receive(self.session.pending_bytes()) {
             let Some(event) = self.session.next_event(now) else { break };
             match (event, &mut self.stage) {
                 (Event::Command(id), Stage::Normal(commands)) => {
                     let session = &mut self.session;
-                    turn.command(session.request(id).in_bytes as usize);
+                    turn.charge_command(session.request(id).in_bytes as usize);
                     let link =
                         &mut Link { session, slots: &mut *slots, longs: &mut *longs, cx: &mut *cx, now };
                     commands.arrive(id, link, execute);
                 }
                 (Event::Data(id, data), Stage::Normal(commands)) => {
                     let session = &mut self.session;
-                    turn.moved(session.request(id).out_bytes as usize);
+                    turn.charge_transfer(session.request(id).out_bytes as usize);
                     let link =
                         &mut Link { session, slots: &mut *slots, longs: &mut *longs, cx: &mut *cx, now };
                     commands.ready(id, data, link, execute);
@@ -356,12 +356,12 @@ where
                 (Event::Refused(refused), _) => {
                     let Refused { initiator: host, target, why } = *refused;
                     let (from, at) = (self.stream.peer_addr(), self.stream.local_addr());
-                    self.server.inner.on_refused.tell(&ashlar_env::refused::Refused {
+                    self.server.inner.on_rejection.report(&ashlar_env::rejection::Rejection {
                         host,
                         target,
-                        from,
-                        at,
-                        why,
+                        peer: from,
+                        local: at,
+                        reason: why,
                     });
                 }
                 (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
@@ -505,7 +505,7 @@ where
         let nexus = exports.shared().begin(name, granted.session, units.target());
         drop(units);
         let nexus = nexus.ok_or(LoginStatus::InitiatorError)?;
-        Ok(Commands::new(nexus, export, Holder::at(self.stream.peer_addr().ip())))
+        Ok(Commands::new(nexus, export, BufOwner::for_address(self.stream.peer_addr().ip())))
     }
 
     /// Polls the buffer allocation that the session is waiting for. Returns true if a buffer was supplied.
@@ -513,7 +513,7 @@ where
         let mut given = false;
         while let Some(len) = self.session.wants_buffer() {
             let pool = self.session.buffers();
-            let wanted = (len, pool.holder());
+            let wanted = (len, pool.owner());
             let fits = self.buffer.as_ref().is_some_and(|(waited, _)| *waited == wanted);
             if !fits {
                 self.buffer = Some((wanted, Box::pin(pool.alloc(len))));

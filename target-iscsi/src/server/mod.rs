@@ -25,8 +25,8 @@ use std::time::Duration;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Listener, Net, NetError};
-use ashlar_env::refused::{self, OnRefused};
-use ashlar_env::turns::Turns;
+use ashlar_env::rejection::{Rejection, RejectionCallback, RejectionReporter};
+use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_env::{BufPool, Env};
@@ -75,8 +75,8 @@ struct Inner<E: Env, V: Volume, M, X> {
     next_reactor: Cell<u16>,
     draining: Cell<bool>,
     stats: Arc<IoStats>,
-    on_refused: refused::Listener,
-    turns: RefCell<Turns>,
+    on_rejection: RejectionReporter,
+    turns: RefCell<TimeSlicer>,
 }
 
 type Accepted<E> = <E as Net>::Accepted;
@@ -127,7 +127,7 @@ where
         first_session: u64,
     ) -> Self {
         let outbox = Outbox::new(mesh, &env);
-        let here = outbox.here() == registry_at;
+        let here = outbox.local_id() == registry_at;
         let registry = here.then(|| RefCell::new(Registry::new(&limits, first_session)));
         let admission = RefCell::new(Admission::new(&limits));
         let exports = Exports::new(shared, CopyEnv::of(&env));
@@ -146,7 +146,7 @@ where
                 next_reactor: Cell::new(0),
                 draining: Cell::new(false),
                 stats: Arc::default(),
-                on_refused: refused::Listener::default(),
+                on_rejection: RejectionReporter::default(),
                 turns: RefCell::default(),
             }),
         }
@@ -165,13 +165,13 @@ where
     }
 
     /// Makes new connections share time slices with all other connections that use `turns`.
-    pub fn share_turns(&self, turns: &Turns) {
+    pub fn set_time_slicer(&self, turns: &TimeSlicer) {
         self.inner.turns.replace(turns.clone());
     }
 
     /// Sets the callback for failed logins on this reactor.
-    pub fn on_refused(&self, callback: OnRefused) {
-        self.inner.on_refused.set(callback);
+    pub fn on_rejection(&self, callback: RejectionCallback) {
+        self.inner.on_rejection.set(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
@@ -266,12 +266,12 @@ where
             self.inner.stats.refused_connections(1);
             let why = "too many connections: in all, or from its address before login";
             let (host, target) = (String::new(), String::new());
-            self.inner.on_refused.tell(&refused::Refused { host, target, from: peer, at, why });
+            self.inner.on_rejection.report(&Rejection { host, target, peer, local: at, reason: why });
             return;
         };
         let to = ReactorId(self.inner.next_reactor.get() % self.inner.outbox.reactors());
         self.inner.next_reactor.set(to.0 + 1);
-        if to == self.inner.outbox.here() {
+        if to == self.inner.outbox.local_id() {
             self.adopt(accepted, ticket);
         } else {
             self.inner.outbox.send(to, Message::Adopt { accepted, ticket }.into());
@@ -288,7 +288,7 @@ where
         let inbox = Rc::new(Inbox::default());
         self.inner.connections.borrow_mut().insert(number, Rc::clone(&inbox));
         self.inner.stats.accepted_connections(1);
-        let id = ConnectionId { reactor: self.inner.outbox.here(), number };
+        let id = ConnectionId { reactor: self.inner.outbox.local_id(), number };
         self.inner.env.spawn(connection::serve(self.clone(), stream, id, ticket, inbox));
     }
 
@@ -311,7 +311,7 @@ where
     fn deliver_replies(&self) {
         let Some(registry) = &self.inner.registry else { return };
         while let Some((to, reply)) = registry.borrow_mut().poll_effect() {
-            if to.reactor == self.inner.outbox.here() {
+            if to.reactor == self.inner.outbox.local_id() {
                 self.reply_here(to.number, reply);
             } else {
                 self.inner.outbox.send(to.reactor, Message::Reply(to.number, reply).into());

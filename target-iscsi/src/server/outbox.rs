@@ -38,8 +38,8 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
     }
 
     /// Returns the current reactor.
-    pub fn here(&self) -> ReactorId {
-        self.inner.mesh.here()
+    pub fn local_id(&self) -> ReactorId {
+        self.inner.mesh.local_id()
     }
 
     /// Returns the number of reactors.
@@ -67,7 +67,7 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
                 while let Some(message) = queue.pop_front() {
                     if let Err(message) = self.inner.mesh.try_send(to, message) {
                         queue.push_front(message);
-                        if self.inner.mesh.poll_room(cx, to).is_ready() {
+                        if self.inner.mesh.poll_capacity(cx, to).is_ready() {
                             continue;
                         }
                         break;

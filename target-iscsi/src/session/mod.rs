@@ -24,7 +24,7 @@
 //! Text and NOP-In responses are allocated outside the pool. Request processing pauses while more than
 //! [`TEXT_NOP_BYTES_MAX`] of them are unsent. A discovery session, which any peer may open, pauses at
 //! [`SENDING_BYTES_DISCOVERY`] of replies of any kind. The pool enforces the limit across all sessions of a
-//! host ([`ashlar_env::buf::Holder`]).
+//! host ([`ashlar_env::buf::BufOwner`]).
 //!
 //! **Deadlock avoidance.** Unsolicited data precedes, in the TCP stream, data that other commands are waiting
 //! for. If no buffer is available for it, receiving pauses only if no other command of this session is
@@ -219,7 +219,7 @@ pub struct Session {
 
 impl Session {
     /// Creates the session for a connection accepted at address `local`. `first_bursts` must be a different
-    /// pool than `buffers`; see [`Limits::first_burst_plan`]. Both are charged to the holder of `buffers`.
+    /// pool than `buffers`; see [`Limits::first_burst_plan`]. Both are charged to the owner of `buffers`.
     #[must_use]
     pub fn new(
         limits: &Limits,
@@ -235,8 +235,8 @@ impl Session {
             .with_unsolicited_data(limits.unsolicited_data);
         Self {
             phase: Phase::Login,
-            unsolicited_buffers: buffers.for_holder(buffers.holder().pressing()),
-            first_burst_buffers: first_bursts.for_holder(buffers.holder().pressing()),
+            unsolicited_buffers: buffers.for_owner(buffers.owner().urgent()),
+            first_burst_buffers: first_bursts.for_owner(buffers.owner().urgent()),
             buffers,
             depth,
             staging: Staging::new(STAGING_BYTES_BEFORE_LOGIN),

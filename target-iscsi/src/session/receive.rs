@@ -4,7 +4,7 @@ use std::io::IoSliceMut;
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::clock::Instant;
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use zerocopy::FromBytes;
 
 use super::{Closed, Event, Phase, Session, TaskId};
@@ -178,7 +178,7 @@ impl Session {
             let room = incoming.store.from(incoming.at as usize);
             if !room.is_empty() {
                 n = staged.min(room.len());
-                copies::copy(CopyPath::IscsiReceive, &mut room[..n], self.staging.front(n));
+                memcpy::copy(CopyPath::IscsiReceive, &mut room[..n], self.staging.front(n));
                 self.staging.consume(n);
                 self.payload_arrived(n, now);
                 return true;

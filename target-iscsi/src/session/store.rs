@@ -1,7 +1,7 @@
 //! The buffers that collect a command's Data-Out: one, or several for a large transfer.
 
 use ashlar_env::buf::MAX_BYTES;
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{BufMut, BufPool};
 
 use crate::scsi::Data;
@@ -58,7 +58,7 @@ impl Store {
             if n == 0 {
                 return;
             }
-            copies::copy(CopyPath::IscsiReceive, &mut target[..n], &source[..n]);
+            memcpy::copy(CopyPath::IscsiReceive, &mut target[..n], &source[..n]);
             at += n;
         }
     }

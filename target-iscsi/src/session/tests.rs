@@ -6,7 +6,7 @@ mod hostile;
 mod manage;
 mod text;
 
-use ashlar_env::copies::{CopyPath, copied_here};
+use ashlar_env::memcpy::{CopyPath, thread_copied_bytes};
 
 use super::receive::PDUS_BETWEEN_LARGE;
 use super::*;
@@ -93,7 +93,7 @@ fn large_data_is_received_in_place_and_only_headers_are_staged() {
     host.expect_good(1);
     assert_eq!(host.session.recv_slices()[1].len(), 48);
     // The second write arrives except for 48 bytes. Only one header may be staged after them.
-    let copied = copied_here(CopyPath::IscsiReceive);
+    let copied = thread_copied_bytes(CopyPath::IscsiReceive);
     let mut bytes = host.command_header(2, ScsiCommand::WRITE, data.len() as u32, data.len() as u32);
     bytes.length = crate::wire::bhs::Length::of_data(data.len() as u32);
     let bytes = host::bytes::pdu(Digests::default(), &bytes, &data);
@@ -106,14 +106,14 @@ fn large_data_is_received_in_place_and_only_headers_are_staged() {
     // A small write that follows large ones is not copied either.
     host.write(3, 512, &data[..512], true);
     host.expect_good(3);
-    assert_eq!(copied_here(CopyPath::IscsiReceive), copied);
+    assert_eq!(thread_copied_bytes(CopyPath::IscsiReceive), copied);
     for tag in 4..3 + u32::from(PDUS_BETWEEN_LARGE) {
         host.read(tag, 512, 512);
     }
     assert!(host.session.recv_slices()[1].len() > 48);
     host.write(9, 512, &data[..512], true);
     host.expect_good(9);
-    assert_eq!(copied_here(CopyPath::IscsiReceive), copied + 512);
+    assert_eq!(thread_copied_bytes(CopyPath::IscsiReceive), copied + 512);
 }
 
 /// Solicited data is received without a copy at any split and with any digests, even with no large PDU
@@ -125,7 +125,7 @@ fn solicited_data_is_not_copied() {
             let mut host = Host::logged_in(digests, "InitialR2T=Yes ImmediateData=No MaxBurstLength=65536");
             host.step = step;
             let data = pattern(100_001);
-            let copied = copied_here(CopyPath::IscsiReceive);
+            let copied = thread_copied_bytes(CopyPath::IscsiReceive);
             for tag in 0..3 {
                 host.command(tag, ScsiCommand::WRITE, data.len() as u32, data.len() as u32);
                 for (number, part) in data.chunks(65536).enumerate() {
@@ -136,7 +136,7 @@ fn solicited_data_is_not_copied() {
                 host.expect_good(tag);
                 assert_eq!(host.written.pop().unwrap(), data);
             }
-            assert_eq!(copied_here(CopyPath::IscsiReceive), copied, "step {step}");
+            assert_eq!(thread_copied_bytes(CopyPath::IscsiReceive), copied, "step {step}");
         }
     }
 }

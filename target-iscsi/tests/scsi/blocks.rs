@@ -323,7 +323,7 @@ fn volume_errors_reach_the_initiator() {
     for (error, want) in [
         (VolumeError::NoSpace, (7, 0x27, 7)),
         (VolumeError::WriteFault, (3, 0x0C, 0)),
-        (VolumeError::NotHere, (2, 4, 0x0C)),
+        (VolumeError::NotServed, (2, 4, 0x0C)),
     ] {
         fixture.memory.fail_next(error.clone());
         assert_eq!(fixture.sense(&cdb_16(0x8A, 0, 1), &[0; 512]), want);

@@ -100,7 +100,7 @@ impl Memory {
 
     fn apply(&self, operation: Operation) -> Result<Outcome, VolumeError> {
         use Operation as O;
-        if !matches!(operation, Operation::Permit(_)) {
+        if !matches!(operation, Operation::CheckAccess(_)) {
             // Permission checks are not recorded.
             self.0.seen.borrow_mut().push(operation.clone());
         }
@@ -124,11 +124,11 @@ impl Memory {
                 self.put(range, &data, true);
             }
             O::Allocation { range } => return Ok(Outcome::Extents(self.extents(range))),
-            O::Verify { .. } | O::Flush | O::Permit(_) => {}
+            O::Verify { .. } | O::Flush | O::CheckAccess(_) => {}
             O::Copy { .. } | O::CopyFrom { .. } | O::Reserve(_) | O::ReserveNexus(_) => {
                 return Err(VolumeError::Unsupported);
             }
-            O::CompareAndWriteWith { .. } | O::Settle | O::Usage => {
+            O::CompareAndWritePart { .. } | O::Barrier | O::Usage => {
                 panic!("no SCSI command issues this operation")
             }
         }

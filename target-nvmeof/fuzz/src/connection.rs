@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_env::buf::Holder;
+use ashlar_env::buf::BufOwner;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::{BufMut, Clock, DiskError, Env, Volume};
 use ashlar_nvmeof::controller_manager::ManagerConfig;
@@ -159,7 +159,7 @@ impl Bench {
         };
         bench.world.settle();
         // The pool allocates its per-host accounting once, with the first buffer for a host.
-        drop(bench.world.buffers().try_alloc_for(Holder::at(ADDRESS.ip()), 1));
+        drop(bench.world.buffers().try_alloc_for(BufOwner::for_address(ADDRESS.ip()), 1));
         bench.tasks = bench.world.task_count();
         bench
     }

@@ -99,12 +99,12 @@ fn check(operation: &Operation, volume: &VolumeInfo, transfer: Transfer) {
         }
         Operation::Flush | Operation::Reserve(_) => {}
         Operation::ReserveNexus(_)
-        | Operation::Permit(_)
+        | Operation::CheckAccess(_)
         | Operation::Allocation { .. }
         | Operation::Usage
         | Operation::CopyFrom { .. }
-        | Operation::CompareAndWriteWith { .. }
-        | Operation::Settle => {
+        | Operation::CompareAndWritePart { .. }
+        | Operation::Barrier => {
             panic!("no NVMe command asks for this")
         }
         Operation::CompareAndWrite { .. } => panic!("only a pair makes this: {operation:?}"),

@@ -383,7 +383,7 @@ impl Alone {
 }
 
 impl<M: Send + 'static> Mesh<M> for Alone {
-    fn here(&self) -> ReactorId {
+    fn local_id(&self) -> ReactorId {
         Self::HERE
     }
 
@@ -395,7 +395,7 @@ impl<M: Send + 'static> Mesh<M> for Alone {
         Err(message)
     }
 
-    fn poll_room(&self, _: &mut Context<'_>, _: ReactorId) -> Poll<()> {
+    fn poll_capacity(&self, _: &mut Context<'_>, _: ReactorId) -> Poll<()> {
         Poll::Pending
     }
 

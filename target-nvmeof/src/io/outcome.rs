@@ -18,7 +18,7 @@ pub fn status(error: &VolumeError) -> Status {
         VolumeError::Unsupported => Status::INVALID_OPCODE,
         VolumeError::Aborted => Status::ABORTED_PREEMPT,
         // The host would pass a generic error on a seemingly healthy path up to its file system.
-        VolumeError::NotHere => Status::ANA_INACCESSIBLE,
+        VolumeError::NotServed => Status::ANA_INACCESSIBLE,
         VolumeError::ReadFault => Status::UNRECOVERED_READ,
         VolumeError::WriteFault => Status::WRITE_FAULT,
     }

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ashlar_env::buf::Holder;
+use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::mesh::Mesh;
 use ashlar_env::net::Stream;
-use ashlar_env::refused::Refused;
+use ashlar_env::rejection::Rejection;
 use ashlar_env::slots::Slots;
-use ashlar_env::turns::{Seat, Turn};
+use ashlar_env::time_slice::{SliceHandle, TimeSlice};
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume};
 use ashlar_env::{Buf, BufMut, Env};
 
@@ -102,9 +102,9 @@ struct Connection<E: Env, V: Volume, M, X> {
     closing: bool,
     why: Option<Closed>,
     timer: Option<(Instant, Boxed<()>)>,
-    /// A pending buffer allocation, with its size in bytes and the holder it is charged to.
-    buffer: Option<((usize, Holder), Boxed<BufMut>)>,
-    seat: Seat,
+    /// A pending buffer allocation, with its size in bytes and the owner it is charged to.
+    buffer: Option<((usize, BufOwner), Boxed<BufMut>)>,
+    seat: SliceHandle,
 }
 
 /// Serves a connection until it ends.
@@ -121,7 +121,7 @@ pub(super) async fn serve<E, V, M, X>(
     X: Mesh<M>,
 {
     let env = server.inner.env.clone();
-    let buffers = env.buffers().for_holder(Holder::at(stream.peer_addr().ip()));
+    let buffers = env.buffers().for_owner(BufOwner::for_address(stream.peer_addr().ip()));
     let transport = Transport::new(&server.inner.limits, buffers, env.now());
     let stage = Stage::Fresh;
     let (timer, buffer) = (None, None);
@@ -141,7 +141,7 @@ pub(super) async fn serve<E, V, M, X>(
         why: None,
         timer,
         buffer,
-        seat: server.inner.turns.borrow().join(),
+        seat: server.inner.turns.borrow().register(),
     };
     let execute = |volume: &V, issuer: Issuer, operation: Operation| {
         parts::execute(volume.clone(), issuer, operation, Rc::clone(&life))
@@ -237,7 +237,7 @@ where
                 queue.poll_ended(link, &mut turn);
             }
             let stopped = self.transport.pending_bytes() > turn.batch_bytes;
-            if stopped || !turn.is_over() {
+            if stopped || !turn.is_exhausted() {
                 alive &= self.send(cx, now, &mut turn);
             }
             let left = self.transport.pending_bytes();
@@ -248,9 +248,9 @@ where
                 }
                 continue;
             }
-            if alive && turn.is_over() {
+            if alive && turn.is_exhausted() {
                 // Yield. The next time slice resumes here and batches the unsent replies with new ones.
-                self.server.inner.env.step_back(cx);
+                self.server.inner.env.yield_task(cx);
                 break;
             }
             if alive && self.start_deferred(cx, slots, execute, now, &mut turn) {
@@ -277,7 +277,7 @@ where
         slots: &mut Slots<F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
         now: Instant,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) -> bool {
         let Stage::Io(_, queue) = &mut self.stage else { return false };
         let link = &mut Link { transport: &mut self.transport, slots, cx, now };
@@ -299,18 +299,18 @@ where
     }
 
     /// Receives once. Returns `Ready(false)` if the connection has failed.
-    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> Poll<bool> {
+    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> Poll<bool> {
         if self.closing || self.transport.is_congested() || self.waits_for_manager() {
             return Poll::Pending;
         }
         let mut room = self.transport.recv_slices();
-        let mut slices = turn.fit(&mut room);
+        let mut slices = turn.limit_receive(&mut room);
         if slices.iter().all(|slice| slice.is_empty()) {
             return Poll::Pending;
         }
         match self.stream.poll_recv(cx, &mut slices) {
             Poll::Ready(Ok(n)) => {
-                turn.moved(n);
+                turn.charge_transfer(n);
                 self.transport.received(n, now);
                 if n > 0 {
                     self.note_traffic(now);
@@ -334,13 +334,13 @@ where
     }
 
     /// Sends until the socket is full or no output is left. Returns false if the connection has failed.
-    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut Turn) -> bool {
+    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> bool {
         while self.transport.has_output() {
             let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
             let count = self.transport.send_slices(&mut slices);
             match self.stream.poll_send(cx, &slices[..count]) {
                 Poll::Ready(Ok(n)) => {
-                    turn.moved(n);
+                    turn.charge_transfer(n);
                     self.transport.sent(n, now);
                 }
                 Poll::Ready(Err(_)) => return false,
@@ -356,9 +356,9 @@ where
         slots: &mut Slots<F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
         now: Instant,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) {
-        while !self.closing && turn.takes_more(self.transport.pending_bytes()) && !self.waits_for_manager() {
+        while !self.closing && turn.may_receive(self.transport.pending_bytes()) && !self.waits_for_manager() {
             let Some(event) = self.transport.next_event(now) else { break };
             if let Event::Closed(why) = event {
                 self.why = Some(why);
@@ -369,12 +369,12 @@ where
                     &mut Link { transport: &mut self.transport, slots: &mut *slots, cx: &mut *cx, now };
                 match event {
                     Event::Command(slot) if link.transport.sqe(slot).opcode != admin::FABRICS => {
-                        turn.command(read_bytes(link.transport.sqe(slot)));
+                        turn.charge_command(read_bytes(link.transport.sqe(slot)));
                         queue.arrive(slot, link, execute);
                         continue;
                     }
                     Event::Data(slot, data) if link.transport.sqe(slot).opcode != admin::FABRICS => {
-                        turn.moved(data.len());
+                        turn.charge_transfer(data.len());
                         queue.ready(slot, Some(data), link, execute);
                         continue;
                     }
@@ -494,7 +494,13 @@ where
             Err((refused, data)) => {
                 let (host, target) = controller_manager::names_in(&data);
                 let (from, at) = (self.stream.peer_addr(), self.stream.local_addr());
-                self.server.inner.on_refused.tell(&Refused { host, target, from, at, why: refused.why() });
+                self.server.inner.on_rejection.report(&Rejection {
+                    host,
+                    target,
+                    peer: from,
+                    local: at,
+                    reason: refused.why(),
+                });
                 self.transport.complete(slot, Cqe::new(0, refused.status, refused.dw0, 0), None, now);
             }
         }
@@ -515,7 +521,7 @@ where
             Rc::clone(&self.life),
             namespaces,
             max_transfer_bytes,
-            Holder::at(self.stream.peer_addr().ip()),
+            BufOwner::for_address(self.stream.peer_addr().ip()),
         ));
         Stage::Io(granted, queue)
     }
@@ -539,7 +545,7 @@ where
         let mut given = false;
         while let Some(len) = self.transport.wants_buffer() {
             let pool = self.transport.buffers();
-            let wanted = (len, pool.holder());
+            let wanted = (len, pool.owner());
             let fits = self.buffer.as_ref().is_some_and(|(waited, _)| *waited == wanted);
             if !fits {
                 self.buffer = Some((wanted, Box::pin(pool.alloc(len))));

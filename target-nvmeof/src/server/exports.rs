@@ -160,7 +160,7 @@ mod tests {
         exports.update(&targets(&volumes), open);
         for nsid in [1, 2] {
             let subsystem = exports.subsystem("nqn").unwrap();
-            let counted = subsystem.with(nsid, |export| export.counter.read(512, Duration::ZERO));
+            let counted = subsystem.with(nsid, |export| export.counter.record_read(512, Duration::ZERO));
             assert_eq!(counted, Ok(()));
         }
         exports.update(&targets(&volumes[..1]), open);

@@ -10,14 +10,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_env::Buf;
-use ashlar_env::buf::Holder;
+use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::disk::Durability;
 use ashlar_env::reservation::Notice;
 use ashlar_env::slots::{SlotId, Slots};
-use ashlar_env::turns::Turn;
+use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{Hold, InitiatorKey, Issuer, Operation, Outcome, Volume, VolumeError, VolumeInfo};
+use ashlar_env::volume::{
+    InitiatorKey, Issuer, Operation, Outcome, Volume, VolumeError, VolumeInfo, WritePause,
+};
 
 use super::exports::Namespaces;
 use super::parts::Life;
@@ -38,7 +40,7 @@ pub(super) struct IoQueue<V> {
     issuer: Issuer,
     life: Rc<Life>,
     /// Set while modifying operations that have not started are paused.
-    held: RefCell<Option<Hold>>,
+    held: RefCell<Option<WritePause>>,
     namespaces: Rc<Namespaces<V>>,
     /// The volume that each slot's command addressed on arrival. The NSID may be reassigned before its data
     /// arrives.
@@ -90,12 +92,12 @@ impl<V: Volume> IoQueue<V> {
         life: Rc<Life>,
         namespaces: Rc<Namespaces<V>>,
         max_transfer_bytes: u32,
-        holder: Holder,
+        owner: BufOwner,
     ) -> Self {
         let entries = usize::from(granted.queue_entries);
         let initiator = InitiatorKey::of(&granted.host_nqn);
         let (host, session, queue) = (granted.host, granted.session, granted.qid);
-        let issuer = Issuer { host, session, queue, initiator, holder };
+        let issuer = Issuer { host, session, queue, initiator, owner };
         life.queue.get_or_init(|| Arc::clone(&granted));
         Self {
             granted,
@@ -119,7 +121,7 @@ impl<V: Volume> IoQueue<V> {
     /// Aborts operations that are waiting for rate limits. Long operations stop after their current part.
     pub fn give_up(&self) {
         self.life.given_up.set(true);
-        self.namespaces.for_each(|volume| volume.give_up(self.issuer));
+        self.namespaces.for_each(|volume| volume.abort_queued(self.issuer));
         self.hold(false);
     }
 
@@ -141,7 +143,7 @@ impl<V: Volume> IoQueue<V> {
     fn hold(&self, held: bool) {
         if held != self.is_held() {
             let volume = self.namespaces.any().filter(|_| held);
-            self.held.replace(volume.map(|volume| Hold::new(volume, self.issuer)));
+            self.held.replace(volume.map(|volume| WritePause::new(volume, self.issuer)));
         }
     }
 
@@ -214,15 +216,15 @@ impl<V: Volume> IoQueue<V> {
         &mut self,
         link: &mut Link<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
-        turn: &mut Turn,
+        turn: &mut TimeSlice,
     ) -> bool {
         let mut any = false;
-        while turn.takes_more(link.transport.pending_bytes())
+        while turn.may_receive(link.transport.pending_bytes())
             && let Some(&slot) = self.deferred.front()
             && self.has_room(link.transport.sqe(slot), link)
         {
             self.deferred.pop_front();
-            turn.moved(read_bytes(link.transport.sqe(slot)));
+            turn.charge_transfer(read_bytes(link.transport.sqe(slot)));
             self.ready(slot, None, link, execute);
             any = true;
         }
@@ -266,8 +268,8 @@ impl<V: Volume> IoQueue<V> {
         let made = self.namespaces.with(sqe.nsid.get(), |export| {
             let info = self.info_for(slot, &export.volume)?;
             let operation = self.harden(operation(&sqe, &info, data)?);
-            export.counter.begun(&operation);
-            Ok(match export.volume.at_once(self.issuer, &operation) {
+            export.counter.record_start(&operation);
+            Ok(match export.volume.try_execute(self.issuer, &operation) {
                 Some(outcome) => Begun::Ended(outcome),
                 None => Begun::Runs(execute(&export.volume, self.issuer, operation)),
             })
@@ -314,7 +316,7 @@ impl<V: Volume> IoQueue<V> {
                 return Err(Status::INVALID_FIELD);
             };
             let fused = Operation::CompareAndWrite { range, expected, data, durability };
-            export.counter.begun(&fused);
+            export.counter.record_start(&fused);
             Ok(execute(&export.volume, self.issuer, self.harden(fused)))
         });
         match made.and_then(|made| made) {
@@ -338,13 +340,17 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Completes finished volume operations until the time slice is used up.
-    pub fn poll_ended<F: Future<Output = Ended>>(&mut self, link: &mut Link<'_, '_, '_, F>, turn: &mut Turn) {
-        while !turn.is_over()
+    pub fn poll_ended<F: Future<Output = Ended>>(
+        &mut self,
+        link: &mut Link<'_, '_, '_, F>,
+        turn: &mut TimeSlice,
+    ) {
+        while !turn.is_exhausted()
             && let Poll::Ready(Some((id, ended))) = link.slots.poll_next(link.cx)
         {
             let before = link.transport.pending_bytes();
             self.ended(id, ended, link);
-            turn.ended(link.transport.pending_bytes().saturating_sub(before));
+            turn.charge_completion(link.transport.pending_bytes().saturating_sub(before));
         }
     }
 
@@ -377,7 +383,7 @@ impl<V: Volume> IoQueue<V> {
             Ok(Outcome::Done | Outcome::Extents(_) | Outcome::Usage { .. }) => {
                 let sqe = link.transport.sqe(slot);
                 if sqe.opcode == io::WRITE {
-                    let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.wrote(took));
+                    let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_write(took));
                 }
                 self.end(slot, Status::SUCCESS, link);
             }
@@ -386,7 +392,8 @@ impl<V: Volume> IoQueue<V> {
                 self.counts.read_bytes += data.len() as u64;
                 let nsid = link.transport.sqe(slot).nsid.get();
                 // I/O to a namespace that has since been detached is not counted.
-                let _ = self.namespaces.with(nsid, |export| export.counter.read(data.len() as u64, took));
+                let _ =
+                    self.namespaces.with(nsid, |export| export.counter.record_read(data.len() as u64, took));
                 link.transport.complete(slot, completion(Status::SUCCESS), Some(data), link.now);
             }
             Ok(Outcome::Reservation { report, notices }) => {
@@ -415,7 +422,7 @@ impl<V: Volume> IoQueue<V> {
             _ => self.counts.others += 1,
         }
         if !status.is_success() {
-            let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.failed());
+            let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_error());
             self.counts.failed += 1;
             self.note_error(slot, status, link);
         }

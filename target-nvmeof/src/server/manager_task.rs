@@ -89,7 +89,7 @@ where
         self.inner.env.spawn(async move {
             let ended = match volume {
                 Some(volume) => volume.execute(issuer, Operation::Reserve(action)).await,
-                None => Err(VolumeError::NotHere),
+                None => Err(VolumeError::NotServed),
             };
             if let Ok(Outcome::Reservation { notices, .. }) = &ended {
                 server.forward_notices(notices);
@@ -101,7 +101,7 @@ where
 
     fn reply(&self, connection: ConnectionId, reply: Reply) {
         let message = Message::Reply(connection.number, reply);
-        if connection.reactor == self.inner.outbox.here() {
+        if connection.reactor == self.inner.outbox.local_id() {
             self.deliver(message);
         } else {
             self.inner.outbox.send(connection.reactor, message.into());

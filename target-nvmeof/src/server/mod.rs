@@ -27,9 +27,9 @@ use ashlar_env::Env;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Listener, Net, NetError};
-use ashlar_env::refused::{self, OnRefused};
+use ashlar_env::rejection::{Rejection, RejectionCallback, RejectionReporter};
 use ashlar_env::reservation::Notice;
-use ashlar_env::turns::Turns;
+use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 
@@ -74,8 +74,8 @@ struct Inner<E: Env, V: Volume, M, X> {
     draining: Cell<bool>,
     stats: Arc<IoStats>,
     notice_forwarder: RefCell<Option<NoticeForwarder>>,
-    on_refused: refused::Listener,
-    turns: RefCell<Turns>,
+    on_rejection: RejectionReporter,
+    turns: RefCell<TimeSlicer>,
 }
 
 /// Forwards reservation notices to the targets of other protocols.
@@ -116,7 +116,7 @@ where
                 draining: Cell::new(false),
                 stats: Arc::default(),
                 notice_forwarder: RefCell::default(),
-                on_refused: refused::Listener::default(),
+                on_rejection: RejectionReporter::default(),
                 turns: RefCell::default(),
             }),
         };
@@ -134,13 +134,13 @@ where
 
     /// Makes new connections share time slices with the connections of other servers that use the same
     /// `turns`.
-    pub fn share_turns(&self, turns: &Turns) {
+    pub fn set_time_slicer(&self, turns: &TimeSlicer) {
         self.inner.turns.replace(turns.clone());
     }
 
     /// Sets the callback for rejected Connect commands on this reactor.
-    pub fn on_refused(&self, callback: OnRefused) {
-        self.inner.on_refused.set(callback);
+    pub fn on_rejection(&self, callback: RejectionCallback) {
+        self.inner.on_rejection.set(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
@@ -237,12 +237,12 @@ where
             self.inner.stats.refused_connections(1);
             let why = "too many connections: in all, or from its address before Connect";
             let (host, target) = (String::new(), String::new());
-            self.inner.on_refused.tell(&refused::Refused { host, target, from: peer, at, why });
+            self.inner.on_rejection.report(&Rejection { host, target, peer, local: at, reason: why });
             return;
         };
         let to = ReactorId(self.inner.next_reactor.get() % self.inner.outbox.reactors());
         self.inner.next_reactor.set(to.0 + 1);
-        if to == self.inner.outbox.here() {
+        if to == self.inner.outbox.local_id() {
             self.adopt(accepted, ticket);
         } else {
             self.inner.outbox.send(to, Message::Adopt { accepted, ticket }.into());
@@ -258,7 +258,7 @@ where
         self.inner.next_number.set(number + 1);
         let inbox = Rc::new(Inbox::default());
         self.inner.connections.borrow_mut().insert(number, Rc::clone(&inbox));
-        let id = ConnectionId { reactor: self.inner.outbox.here(), number };
+        let id = ConnectionId { reactor: self.inner.outbox.local_id(), number };
         let task = connection::serve(self.clone(), stream, id, ticket, inbox);
         self.inner.env.spawn(task);
     }

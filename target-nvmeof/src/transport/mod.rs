@@ -15,7 +15,7 @@
 //! CIDs in use, and pool buffers: at most [`RECEIVING_BYTES_MAX`] for outstanding R2Ts, plus those of
 //! commands that are executing or waiting to be sent. The caller keeps in-flight reads and unsent replies
 //! within [`SENDING_BYTES_MAX`] in total. The pool limits the combined usage of all connections of a host
-//! ([`ashlar_env::buf::Holder`]).
+//! ([`ashlar_env::buf::BufOwner`]).
 //!
 //! ```text
 //! command:  Free -> Arrived -+-> Executing -> Free            no data, or data to the host
@@ -181,7 +181,7 @@ impl Transport {
         let step_deadline = Some(now.plus(limits.handshake_timeout));
         Self {
             phase: Phase::Initial,
-            pressing_buffers: buffers.for_holder(buffers.holder().pressing()),
+            pressing_buffers: buffers.for_owner(buffers.owner().urgent()),
             buffers,
             staging: Staging::new(STAGING_BYTES_BEFORE_CONNECT),
             receive: Receive::Header,

@@ -5,7 +5,7 @@ use std::io::IoSliceMut;
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::clock::Instant;
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Buf, BufMut};
 use zerocopy::{FromBytes, little_endian::U16, little_endian::U32};
 
@@ -145,7 +145,7 @@ impl Transport {
                     }
                     if let State::Receiving { buf, received, .. } = &mut self.commands.get_mut(slot).state {
                         let at = *received as usize;
-                        copies::copy(
+                        memcpy::copy(
                             CopyPath::NvmeReceive,
                             &mut buf[at..at + staged],
                             self.staging.front(staged),
@@ -253,7 +253,7 @@ impl Transport {
             unreachable!("a capsule is at hand while it wants a buffer")
         };
         *wants_buffer = false;
-        copies::copy(CopyPath::NvmeReceive, &mut buf, &self.staging.staged()[*at..*at + *len]);
+        memcpy::copy(CopyPath::NvmeReceive, &mut buf, &self.staging.staged()[*at..*at + *len]);
         self.commands.get_mut(*slot).state = State::Executing;
         buf.freeze()
     }

@@ -1,7 +1,7 @@
 //! The staging buffer for received, unconsumed bytes. It is linear, so that a PDU header or a small capsule
 //! is always contiguous.
 
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 
 pub(super) struct Staging {
     bytes: Box<[u8]>,
@@ -43,7 +43,7 @@ impl Staging {
         } else if self.start > self.bytes.len() / 2 || self.end == self.bytes.len() {
             // law: allows copy_within, because it is counted
             self.bytes.copy_within(self.start..self.end, 0);
-            copies::count(CopyPath::NvmeReceive, self.len());
+            memcpy::count(CopyPath::NvmeReceive, self.len());
             (self.start, self.end) = (0, self.end - self.start);
         }
         &mut self.bytes[self.end..]

@@ -2,7 +2,7 @@
 
 use ashlar_codec::crc32c;
 use ashlar_env::buf::PoolPlan;
-use ashlar_env::copies::{CopyPath, copied_here};
+use ashlar_env::memcpy::{CopyPath, thread_copied_bytes};
 use zerocopy::FromBytes;
 
 use super::*;
@@ -148,7 +148,7 @@ fn data_that_were_asked_for_are_not_copied() {
     for host in ALL {
         for step in [1, 23, 24, 100, 5000, 1 << 20] {
             let mut transport = connected(host);
-            let copied = copied_here(CopyPath::NvmeReceive);
+            let copied = thread_copied_bytes(CopyPath::NvmeReceive);
             let big: Vec<u8> = (0..65536_u32).map(|n| (n * 7 + n / 256) as u8).collect();
             let mut bytes = Vec::new();
             for cid in 0..3 {
@@ -164,7 +164,7 @@ fn data_that_were_asked_for_are_not_copied() {
                 |event: &Event| if let Event::Data(_, data) = event { Some(data.to_vec()) } else { None };
             let data: Vec<_> = events.iter().filter_map(data).collect();
             assert_eq!((data.len(), &data[0], &data[1][..]), (6, &big, &[5; 512][..]));
-            assert_eq!(copied_here(CopyPath::NvmeReceive), copied + 3 * 512, "step {step}");
+            assert_eq!(thread_copied_bytes(CopyPath::NvmeReceive), copied + 3 * 512, "step {step}");
         }
     }
 }

@@ -9,8 +9,8 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::{Buf, BufMut, MAX_BYTES};
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::ByteRange;
 
 use crate::chunks::{Chunks, StoreError};
@@ -130,7 +130,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let cover = self.read_blocks(volume, first, self.buffers.covers.alloc(len).await).await?;
             let skip = (from - (first << BLOCK_SHIFT)) as usize;
             let some = (len - skip).min(buf.len() - done);
-            copies::copy(CopyPath::PartialBlock, &mut buf[done..done + some], &cover[skip..skip + some]);
+            memcpy::copy(CopyPath::PartialBlock, &mut buf[done..done + some], &cover[skip..skip + some]);
             done += some;
         }
         Ok(buf)
@@ -177,7 +177,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let cover = self.buffers.parts.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
         let mut cover = self.read_blocks(volume, first, cover).await?;
         let skip = (start - (first << BLOCK_SHIFT)) as usize;
-        copies::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
+        memcpy::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
         self.write_blocks(volume, first, cover.freeze()).await
     }
 

@@ -7,7 +7,7 @@
 
 use ashlar_codec::crc32c;
 use ashlar_env::buf::{Buf, BufMut};
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use smallvec::SmallVec;
 
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
@@ -129,7 +129,7 @@ impl Packing {
                     granules
                 }
                 None => {
-                    copies::copy(CopyPath::LogWrite, room, block);
+                    memcpy::copy(CopyPath::LogWrite, room, block);
                     usize::from(BLOCK_GRANULES)
                 }
             };
@@ -170,7 +170,7 @@ fn pack_lz4(block: &[u8], out: &mut [u8]) -> Option<usize> {
     // The compressor requires an output buffer of the worst-case size.
     let mut room = [0; ROOM_BYTES];
     let len = lz4_flex::block::compress_into(block, &mut room).ok()?;
-    copies::copy(CopyPath::LogWrite, out.get_mut(..len)?, &room[..len]);
+    memcpy::copy(CopyPath::LogWrite, out.get_mut(..len)?, &room[..len]);
     Some(len)
 }
 

@@ -3,8 +3,8 @@
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::buf::BufMut;
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::join::join;
+use ashlar_env::memcpy::{self, CopyPath};
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
@@ -347,7 +347,7 @@ fn unpack(
             return None;
         }
         if entry.granules() == BLOCK_GRANULES {
-            copies::copy(CopyPath::LogRead, block, bytes);
+            memcpy::copy(CopyPath::LogRead, block, bytes);
         } else if decompress(bytes, block, zstd).is_none() && !trusting {
             return None;
         }

@@ -5,7 +5,7 @@
 //! pool, so waiting for one of those here could deadlock.
 
 use ashlar_env::buf::PoolPlan;
-use ashlar_env::copies::{self, CopyPath};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Buf, BufMut, BufPool, Env};
 use smallvec::SmallVec;
 
@@ -118,7 +118,7 @@ impl Assembler {
     }
 
     fn push(&mut self, payload: Buf, own: usize) {
-        copies::count(CopyPath::LogWrite, payload.len() - own);
+        memcpy::count(CopyPath::LogWrite, payload.len() - own);
         if own == 0 {
             self.copy(&payload);
             return;

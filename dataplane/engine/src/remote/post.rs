@@ -47,7 +47,7 @@ impl<X: Mesh<M>, M: Send + 'static> Outbox<X, M> {
         while let Some(message) = unsent.pop_front() {
             if let Err(back) = self.mesh.try_send(self.to, message) {
                 unsent.push_front(back);
-                if self.mesh.poll_room(cx, self.to).is_pending() {
+                if self.mesh.poll_capacity(cx, self.to).is_pending() {
                     break;
                 }
             }

@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, MAX_BYTES, PoolPlan};
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, DiskProbe, Durability, FileSpace};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
@@ -218,7 +218,7 @@ impl KernelDisk {
             // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
             // device.
             let mut copy = disk.bounce.alloc(data.len()).await;
-            copies::copy(CopyPath::Bounce, &mut copy, &data);
+            memcpy::copy(CopyPath::Bounce, &mut copy, &data);
             drop(data);
             disk.run(kind, start, Held::Carries(copy.freeze())).await.1
         }))

@@ -17,8 +17,8 @@ use std::thread::JoinHandle;
 
 use ashlar_env::Instant;
 use ashlar_env::buf::{Buf, BufMut, MAX_BYTES};
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::ByteRange;
 use ashlar_nvme::{
     Counters, EndReason, Event, IoError, Memory, NamespaceInfo, Operation, Outcome, Refused, Request, Run,
@@ -641,7 +641,7 @@ impl NvmeDisk {
             // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
             // device.
             let mut copy = self.device.bounce.pool.alloc(data.len()).await;
-            copies::copy(CopyPath::Bounce, &mut copy, &data);
+            memcpy::copy(CopyPath::Bounce, &mut copy, &data);
             copy.freeze()
         };
         let (operation, len) = (Operation::Write { fua: durability == Durability::Fua }, data.len() as u64);
@@ -701,7 +701,7 @@ impl Disk for NvmeDisk {
             match given.take() {
                 None => Ok(own),
                 Some(mut buf) => {
-                    copies::copy(CopyPath::Bounce, &mut buf, &own);
+                    memcpy::copy(CopyPath::Bounce, &mut buf, &own);
                     Ok(buf)
                 }
             }

@@ -39,7 +39,7 @@ impl Disk for OverlaidDisk {
         let inner = Rc::clone(&self.0);
         async move {
             let mut buf = read.await?;
-            inner.overlay.cover(start, &mut buf);
+            inner.overlay.apply(start, &mut buf);
             Ok(buf)
         }
     }

@@ -35,7 +35,7 @@ async fn send<M: Mesh<u64>>(mesh: M, to: ReactorId) {
         while let Err(back) = mesh.try_send(to, message) {
             assert_eq!(back, message, "a full link returned a different message");
             message = back;
-            poll_fn(|cx| mesh.poll_room(cx, to)).await;
+            poll_fn(|cx| mesh.poll_capacity(cx, to)).await;
         }
         if number % 64 == 0 {
             yield_now().await;
@@ -45,12 +45,12 @@ async fn send<M: Mesh<u64>>(mesh: M, to: ReactorId) {
 
 async fn receive<M: Mesh<u64>>(mesh: &M) {
     let reactors = usize::from(mesh.reactors());
-    assert!(mesh.here().0 < mesh.reactors());
+    assert!(mesh.local_id().0 < mesh.reactors());
     let mut next = vec![0; reactors];
     for _ in 0..MESSAGES * reactors as u64 {
         let (from, number) = poll_fn(|cx| mesh.poll_recv(cx)).await;
         let expected = &mut next[usize::from(from.0)];
-        assert_eq!(number, *expected, "reactor {} received out of order from {}", mesh.here().0, from.0);
+        assert_eq!(number, *expected, "reactor {} received out of order from {}", mesh.local_id().0, from.0);
         *expected += 1;
     }
 }
@@ -58,7 +58,7 @@ async fn receive<M: Mesh<u64>>(mesh: &M) {
 /// Checks that a link is bounded when its receiver does not receive. Uses the reactor's link to itself and
 /// leaves it empty.
 pub async fn links_are_bounded<M: Mesh<u64>>(mesh: M) {
-    let here = mesh.here();
+    let here = mesh.local_id();
     let held = (0..1_000_000).take_while(|&number| mesh.try_send(here, number).is_ok()).count() as u64;
     assert!(held > 0, "an empty link rejected a message");
     assert!(held < 1_000_000, "a link queued 1,000,000 unreceived messages");

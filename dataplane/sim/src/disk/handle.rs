@@ -329,7 +329,7 @@ impl Disk for SimDisk {
             }
             media.read(from, &mut buf)?;
             if let Some(overlay) = &disk.overlay {
-                overlay.cover(start, &mut buf);
+                overlay.apply(start, &mut buf);
             }
             Ok(buf)
         };

@@ -33,7 +33,7 @@ async fn accept(env: SimEnv, mesh: SimMesh<SimAccepted>) {
         next += 1;
         while let Err(back) = mesh.try_send(to, accepted) {
             accepted = back;
-            poll_fn(|cx| mesh.poll_room(cx, to)).await;
+            poll_fn(|cx| mesh.poll_capacity(cx, to)).await;
         }
     }
 }

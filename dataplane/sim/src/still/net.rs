@@ -105,7 +105,7 @@ impl SingleReactorMesh {
 }
 
 impl<M: Send + 'static> Mesh<M> for SingleReactorMesh {
-    fn here(&self) -> ReactorId {
+    fn local_id(&self) -> ReactorId {
         Self::HERE
     }
 
@@ -117,7 +117,7 @@ impl<M: Send + 'static> Mesh<M> for SingleReactorMesh {
         Err(message)
     }
 
-    fn poll_room(&self, _: &mut Context<'_>, _: ReactorId) -> Poll<()> {
+    fn poll_capacity(&self, _: &mut Context<'_>, _: ReactorId) -> Poll<()> {
         Poll::Pending
     }
 

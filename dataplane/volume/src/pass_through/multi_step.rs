@@ -2,8 +2,8 @@
 //! range lock and checks reservations again, so a preempted host stops at the next step.
 
 use ashlar_env::buf::{Buf, MAX_BYTES};
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::spawn::yield_now;
 use ashlar_env::units::{BlockRange, ByteRange, Lba};
 use ashlar_env::volume::Issuer;
@@ -227,7 +227,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         // Hold one scratch buffer at a time: copy the data out before the write allocates another.
         let skip = (wanted.start - wide.start) as usize;
         let mut data = vec![0; wanted.len as usize];
-        copies::copy(CopyPath::PartialBlock, &mut data, &buf[skip..][..wanted.len as usize]);
+        memcpy::copy(CopyPath::PartialBlock, &mut data, &buf[skip..][..wanted.len as usize]);
         drop(buf);
         self.read_modify_write(self.bytes(to), Some(&data), durability).await
     }

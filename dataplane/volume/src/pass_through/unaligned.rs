@@ -4,8 +4,8 @@
 
 use ashlar_env::buf::BufMut;
 use ashlar_env::buf::MAX_BYTES;
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::{BlockRange, ByteRange};
 use ashlar_env::volume::{Issuer, Outcome};
 use ashlar_env::{Env, VolumeError};
@@ -71,7 +71,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     ) -> Result<Outcome, VolumeError> {
         let wanted = self.bytes(range);
         let wide = self.bytes(self.widen(range));
-        let pool = self.env.buffers().for_holder(issuer.holder);
+        let pool = self.env.buffers().for_owner(issuer.owner);
         if wide.len <= MAX_BYTES as u64 {
             let buf = pool.alloc(wide.len as usize).await;
             let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
@@ -84,7 +84,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         for window in windows(wanted, self.disk_block) {
             let part = self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;
             let target = &mut whole[window.done..][..window.wanted];
-            copies::copy(CopyPath::PartialBlock, target, &part[window.skip..][..window.wanted]);
+            memcpy::copy(CopyPath::PartialBlock, target, &part[window.skip..][..window.wanted]);
         }
         Ok(Outcome::Data(whole.freeze()))
     }
@@ -107,7 +107,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             let target = &mut buf[window.skip..][..window.wanted];
             match data {
                 Some(data) => {
-                    copies::copy(CopyPath::PartialBlock, target, &data[window.done..][..window.wanted])
+                    memcpy::copy(CopyPath::PartialBlock, target, &data[window.done..][..window.wanted])
                 }
                 None => target.fill(0),
             }

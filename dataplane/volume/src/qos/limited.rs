@@ -92,16 +92,16 @@ where
         Throttled { step, begin }
     }
 
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        if self.throttle.is_on() { None } else { self.volume.at_once(issuer, operation) }
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        if self.throttle.is_on() { None } else { self.volume.try_execute(issuer, operation) }
     }
 
-    fn give_up(&self, issuer: Issuer) {
-        self.throttle.give_up(self.volume.info().id, issuer);
+    fn abort_queued(&self, issuer: Issuer) {
+        self.throttle.abort_queued(self.volume.info().id, issuer);
     }
 
-    fn hold(&self, issuer: Issuer, policy: WritePolicy) {
-        self.throttle.hold(issuer, policy);
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.throttle.set_write_policy(issuer, policy);
     }
 }
 

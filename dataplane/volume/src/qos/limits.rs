@@ -158,13 +158,13 @@ pub(crate) fn data_bytes(operation: &Operation, block: BlockSize) -> Option<u64>
         Operation::Unmap { .. } | Operation::CopyFrom { .. } => Some(0),
         // Part of a command that was already charged. It must not queue behind other operations, which may be
         // waiting for a range that another part has locked.
-        Operation::CompareAndWriteWith { .. }
+        Operation::CompareAndWritePart { .. }
         | Operation::Flush
         | Operation::Allocation { .. }
         | Operation::Usage
         | Operation::Reserve(_)
         | Operation::ReserveNexus(_)
-        | Operation::Permit(_)
-        | Operation::Settle => None,
+        | Operation::CheckAccess(_)
+        | Operation::Barrier => None,
     }
 }

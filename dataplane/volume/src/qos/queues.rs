@@ -135,7 +135,7 @@ impl WaitQueues {
     }
 
     fn write_policy(&self, origin: Origin) -> WritePolicy {
-        let found = self.held.iter().find(|(by, _)| origin.is_write && by.holds(origin.issuer));
+        let found = self.held.iter().find(|(by, _)| origin.is_write && by.pauses(origin.issuer));
         found.map_or(WritePolicy::Run, |(_, fate)| *fate)
     }
 
@@ -160,7 +160,7 @@ impl WaitQueues {
     }
 
     /// Pauses, aborts or resumes the writes of the issuer's host queue. Returns the wakers to call.
-    pub fn hold(&mut self, issuer: Issuer, fate: WritePolicy) -> Vec<Waker> {
+    pub fn set_write_policy(&mut self, issuer: Issuer, fate: WritePolicy) -> Vec<Waker> {
         self.held.retain(|(by, _)| (by.session, by.queue) != (issuer.session, issuer.queue));
         if fate != WritePolicy::Run {
             self.held.push((issuer, fate));
@@ -168,7 +168,8 @@ impl WaitQueues {
         if fate == WritePolicy::Pause {
             return Vec::new();
         }
-        let concerned = self.waiters.iter_mut().flatten().filter(|waiter| issuer.holds(waiter.origin.issuer));
+        let concerned =
+            self.waiters.iter_mut().flatten().filter(|waiter| issuer.pauses(waiter.origin.issuer));
         concerned.filter_map(|waiter| waiter.waker.take()).collect()
     }
 
@@ -204,8 +205,8 @@ impl WaitQueues {
 
     /// Aborts the operations from the issuer's host queue to `volume` that have not started, even if already
     /// admitted. Returns the wakers to call.
-    pub fn give_up(&mut self, volume: VolumeId, issuer: Issuer, now: Instant) -> Vec<Waker> {
-        let goes = |waiter: &Waiter| waiter.origin.volume == volume && issuer.gives_up(waiter.origin.issuer);
+    pub fn abort_queued(&mut self, volume: VolumeId, issuer: Issuer, now: Instant) -> Vec<Waker> {
+        let goes = |waiter: &Waiter| waiter.origin.volume == volume && issuer.aborts(waiter.origin.issuer);
         let waiters = (0..).zip(&self.waiters);
         let gone = waiters.filter(|(_, waiter)| waiter.as_ref().is_some_and(goes));
         let gone: Vec<Ticket> = gone.map(|(ticket, _)| ticket).collect();

@@ -70,18 +70,18 @@ impl<E: Env> Throttle<E> {
 
     /// Pauses, aborts or resumes the writes of the issuer's session and queue, on all volumes. Paused
     /// operations still advance through the wait queues, so they do not block others.
-    pub fn hold(&self, issuer: Issuer, policy: WritePolicy) {
-        let wakers = self.inner.queues.borrow_mut().hold(issuer, policy);
+    pub fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        let wakers = self.inner.queues.borrow_mut().set_write_policy(issuer, policy);
         self.inner.refresh_enabled();
         wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Aborts the operations from the issuer's session and queue that are waiting for `volume`.
-    pub fn give_up(&self, volume: VolumeId, issuer: Issuer) {
+    pub fn abort_queued(&self, volume: VolumeId, issuer: Issuer) {
         if self.inner.queues.borrow().is_empty() {
             return;
         }
-        let wakers = self.inner.queues.borrow_mut().give_up(volume, issuer, self.inner.env.now());
+        let wakers = self.inner.queues.borrow_mut().abort_queued(volume, issuer, self.inner.env.now());
         wakers.into_iter().for_each(Waker::wake);
         self.inner.wake();
     }

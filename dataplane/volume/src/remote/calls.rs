@@ -127,7 +127,7 @@ impl<X: Mesh<M>, M: Send + 'static> Calls<X, M> {
         while let Some(message) = unsent.take() {
             if let Err(back) = self.mesh.try_send(to, message) {
                 *unsent = Some(back);
-                ready!(self.mesh.poll_room(cx, to));
+                ready!(self.mesh.poll_capacity(cx, to));
             }
         }
         Poll::Ready(())

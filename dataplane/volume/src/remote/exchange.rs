@@ -93,7 +93,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
         self.shared.volumes.borrow_mut().insert(id, volume);
     }
 
-    /// Stops serving the volume. New requests fail with [`VolumeError::NotHere`]; requests in flight complete
+    /// Stops serving the volume. New requests fail with [`VolumeError::NotServed`]; requests in flight complete
     /// normally. Returns the volume if it was published.
     #[must_use]
     pub fn withdraw(&self, volume: VolumeId) -> Option<V> {
@@ -110,7 +110,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
     /// Sends a local volume's new properties to all other reactors.
     pub fn announce(&self, info: VolumeInfo) {
         let mesh = self.shared.calls.mesh();
-        for to in (0..mesh.reactors()).map(ReactorId).filter(|&to| to != mesh.here()) {
+        for to in (0..mesh.reactors()).map(ReactorId).filter(|&to| to != mesh.local_id()) {
             self.send(to, VolumeMessage::Info(info));
         }
         // If a link is full, the task must register to wait for space.
@@ -136,7 +136,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
             async move {
                 let result = match volume {
                     Some(volume) => volume.execute(issuer, operation).await,
-                    None => Err(VolumeError::NotHere),
+                    None => Err(VolumeError::NotServed),
                 };
                 (from, call, result)
             }
@@ -227,7 +227,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
             while let Some(message) = unsent.pop_front() {
                 if let Err(back) = mesh.try_send(to, message) {
                     unsent.push_front(back);
-                    if mesh.poll_room(cx, to).is_pending() {
+                    if mesh.poll_capacity(cx, to).is_pending() {
                         break;
                     }
                 }

@@ -170,10 +170,10 @@ impl<E, D, X, M, S> Inner<E, D, X, M, S> {
             | Operation::Compare { range, .. }
             | Operation::CompareAndWrite { range, .. } => range,
             // All parts share the reservation state.
-            Operation::Permit(_) => return Ok((0, operation)),
+            Operation::CheckAccess(_) => return Ok((0, operation)),
             _ => return Err(operation),
         };
-        let Some((part, there)) = self.of.stripes.only(*range) else { return Err(operation) };
+        let Some((part, there)) = self.of.stripes.within_one_stripe(*range) else { return Err(operation) };
         *range = there;
         Ok((part, operation))
     }
@@ -199,11 +199,11 @@ where
         self.start(issuer, operation)
     }
 
-    fn at_once(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let Operation::Read { range } = *operation else { return None };
-        let (part, range) = self.inner.of.stripes.only(range)?;
+        let (part, range) = self.inner.of.stripes.within_one_stripe(range)?;
         match &self.inner.of.parts[part] {
-            Part::Here(part) => part.at_once(issuer, &Operation::Read { range }),
+            Part::Here(part) => part.try_execute(issuer, &Operation::Read { range }),
             Part::There(_) => None,
         }
     }

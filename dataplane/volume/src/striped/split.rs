@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, MAX_BYTES};
-use ashlar_env::copies::{self, CopyPath};
 use ashlar_env::disk::Durability;
 use ashlar_env::join::join;
+use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::mesh::Mesh;
 use ashlar_env::reservation::ReservationAction;
 use ashlar_env::spawn::yield_now;
@@ -81,7 +81,8 @@ where
             O::Verify { range } => self.each_share(issuer, range, |range| O::Verify { range }).await?,
             O::Unmap { ranges } => {
                 let unmap = |part| {
-                    let shares = ranges.iter().filter_map(|range| self.of.stripes.share(part, *range));
+                    let shares =
+                        ranges.iter().filter_map(|range| self.of.stripes.range_in_part(part, *range));
                     let ranges: Box<[_]> = shares.collect();
                     (!ranges.is_empty()).then_some(O::Unmap { ranges })
                 };
@@ -92,8 +93,8 @@ where
             O::Allocation { range } => return self.allocation(issuer, range).await,
             O::Usage => return self.usage(issuer).await,
             O::Reserve(_) | O::ReserveNexus(_) => return self.reserve(issuer, operation).await,
-            O::Settle => self.each_part(issuer, |_| Some(O::Settle)).await?,
-            O::Permit(_) | O::CompareAndWriteWith { .. } => return Err(VolumeError::Unsupported),
+            O::Barrier => self.each_part(issuer, |_| Some(O::Barrier)).await?,
+            O::CheckAccess(_) | O::CompareAndWritePart { .. } => return Err(VolumeError::Unsupported),
         }
         Ok(Outcome::Done)
     }
@@ -102,8 +103,8 @@ where
         let (stripes, first, end) = (self.of.stripes, range.first().0, range.end().0);
         let mut at = first;
         std::iter::from_fn(move || {
-            let blocks = (stripes.length() - at % stripes.length()).min(end.checked_sub(at)?);
-            let (part, there) = stripes.find(at);
+            let blocks = (stripes.stripe_len() - at % stripes.stripe_len()).min(end.checked_sub(at)?);
+            let (part, there) = stripes.locate(at);
             let range = BlockRange::new(Lba(there), blocks).filter(|range| range.blocks() > 0)?;
             let before = at - first;
             at += blocks;
@@ -162,7 +163,7 @@ where
         range: BlockRange,
         operation: impl Fn(BlockRange) -> Operation,
     ) -> Result<(), VolumeError> {
-        self.each_part(issuer, |part| self.of.stripes.share(part, range).map(&operation)).await
+        self.each_part(issuer, |part| self.of.stripes.range_in_part(part, range).map(&operation)).await
     }
 
     /// Reads the pieces sequentially, so that it never holds one reactor's buffer while waiting for
@@ -179,7 +180,7 @@ where
                 return Err(VolumeError::ReadFault);
             };
             let there = &mut whole[(piece.before << shift) as usize..][..data.len()];
-            copies::copy(CopyPath::Stripes, there, &data);
+            memcpy::copy(CopyPath::Stripes, there, &data);
         }
         Ok(Outcome::Data(whole.freeze()))
     }
@@ -198,11 +199,11 @@ where
         // several parts.
         let _guard = self.of.cross_stripe_lock.lock().await;
         let pieces: Vec<_> = self.pieces(range).collect();
-        let parties = CommitVote::among(pieces.len());
-        let swap = |(piece, others): (Piece, CommitVote)| {
+        let parties = CommitVote::new_ballot(pieces.len());
+        let swap = |(piece, vote): (Piece, CommitVote)| {
             let (expected, data) = (self.piece_data(expected, &piece), self.piece_data(data, &piece));
             let Piece { part, range, before } = piece;
-            (part, before, Operation::CompareAndWriteWith { range, expected, data, durability, others })
+            (part, before, Operation::CompareAndWritePart { range, expected, data, durability, vote })
         };
         self.all(issuer, pieces.into_iter().zip(parties).map(swap).collect()).await
     }
@@ -217,12 +218,12 @@ where
     ) -> Result<(), VolumeError> {
         let stripes = self.of.stripes;
         let step = COPY_STEP_BYTES.min(MAX_BYTES as u64) >> self.of.info.block_size.shift();
-        let left_in_stripe = |at: u64| stripes.length() - at % stripes.length();
+        let left_in_stripe = |at: u64| stripes.stripe_len() - at % stripes.stripe_len();
         let mut target = to.0;
         for source in sources {
             let mut from = source.first().0;
             while from < source.end().0 {
-                let ((part, first), (other, there)) = (stripes.find(from), stripes.find(target));
+                let ((part, first), (other, there)) = (stripes.locate(from), stripes.locate(target));
                 let mut blocks =
                     (source.end().0 - from).min(left_in_stripe(from)).min(left_in_stripe(target));
                 if part != other {
@@ -256,14 +257,14 @@ where
         source: BlockRange,
         to: Lba,
     ) -> Result<(), VolumeError> {
-        let round = self.of.stripes.length() * self.of.parts.len() as u64;
+        let round = self.of.stripes.stripe_len() * self.of.parts.len() as u64;
         if source.first().0 % round != to.0 % round {
             return Err(VolumeError::Unsupported);
         }
         let target = BlockRange::new(to, source.blocks()).ok_or(VolumeError::OutOfRange)?;
         let copy = |part| {
-            let from = self.of.stripes.share(part, source)?;
-            let to = self.of.stripes.share(part, target)?.first();
+            let from = self.of.stripes.range_in_part(part, source)?;
+            let to = self.of.stripes.range_in_part(part, target)?.first();
             Some(Operation::CopyFrom { volume: part_id(volume, part), source: from, to })
         };
         self.each_part(issuer, copy).await
@@ -283,7 +284,7 @@ where
     async fn allocation(&self, issuer: Issuer, range: BlockRange) -> Result<Outcome, VolumeError> {
         let mut reports = Vec::with_capacity(self.of.parts.len());
         for (number, part) in self.of.parts.iter().enumerate() {
-            reports.push(match self.of.stripes.share(number, range) {
+            reports.push(match self.of.stripes.range_in_part(number, range) {
                 None => VecDeque::new(),
                 Some(range) => match part.start(issuer, Operation::Allocation { range }).await? {
                     Outcome::Extents(extents) => extents.into_vec().into(),
@@ -317,7 +318,7 @@ where
         let ends = matches!(operation, Operation::Reserve(ReservationAction::Preempt { abort: true, .. }));
         let outcome = self.of.parts[FIRST].start(issuer, operation).await?;
         if ends {
-            self.each_part(issuer, |part| (part != FIRST).then_some(Operation::Settle)).await?;
+            self.each_part(issuer, |part| (part != FIRST).then_some(Operation::Barrier)).await?;
         }
         Ok(outcome)
     }

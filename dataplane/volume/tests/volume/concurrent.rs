@@ -303,12 +303,12 @@ fn a_reserved_unit_excludes_everyone_else_and_is_never_stored() {
     for (by, expected) in [(1, Ok(())), (2, Err(VolumeError::ReservationConflict))] {
         assert_eq!(run(by, write(&env, 0, &[1; 512], 512)), expected);
         assert_eq!(run(by, Operation::Flush), expected);
-        for access in [Access::Read, Access::Write, Access::Attend] {
-            assert_eq!(run(by, Operation::Permit(access)), expected);
+        for access in [Access::Read, Access::Write, Access::NonMedia] {
+            assert_eq!(run(by, Operation::CheckAccess(access)), expected);
         }
     }
     run(2, unit(NexusAction::ResetUnit)).unwrap();
-    run(2, Operation::Permit(Access::Write)).unwrap();
+    run(2, Operation::CheckAccess(Access::Write)).unwrap();
     assert_eq!(store.saved.borrow().len(), stored);
 }
 
@@ -450,7 +450,7 @@ fn memory_reads_are_synchronous_unless_locked_or_reserved() {
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let read_at_once = |first, host| {
         let read = Operation::Read { range: range(first, 4) };
-        match volume.at_once(issuer(host), &read) {
+        match volume.try_execute(issuer(host), &read) {
             Some(Outcome::Data(data)) => Some(data.to_vec()),
             None => None,
             other => panic!("not data: {other:?}"),

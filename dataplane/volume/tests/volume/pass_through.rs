@@ -199,7 +199,7 @@ fn disk_errors_map_to_volume_errors() {
     assert_eq!(fails(medium(), write(8)), VolumeError::WriteFault);
     assert_eq!(fails(medium(), write(1)), VolumeError::WriteFault);
     assert_eq!(fails(DiskError::NoSpace, write(8)), VolumeError::NoSpace);
-    assert_eq!(fails(DiskError::Gone, write(8)), VolumeError::NotHere);
+    assert_eq!(fails(DiskError::Gone, write(8)), VolumeError::NotServed);
     assert_eq!(fails(medium(), Operation::Flush), VolumeError::WriteFault);
     assert_eq!(volume.in_flight(), 0);
 }

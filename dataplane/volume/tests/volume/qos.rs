@@ -304,7 +304,7 @@ fn throttled_operations_are_aborted_immediately() {
         volume.execute(host("a", 1), Operation::Flush).await.unwrap();
         drop(two);
         assert_eq!(throttle.waiting(), 3);
-        volume.give_up(host("a", 1));
+        volume.abort_queued(host("a", 1));
         assert!(matches!(now(&mut one).await, Some(Err(VolumeError::Aborted))));
         assert!(matches!(now(&mut three).await, Some(Err(VolumeError::Aborted))));
         assert_eq!(throttle.waiting(), 1);
@@ -338,33 +338,33 @@ fn paused_writes_do_not_start_when_admitted() {
             assert!(now(waits).await.is_none());
         }
         assert!(now(&mut read).await.is_none());
-        volume.hold(host("a", 1), WritePolicy::Pause);
+        volume.set_write_policy(host("a", 1), WritePolicy::Pause);
         // The paused write blocks neither reads on its queue nor other queues.
         (&mut read).await.unwrap();
         (&mut other).await.unwrap();
         env.sleep_until(env.now().plus(seconds(10))).await;
         assert!(now(&mut held).await.is_none());
-        volume.hold(host("a", 1), WritePolicy::Run);
+        volume.set_write_policy(host("a", 1), WritePolicy::Run);
         (&mut held).await.unwrap();
         // An admitted but paused write can be aborted too.
         zero(1).await.unwrap();
         let mut late = zero(1);
         assert!(now(&mut late).await.is_none());
-        volume.hold(host("a", 1), WritePolicy::Pause);
+        volume.set_write_policy(host("a", 1), WritePolicy::Pause);
         env.sleep_until(env.now().plus(seconds(10))).await;
-        volume.give_up(host("a", 1));
+        volume.abort_queued(host("a", 1));
         assert!(matches!(now(&mut late).await, Some(Err(VolumeError::Aborted))));
         // Pausing also applies without a rate limit, as for the next step of a long command.
         throttle.set(Arc::default());
         let mut next = zero(1);
         assert!(now(&mut next).await.is_none());
-        volume.hold(host("a", 1), WritePolicy::Run);
+        volume.set_write_policy(host("a", 1), WritePolicy::Run);
         next.await.unwrap();
         // Once the host is gone, its paused writes are aborted on all volumes.
-        volume.hold(host("a", 1), WritePolicy::Pause);
+        volume.set_write_policy(host("a", 1), WritePolicy::Pause);
         let mut last = zero(1);
         assert!(now(&mut last).await.is_none());
-        volume.hold(host("a", 1), WritePolicy::Abort);
+        volume.set_write_policy(host("a", 1), WritePolicy::Abort);
         assert!(matches!(last.await, Err(VolumeError::Aborted)));
     });
 }

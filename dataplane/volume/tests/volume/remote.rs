@@ -55,7 +55,7 @@ fn reactors(
     let heard = Heard::default();
     let nodes: Vec<Node> = ends.iter().map(|end| Exchange::new(end.clone(), limits)).collect();
     for (node, end) in nodes.iter().zip(&ends) {
-        let (heard, here) = (Rc::clone(&heard), end.here().0);
+        let (heard, here) = (Rc::clone(&heard), end.local_id().0);
         env.spawn(node.clone().run(move |event| {
             heard.borrow_mut().push(match event {
                 Event::Other(from, NodeMessage::Ping(n)) => format!("{here}: ping {n} from {}", from.0),
@@ -135,12 +135,12 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
     let remote = nodes[1].remote(ReactorId(0), null.info());
     let read = |blocks| Operation::Read { range: range(0, blocks) };
     let ask = |operation| env.run(remote.execute(issuer(1), operation));
-    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotHere);
+    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotServed);
     nodes[0].publish(AnyVolume::Null(null));
     assert!(matches!(ask(read(100)), Ok(Outcome::Data(data)) if data[..] == *Buf::zeroes(51200)));
     assert_eq!(ask(read(101)).unwrap_err(), VolumeError::OutOfRange);
     assert!(nodes[0].withdraw(volume_id(9)).is_some());
-    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotHere);
+    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotServed);
 }
 
 #[test]

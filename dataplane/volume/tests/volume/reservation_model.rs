@@ -236,7 +236,7 @@ impl Model {
         }
         match self.kind {
             None => true,
-            Some(_) if access == Access::Attend => true,
+            Some(_) if access == Access::NonMedia => true,
             Some(kind) => {
                 let exclusive_reads = (kind as u8).is_multiple_of(2);
                 let inside = if kind as u8 <= 2 { self.holder(who) } else { self.keys.contains_key(&who) };
@@ -321,11 +321,11 @@ fn compare(state: &Reservations, model: &Model) -> Result<(), TestCaseError> {
         report.registrants.iter().all(|r| r.nexus.as_ref().is_none_or(|nexus| nexus.host() == r.host))
     );
     for who in (1..7).map(who) {
-        for access in [Access::Read, Access::Write, Access::Attend] {
+        for access in [Access::Read, Access::Write, Access::NonMedia] {
             prop_assert_eq!(state.allows(who, access), model.allows(who, access));
         }
         prop_assert!(state.allows(who, Access::Read) || !state.allows(who, Access::Write));
-        prop_assert!(state.allows(who, Access::Attend) || !state.allows(who, Access::Read));
+        prop_assert!(state.allows(who, Access::NonMedia) || !state.allows(who, Access::Read));
     }
     let text = serde_json::to_string(state).unwrap();
     let mut read_back = serde_json::from_str::<Reservations>(&text).unwrap();

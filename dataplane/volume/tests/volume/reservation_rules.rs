@@ -369,7 +369,7 @@ fn scsi_and_nvme_exclude_each_other() {
     state.apply(host(2), register(6)).unwrap();
     state.apply(issuer(1).host, Action::Acquire { key: 5, kind: Type::WriteExclusive }).unwrap();
     assert!(!state.allows(host(2), Access::Write));
-    assert!(state.allows(host(2), Access::Attend));
+    assert!(state.allows(host(2), Access::NonMedia));
     let effect = state.apply(host(2), preempt(6, 5, Type::ExclusiveAccess)).unwrap();
     assert_eq!(effect.notices, [(issuer(1).host, NoticeKind::RegistrationPreempted)]);
     assert!(!state.allows(issuer(1).host, Access::Read));
@@ -405,7 +405,7 @@ fn the_unit_is_reserved_by_one_session_of_one_host() {
     assert_eq!(state.apply_nexus(issuer(2), &reserve), Err(ReservationConflict));
     assert!(!state.apply_nexus(issuer(2), &release).unwrap().changed);
     for other in [issuer(2).host, host(3)] {
-        for access in [Access::Read, Access::Write, Access::Attend] {
+        for access in [Access::Read, Access::Write, Access::NonMedia] {
             assert!(!state.allows(other, access));
             assert!(state.allows(issuer(1).host, access));
         }

@@ -44,7 +44,7 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
             reservations: shared.clone(),
             scratch: scratch_pool(),
         };
-        let disk = env.disk(disk_info(stripes.before(at, BLOCKS) * BLOCK as u64, 512));
+        let disk = env.disk(disk_info(stripes.len_in_part(at, BLOCKS) * BLOCK as u64, 512));
         PassThrough::new(env.clone(), disk, settings, NoStore).unwrap()
     };
     let parts: Vec<_> = (0..PARTS).map(part).collect();
@@ -54,7 +54,7 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     let cross_stripe_lock = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
-            here if here == end.here() => Part::Here(parts[at].clone()),
+            here if here == end.local_id() => Part::Here(parts[at].clone()),
             there => Part::There(node.remote(there, parts[at].info())),
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());

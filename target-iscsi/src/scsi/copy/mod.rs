@@ -115,7 +115,7 @@ pub(super) fn failure_for(failed: &CopyError) -> Failure {
         CopyError::Source(VolumeError::OutOfRange) | CopyError::Destination(VolumeError::OutOfRange) => {
             ABORTED
         }
-        CopyError::Source(VolumeError::NotHere) | CopyError::Destination(VolumeError::NotHere) => {
+        CopyError::Source(VolumeError::NotServed) | CopyError::Destination(VolumeError::NotServed) => {
             NOT_REACHABLE
         }
         CopyError::Source(_) | CopyError::Destination(_) => UNIT_FAILED,

@@ -192,7 +192,7 @@ impl Registry {
     /// Cancels the foreground copies of one command on `unit`, or those of the whole session with
     /// [`Issuer::ANY_QUEUE`]. Each stops after its current step.
     pub fn abort(&self, unit: VolumeId, issuer: Issuer) {
-        self.cancel(|owner, job| !job.background && owner.unit == unit && issuer.gives_up(owner.issuer));
+        self.cancel(|owner, job| !job.background && owner.unit == unit && issuer.aborts(owner.issuer));
     }
 
     /// Cancels all copies whose owner matches `concerns`, including background copies, and waits for them to

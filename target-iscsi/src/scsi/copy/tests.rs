@@ -215,7 +215,7 @@ fn out_of_space_and_read_only_keep_their_sense_codes() {
         (VolumeError::NoSpace, (7, 0x27, 7)),
         (VolumeError::ReadOnly, (7, 0x27, 0)),
         (VolumeError::WriteFault, (0xA, 0x0D, 1)),
-        (VolumeError::NotHere, (0xA, 0x0D, 2)),
+        (VolumeError::NotServed, (0xA, 0x0D, 2)),
     ] {
         bench.stores[1].fail(Some(error));
         assert_eq!(extended(&bench, &host, 1, &to_two), Some(want));

@@ -51,7 +51,7 @@ impl Rule {
     pub const fn access(self) -> Option<Access> {
         match self {
             Self::Always | Self::Itself => None,
-            Self::Attend => Some(Access::Attend),
+            Self::Attend => Some(Access::NonMedia),
             Self::Read => Some(Access::Read),
             Self::Write => Some(Access::Write),
         }

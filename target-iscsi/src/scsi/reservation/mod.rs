@@ -116,7 +116,7 @@ pub(super) fn permit<V: Volume>(
     let access = allowed::rule(cdb).access()?;
     let volume = volume.clone();
     Some(async move {
-        let permitted = volume.execute(issuer, Operation::Permit(access)).await;
+        let permitted = volume.execute(issuer, Operation::CheckAccess(access)).await;
         permitted.map(drop).map_err(|error| finish::failure(&error))
     })
 }

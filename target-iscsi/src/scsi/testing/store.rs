@@ -12,7 +12,7 @@ use ashlar_env::buf::Buf;
 use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::watch::Watch;
+use ashlar_env::watch::WriteWatch;
 use ashlar_env::{Instant, Volume, VolumeError};
 use ashlar_volume::Reservations;
 use ashlar_volume::check::{access, check};
@@ -28,7 +28,7 @@ struct Inner {
     reservations: Reservations,
     counts: BTreeMap<&'static str, usize>,
     failing: Option<VolumeError>,
-    watch: Arc<Watch>,
+    watch: Arc<WriteWatch>,
 }
 
 pub fn issuer(n: u8) -> Issuer {
@@ -73,7 +73,7 @@ impl Store {
     }
 
     /// Reports all further changes to `watch`.
-    pub fn set_watch(&self, watch: Arc<Watch>) {
+    pub fn set_watch(&self, watch: Arc<WriteWatch>) {
         self.0.borrow_mut().watch = watch;
     }
 
@@ -126,7 +126,7 @@ impl Inner {
         {
             return Err(VolumeError::ReservationConflict);
         }
-        let changes = !matches!(operation, Operation::Read { .. } | Operation::Permit(_));
+        let changes = !matches!(operation, Operation::Read { .. } | Operation::CheckAccess(_));
         if let Some(error) = self.failing.clone().filter(|_| changes) {
             return Err(error);
         }
@@ -173,7 +173,7 @@ impl Inner {
                 let effect = self.reservations.apply_nexus(issuer, &action)?;
                 return Ok(self.reservation_outcome(effect));
             }
-            Operation::Flush | Operation::Permit(_) => {}
+            Operation::Flush | Operation::CheckAccess(_) => {}
             other => panic!("unexpected operation {other:?}"),
         }
         Ok(Outcome::Done)
@@ -191,7 +191,7 @@ impl Volume for Store {
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
         let mut inner = self.0.borrow_mut();
-        inner.watch.note(inner.info.id, &operation, Instant::default);
+        inner.watch.record(inner.info.id, &operation, Instant::default);
         ready(inner.execute(issuer, operation))
     }
 }

@@ -127,7 +127,7 @@ pub(super) fn write<V: Volume>(
                 // The task that cancels the copy waits for it to stop, so abort any throttled operations.
                 let cancelled = async {
                     job.cancelled().await;
-                    volumes.iter().for_each(|volume| volume.give_up(issuer));
+                    volumes.iter().for_each(|volume| volume.abort_queued(issuer));
                 };
                 join_until(cancelled, [run_plan(plan, &of_task, issuer, running)]).await;
             });

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ashlar_env::Instant;
 use ashlar_env::units::{BlockRange, VolumeId};
 use ashlar_env::volume::VolumeInfo;
-use ashlar_env::watch::{Mark, Watch};
+use ashlar_env::watch::{WatchedRanges, WriteWatch};
 
 use super::list::TIMEOUT_S_MAX;
 use crate::scsi::copy::env::CopyEnv;
@@ -47,13 +47,13 @@ pub struct Rod {
     /// The volume.
     pub volume: VolumeId,
     /// The non-empty block ranges in order, and whether they have been modified.
-    pub blocks: Arc<Mark>,
+    pub blocks: Arc<WatchedRanges>,
 }
 
 impl Rod {
     /// Extends the watch on the source blocks while a copy uses the token.
     pub fn keep(&self, now: Instant) {
-        self.blocks.keep(now.plus(Duration::from_secs(TIMEOUT_S_MAX.into()) + WATCH_SLACK));
+        self.blocks.extend(now.plus(Duration::from_secs(TIMEOUT_S_MAX.into()) + WATCH_SLACK));
     }
 }
 
@@ -71,7 +71,7 @@ struct Entry {
 #[derive(Debug, Default)]
 pub struct Tokens {
     table: Mutex<Table>,
-    watch: Arc<Watch>,
+    watch: Arc<WriteWatch>,
 }
 
 #[derive(Debug, Default)]
@@ -110,7 +110,7 @@ impl Tokens {
     /// Returns the watch that every volume must notify before it modifies data. Otherwise tokens survive
     /// changes to their source.
     #[must_use]
-    pub fn watch(&self) -> Arc<Watch> {
+    pub fn watch(&self) -> Arc<WriteWatch> {
         Arc::clone(&self.watch)
     }
 
@@ -132,7 +132,7 @@ impl Tokens {
         table.made += 1;
         let id = table.made;
         let token = write(copy_env, id, info, &ranges);
-        let blocks = self.watch.begin(info.id, ranges, now.plus(timeout + WATCH_SLACK));
+        let blocks = self.watch.watch(info.id, ranges, now.plus(timeout + WATCH_SLACK));
         let rod = Rod { volume: info.id, blocks };
         table.by_id.insert(id, Entry { token: token.clone(), rod, session, timeout, used: now });
         Ok(token)
@@ -171,7 +171,7 @@ impl Tokens {
             return Err(REVOKED);
         }
         entry.used = now;
-        entry.rod.blocks.keep(now.plus(entry.timeout + WATCH_SLACK));
+        entry.rod.blocks.extend(now.plus(entry.timeout + WATCH_SLACK));
         let rod = entry.rod.clone();
         if delete {
             table.by_id.remove(&id);

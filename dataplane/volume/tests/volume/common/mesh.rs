@@ -56,7 +56,7 @@ pub fn mesh<M>(reactors: u16, room: usize) -> Vec<TestMesh<M>> {
 }
 
 impl<M: Send + 'static> Mesh<M> for TestMesh<M> {
-    fn here(&self) -> ReactorId {
+    fn local_id(&self) -> ReactorId {
         self.here
     }
 
@@ -78,7 +78,7 @@ impl<M: Send + 'static> Mesh<M> for TestMesh<M> {
         Ok(())
     }
 
-    fn poll_room(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
+    fn poll_capacity(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
         let mut links = self.links.borrow_mut();
         if links.queues[usize::from(to.0)][usize::from(self.here.0)].len() < links.room {
             return Poll::Ready(());

@@ -96,13 +96,13 @@ fn sum<'a>(counts: impl Iterator<Item = &'a Arc<Counts>>, path: CopyPath) -> u64
 /// # Panics
 /// Never: no code panics while holding the lock on the thread list.
 #[must_use]
-pub fn copied(path: CopyPath) -> u64 {
+pub fn total_copied_bytes(path: CopyPath) -> u64 {
     sum(THREADS.lock().expect("no panic while held").iter(), path)
 }
 
 /// Returns the bytes that this thread has copied on `path`. For tests, which run concurrently.
 #[must_use]
-pub fn copied_here(path: CopyPath) -> u64 {
+pub fn thread_copied_bytes(path: CopyPath) -> u64 {
     OWN.with(|counts| sum(std::iter::once(counts), path))
 }
 
@@ -112,17 +112,17 @@ mod tests {
 
     #[test]
     fn bytes_are_counted_by_path_over_all_threads() {
-        let before = copied(CopyPath::Bounce);
+        let before = total_copied_bytes(CopyPath::Bounce);
         let work = || {
             let mut to = [0; 5];
             copy(CopyPath::Bounce, &mut to, &[7; 5]);
             count(CopyPath::Bounce, 100);
-            assert_eq!((to, copied_here(CopyPath::Bounce)), ([7; 5], 105));
-            assert_eq!(copied_here(CopyPath::LogRead), 0);
+            assert_eq!((to, thread_copied_bytes(CopyPath::Bounce)), ([7; 5], 105));
+            assert_eq!(thread_copied_bytes(CopyPath::LogRead), 0);
         };
         std::thread::spawn(work).join().unwrap();
         std::thread::spawn(work).join().unwrap();
-        assert_eq!(copied(CopyPath::Bounce) - before, 210);
+        assert_eq!(total_copied_bytes(CopyPath::Bounce) - before, 210);
     }
 
     #[test]

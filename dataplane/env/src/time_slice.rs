@@ -38,101 +38,105 @@ struct SliceLimits {
 
 /// The time slice state of one reactor. Clones refer to the same state.
 #[derive(Clone, Default)]
-pub struct Turns(Rc<Shared>);
+pub struct TimeSlicer(Rc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    seats: Cell<u32>,
+    registered: Cell<u32>,
     /// The two most recent low-queue-depth connections, each with its expiry time. Two are stored so that
     /// each can tell whether there is another.
-    steady: Cell<[(u32, Instant); 2]>,
+    low_depth: Cell<[(u32, Instant); 2]>,
 }
 
 /// A connection's membership in its reactor's time slicing.
-pub struct Seat {
-    turns: Turns,
+pub struct SliceHandle {
+    slicer: TimeSlicer,
     number: u32,
     /// Consecutive slices with a low queue depth.
-    few: u32,
+    low_depth_slices: u32,
 }
 
 /// The remaining budget of a time slice.
-pub struct Turn {
+pub struct TimeSlice {
     /// Pending reply bytes above which replies are sent before more is received.
     pub batch_bytes: usize,
     receive_bytes: usize,
-    left: usize,
+    remaining_bytes: usize,
     commands: u32,
 }
 
-impl Turns {
+impl TimeSlicer {
     /// Registers a connection.
     #[must_use]
-    pub fn join(&self) -> Seat {
-        let number = self.0.seats.get().wrapping_add(1);
-        self.0.seats.set(number);
-        Seat { turns: self.clone(), number, few: 0 }
+    pub fn register(&self) -> SliceHandle {
+        let number = self.0.registered.get().wrapping_add(1);
+        self.0.registered.set(number);
+        SliceHandle { slicer: self.clone(), number, low_depth_slices: 0 }
     }
 }
 
-impl Seat {
+impl SliceHandle {
     /// Starts a time slice for the connection.
     #[must_use]
-    pub fn begin(&self, now: Instant) -> Turn {
+    pub fn begin(&self, now: Instant) -> TimeSlice {
         let is_other = |(number, until): &(u32, Instant)| *number != self.number && now < *until;
-        let length = if self.turns.0.steady.get().iter().any(is_other) { SHORT } else { LONG };
+        let length = if self.slicer.0.low_depth.get().iter().any(is_other) { SHORT } else { LONG };
         let SliceLimits { bytes, batch_bytes, receive_bytes } = length;
-        Turn { batch_bytes, receive_bytes, left: bytes, commands: 0 }
+        TimeSlice { batch_bytes, receive_bytes, remaining_bytes: bytes, commands: 0 }
     }
 
     /// Ends the time slice and updates the connection's queue depth estimate.
-    pub fn end(&mut self, turn: &Turn, now: Instant) {
-        if turn.commands == 0 {
+    pub fn end(&mut self, slice: &TimeSlice, now: Instant) {
+        if slice.commands == 0 {
             return;
         }
-        self.few = if turn.commands <= LOW_DEPTH_COMMANDS_MAX { self.few.saturating_add(1) } else { 0 };
-        if self.few >= LOW_DEPTH_SLICES_MIN {
-            let [last, before] = self.turns.0.steady.get();
+        self.low_depth_slices = if slice.commands <= LOW_DEPTH_COMMANDS_MAX {
+            self.low_depth_slices.saturating_add(1)
+        } else {
+            0
+        };
+        if self.low_depth_slices >= LOW_DEPTH_SLICES_MIN {
+            let [last, before] = self.slicer.0.low_depth.get();
             let other = if last.0 == self.number { before } else { last };
-            self.turns.0.steady.set([(self.number, now.plus(RECENT)), other]);
+            self.slicer.0.low_depth.set([(self.number, now.plus(RECENT)), other]);
         }
     }
 }
 
-impl Turn {
+impl TimeSlice {
     /// Charges a new command that will transfer `bytes` bytes.
-    pub fn command(&mut self, bytes: usize) {
+    pub fn charge_command(&mut self, bytes: usize) {
         self.commands += 1;
-        self.moved(bytes.max(COST_BYTES_MIN));
+        self.charge_transfer(bytes.max(COST_BYTES_MIN));
     }
 
     /// Charges `bytes` bytes that were received, sent or copied into place.
-    pub fn moved(&mut self, bytes: usize) {
+    pub fn charge_transfer(&mut self, bytes: usize) {
         if bytes > 0 {
-            self.left = self.left.saturating_sub(bytes.max(COST_BYTES_MIN));
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes.max(COST_BYTES_MIN));
         }
     }
 
     /// Charges a completed operation whose reply has `bytes` bytes.
-    pub fn ended(&mut self, bytes: usize) {
-        self.moved(bytes.max(COST_BYTES_MIN));
+    pub fn charge_completion(&mut self, bytes: usize) {
+        self.charge_transfer(bytes.max(COST_BYTES_MIN));
     }
 
     /// Returns true if the budget is used up and the connection should yield.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.left == 0
+    pub fn is_exhausted(&self) -> bool {
+        self.remaining_bytes == 0
     }
 
     /// Returns true if the connection should receive more while `pending_bytes` of replies are unsent.
     #[must_use]
-    pub fn takes_more(&self, pending_bytes: usize) -> bool {
-        !self.is_over() && pending_bytes <= self.batch_bytes
+    pub fn may_receive(&self, pending_bytes: usize) -> bool {
+        !self.is_exhausted() && pending_bytes <= self.batch_bytes
     }
 
     /// Truncates the receive buffers to the slice's limit per receive call.
-    pub fn fit<'a>(&self, room: &'a mut [IoSliceMut<'_>; 2]) -> [IoSliceMut<'a>; 2] {
-        let [first, second] = room;
+    pub fn limit_receive<'a>(&self, bufs: &'a mut [IoSliceMut<'_>; 2]) -> [IoSliceMut<'a>; 2] {
+        let [first, second] = bufs;
         let in_first = first.len().min(self.receive_bytes);
         let in_second = second.len().min(self.receive_bytes - in_first);
         [IoSliceMut::new(&mut first[..in_first]), IoSliceMut::new(&mut second[..in_second])]
@@ -145,65 +149,65 @@ mod tests {
 
     const NOW: Instant = Instant(1_000_000_000);
 
-    /// Runs `turns` slices of `commands` 4 KiB commands each.
-    fn take(seat: &mut Seat, turns: u32, commands: u32, now: Instant) {
-        for _ in 0..turns {
-            let mut turn = seat.begin(now);
-            (0..commands).for_each(|_| turn.command(4096));
-            seat.end(&turn, now);
+    /// Runs `count` slices of `commands` 4 KiB commands each.
+    fn run_slices(handle: &mut SliceHandle, count: u32, commands: u32, now: Instant) {
+        for _ in 0..count {
+            let mut slice = handle.begin(now);
+            (0..commands).for_each(|_| slice.charge_command(4096));
+            handle.end(&slice, now);
         }
     }
 
     /// Returns the budget that a new slice would have, in bytes.
-    fn budget(seat: &Seat, now: Instant) -> usize {
-        seat.begin(now).left
+    fn budget(handle: &SliceHandle, now: Instant) -> usize {
+        handle.begin(now).remaining_bytes
     }
 
     #[test]
     fn slices_are_short_while_a_host_runs_at_queue_depth_1() {
-        let turns = Turns::default();
-        let (mut flood, mut quiet) = (turns.join(), turns.join());
-        take(&mut flood, 100, 32, NOW);
-        take(&mut quiet, LOW_DEPTH_SLICES_MIN - 1, 1, NOW);
-        assert_eq!(budget(&flood, NOW), LONG.bytes, "too few slices to tell");
-        take(&mut quiet, 1, 1, NOW);
-        assert_eq!((budget(&flood, NOW), budget(&quiet, NOW)), (SHORT.bytes, LONG.bytes));
+        let slicer = TimeSlicer::default();
+        let (mut busy, mut light) = (slicer.register(), slicer.register());
+        run_slices(&mut busy, 100, 32, NOW);
+        run_slices(&mut light, LOW_DEPTH_SLICES_MIN - 1, 1, NOW);
+        assert_eq!(budget(&busy, NOW), LONG.bytes, "too few slices to tell");
+        run_slices(&mut light, 1, 1, NOW);
+        assert_eq!((budget(&busy, NOW), budget(&light, NOW)), (SHORT.bytes, LONG.bytes));
         // Slices without commands, such as after a socket becomes writable, are ignored.
-        take(&mut quiet, 1, 0, NOW);
-        take(&mut quiet, 1, 1, NOW.plus(RECENT / 2));
-        assert_eq!(budget(&flood, NOW.plus(RECENT)), SHORT.bytes);
-        assert_eq!(budget(&flood, NOW.plus(2 * RECENT)), LONG.bytes);
+        run_slices(&mut light, 1, 0, NOW);
+        run_slices(&mut light, 1, 1, NOW.plus(RECENT / 2));
+        assert_eq!(budget(&busy, NOW.plus(RECENT)), SHORT.bytes);
+        assert_eq!(budget(&busy, NOW.plus(2 * RECENT)), LONG.bytes);
     }
 
     #[test]
     fn only_low_depth_connections_shorten_the_slices_of_others() {
-        let turns = Turns::default();
-        let (mut flood, mut one, mut other) = (turns.join(), turns.join(), turns.join());
-        take(&mut one, LOW_DEPTH_SLICES_MIN, 1, NOW);
-        take(&mut other, LOW_DEPTH_SLICES_MIN, LOW_DEPTH_COMMANDS_MAX, NOW);
-        take(&mut one, 1, 1, NOW);
-        assert_eq!([&flood, &one, &other].map(|seat| budget(seat, NOW)), [SHORT.bytes; 3]);
+        let slicer = TimeSlicer::default();
+        let (mut busy, mut one, mut other) = (slicer.register(), slicer.register(), slicer.register());
+        run_slices(&mut one, LOW_DEPTH_SLICES_MIN, 1, NOW);
+        run_slices(&mut other, LOW_DEPTH_SLICES_MIN, LOW_DEPTH_COMMANDS_MAX, NOW);
+        run_slices(&mut one, 1, 1, NOW);
+        assert_eq!([&busy, &one, &other].map(|handle| budget(handle, NOW)), [SHORT.bytes; 3]);
         let later = NOW.plus(RECENT);
-        take(&mut flood, LOW_DEPTH_SLICES_MIN, 32, later);
-        assert_eq!([&flood, &one, &other].map(|seat| budget(seat, later)), [LONG.bytes; 3]);
+        run_slices(&mut busy, LOW_DEPTH_SLICES_MIN, 32, later);
+        assert_eq!([&busy, &one, &other].map(|handle| budget(handle, later)), [LONG.bytes; 3]);
     }
 
     #[test]
     fn tiny_transfers_also_use_up_a_slice() {
-        let mut turn = Turns::default().join().begin(NOW);
+        let mut slice = TimeSlicer::default().register().begin(NOW);
         for _ in 0..LONG.bytes / COST_BYTES_MIN {
-            assert!(turn.takes_more(0) && !turn.takes_more(LONG.batch_bytes + 1));
-            turn.moved(1);
+            assert!(slice.may_receive(0) && !slice.may_receive(LONG.batch_bytes + 1));
+            slice.charge_transfer(1);
         }
-        assert!(turn.is_over() && !turn.takes_more(0));
+        assert!(slice.is_exhausted() && !slice.may_receive(0));
     }
 
     #[test]
     fn receive_buffers_are_truncated_to_the_slice() {
         let (mut first, mut second) = ([0; 20], [0; 20]);
         let fit = |receive_bytes, first: &mut [u8], second: &mut [u8]| {
-            let turn = Turn { receive_bytes, ..Turns::default().join().begin(NOW) };
-            turn.fit(&mut [IoSliceMut::new(first), IoSliceMut::new(second)]).map(|slice| slice.len())
+            let slice = TimeSlice { receive_bytes, ..TimeSlicer::default().register().begin(NOW) };
+            slice.limit_receive(&mut [IoSliceMut::new(first), IoSliceMut::new(second)]).map(|buf| buf.len())
         };
         assert_eq!(fit(15, &mut first, &mut second), [15, 0]);
         assert_eq!(fit(30, &mut first, &mut second), [20, 10]);

@@ -21,26 +21,26 @@ const SETS: usize = 128;
 /// The party to which buffers are charged. A host is identified by its IP address, which is known before the
 /// host sends its name; an unauthenticated host could also claim any number of names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Holder(u64);
+pub struct BufOwner(u64);
 
-/// The bit of a [`Holder`] that marks an urgent allocation.
+/// The bit of a [`BufOwner`] that marks an urgent allocation.
 const URGENT: u64 = 1 << 63;
 
-impl Holder {
+impl BufOwner {
     /// The node itself, which has no quota.
     pub const NODE: Self = Self(0);
 
-    /// Returns this holder with the urgent quota, for unsolicited data. Until such data has a buffer, it
+    /// Returns this owner with the urgent quota, for unsolicited data. Until such data has a buffer, it
     /// blocks everything behind it on the connection.
     #[must_use]
-    pub const fn pressing(self) -> Self {
+    pub const fn urgent(self) -> Self {
         if self.0 == 0 { self } else { Self(self.0 | URGENT) }
     }
 
-    /// Returns the holder for the host at `address`. IPv4 addresses never collide. Others collide rarely, and
+    /// Returns the owner for the host at `address`. IPv4 addresses never collide. Others collide rarely, and
     /// then share one quota.
     #[must_use]
-    pub fn at(address: IpAddr) -> Self {
+    pub fn for_address(address: IpAddr) -> Self {
         let bits = match address.to_canonical() {
             IpAddr::V4(address) => address.to_bits().into(),
             IpAddr::V6(address) => address.to_bits(),
@@ -67,7 +67,7 @@ pub(super) struct Accounts(Box<[Account]>);
 /// One host's buffer counts. Reserved for that host while it holds any buffer.
 #[derive(Default)]
 struct Account {
-    holder: AtomicU64,
+    owner: AtomicU64,
     held: [AtomicU32; CLASS_BYTES.len()],
     /// Set while the host waits for one of its own buffers to be freed.
     waits: AtomicBool,
@@ -91,27 +91,27 @@ impl Accounts {
 
     /// Returns the index of a host's account. If its set is full, the host shares another host's account.
     #[inline]
-    pub fn find(&self, holder: Holder) -> usize {
-        let key = holder.0 & !URGENT;
+    pub fn find(&self, owner: BufOwner) -> usize {
+        let key = owner.0 & !URGENT;
         let set = (key.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) as usize % SETS * WAYS;
         let ways = &self.0[set..set + WAYS];
-        let own = ways.iter().position(|account| account.holder.load(Ordering::Relaxed) == key);
+        let own = ways.iter().position(|account| account.owner.load(Ordering::Relaxed) == key);
         set + own.unwrap_or_else(|| {
             let idle = ways.iter().position(Account::is_idle);
             if let Some(idle) = idle {
-                ways[idle].holder.store(key, Ordering::Relaxed);
+                ways[idle].owner.store(key, Ordering::Relaxed);
             }
             idle.unwrap_or(0)
         })
     }
 
-    /// Returns how many buffers of `class` must remain free after `holder`, the owner of `account`, takes one
+    /// Returns how many buffers of `class` must remain free after `owner`, the owner of `account`, takes one
     /// more.
     #[inline]
-    pub fn must_leave(&self, account: usize, holder: Holder, class: usize) -> usize {
+    pub fn must_leave(&self, account: usize, owner: BufOwner, class: usize) -> usize {
         match self.0[account].held(class) {
             0 => 0,
-            held if holder.0 & URGENT == 0 => (held + 1).div_ceil(QUOTA_RATIO),
+            held if owner.0 & URGENT == 0 => (held + 1).div_ceil(QUOTA_RATIO),
             held => (held + 1).div_ceil(URGENT_QUOTA_RATIO),
         }
     }
@@ -162,11 +162,11 @@ mod tests {
     use super::*;
     use crate::buf::{BufMut, BufPool, PoolPlan};
 
-    fn host(last: u8) -> Holder {
-        Holder::at([10, 0, 0, last].into())
+    fn host(last: u8) -> BufOwner {
+        BufOwner::for_address([10, 0, 0, last].into())
     }
 
-    fn all(pool: &BufPool, host: Holder) -> Vec<BufMut> {
+    fn all(pool: &BufPool, host: BufOwner) -> Vec<BufMut> {
         std::iter::from_fn(|| pool.try_alloc_for(host, 1)).collect()
     }
 
@@ -183,15 +183,15 @@ mod tests {
                 std::thread::spawn(move || drop(window)).join().unwrap();
             }
         }
-        assert_eq!(all(&pool, Holder::NODE).len(), 20);
+        assert_eq!(all(&pool, BufOwner::NODE).len(), 20);
     }
 
     #[test]
     fn urgent_allocations_have_a_higher_quota() {
         let pool = BufPool::on_heap(PoolPlan { limits: [17, 0, 0, 0, 0] });
         let ordinary = all(&pool, host(1));
-        let pressing = all(&pool, host(1).pressing());
-        assert_eq!((ordinary.len(), pressing.len()), (13, 3));
+        let urgent = all(&pool, host(1).urgent());
+        assert_eq!((ordinary.len(), urgent.len()), (13, 3));
         assert!(pool.try_alloc_for(host(2), 1).is_some());
     }
 
@@ -219,8 +219,8 @@ mod tests {
         let other = all(&pool, host(2));
         let (wakes, waits) = (Arc::new(Wakes::default()), Arc::new(Wakes::default()));
         let (own, any) = (Waker::from(Arc::clone(&wakes)), Waker::from(Arc::clone(&waits)));
-        let mut more = pin!(pool.for_holder(host(1)).alloc(1));
-        let mut first = pin!(pool.for_holder(host(3)).alloc(1));
+        let mut more = pin!(pool.for_owner(host(1)).alloc(1));
+        let mut first = pin!(pool.for_owner(host(3)).alloc(1));
         assert!(more.as_mut().poll(&mut Context::from_waker(&own)).is_pending());
         assert!(first.as_mut().poll(&mut Context::from_waker(&any)).is_pending());
         drop(other);
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn hosts_of_one_network_are_told_apart() {
-        let at = |text: &str| Holder::at(text.parse().unwrap());
+        let at = |text: &str| BufOwner::for_address(text.parse().unwrap());
         assert_eq!(at("192.0.2.1"), at("::ffff:192.0.2.1"));
         assert_ne!(at("192.0.2.1"), at("192.0.2.2"));
         assert_ne!(at("2001:db8::1"), at("2001:db8::2"));
@@ -243,7 +243,8 @@ mod tests {
     #[test]
     fn more_hosts_than_there_are_accounts_are_served() {
         let pool = BufPool::on_heap(PoolPlan { limits: [4096, 0, 0, 0, 0] });
-        let hosts = (0..2000_u32).map(|n| Holder::at(std::net::Ipv4Addr::from_bits(0x0A00_0000 + n).into()));
+        let hosts = (0..2000_u32)
+            .map(|n| BufOwner::for_address(std::net::Ipv4Addr::from_bits(0x0A00_0000 + n).into()));
         let held: Vec<_> = hosts.map(|host| pool.try_alloc_for(host, 1).unwrap()).collect();
         drop(held);
         assert_eq!(all(&pool, host(1)).len(), 3276);

@@ -6,37 +6,37 @@ use std::rc::Rc;
 
 /// A rejected connection attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct Rejection {
     /// The name that the host claimed. Untrusted: it may be false, long or unprintable.
     pub host: String,
     /// The target name that the host requested; empty if none.
     pub target: String,
     /// The host's address.
-    pub from: SocketAddr,
+    pub peer: SocketAddr,
     /// The local address that the host connected to.
-    pub at: SocketAddr,
+    pub local: SocketAddr,
     /// The reason for the rejection. Never contains a secret.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// A callback for each rejected host. It must not block.
-pub type OnRefused = Rc<dyn Fn(&Refused)>;
+pub type RejectionCallback = Rc<dyn Fn(&Rejection)>;
 
 /// A server's callback for rejected hosts; initially unset.
 #[derive(Default)]
-pub struct Listener(RefCell<Option<OnRefused>>);
+pub struct RejectionReporter(RefCell<Option<RejectionCallback>>);
 
-impl Listener {
+impl RejectionReporter {
     /// Sets the callback.
-    pub fn set(&self, callback: OnRefused) {
+    pub fn set(&self, callback: RejectionCallback) {
         self.0.replace(Some(callback));
     }
 
     /// Reports a rejected host to the callback, if one is set.
-    pub fn tell(&self, refused: &Refused) {
+    pub fn report(&self, rejection: &Rejection) {
         let callback = self.0.borrow().clone();
         if let Some(callback) = callback {
-            callback(refused);
+            callback(rejection);
         }
     }
 }
