@@ -7,18 +7,18 @@ use ashlar_cluster::state::{QosLimits, State};
 use ashlar_env::Instant;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::InitiatorKey;
-use ashlar_volume::qos::{Account, Limits, Rates, Scale, Waits};
+use ashlar_volume::qos::{Limiter, Limits, RateLimit, RateLimits, ThrottleStats};
 
 /// A kind (`volume`, `host`), a name, and what waited for its limits.
-pub(crate) type WaitsRow = (&'static str, String, Arc<Waits>);
+pub(crate) type WaitsRow = (&'static str, String, Arc<ThrottleStats>);
 
 /// What `/metrics` shows of limits.
 pub(crate) type WaitsByName = Arc<Mutex<Vec<WaitsRow>>>;
 
-fn rates(limits: &QosLimits) -> Option<Rates> {
-    let scale = |(rate, burst)| Scale { rate, burst };
-    let rates = Rates { ios: limits.ios().map(scale), bytes: limits.bytes().map(scale) };
-    (rates != Rates::default()).then_some(rates)
+fn rates(limits: &QosLimits) -> Option<RateLimits> {
+    let scale = |(rate, burst)| RateLimit { rate, burst };
+    let rates = RateLimits { ios: limits.ios().map(scale), bytes: limits.bytes().map(scale) };
+    (rates != RateLimits::default()).then_some(rates)
 }
 
 /// The limits of `state` from `now` on, in the place of `before`; what did not change goes on with what is left of its
@@ -29,7 +29,7 @@ pub(super) fn limits(state: &State, before: &Limits, now: Instant) -> (Limits, V
     for volume in state.volumes().values() {
         let Some(rates) = rates(&volume.limits) else { continue };
         let id = VolumeId(volume.id.0);
-        let account = Account::follow(rates, before.volumes.get(&id), now);
+        let account = Limiter::updated(rates, before.volumes.get(&id), now);
         waits.push(("volume", volume.name.to_string(), Arc::clone(&account.waits)));
         limits.volumes.insert(id, account);
     }
@@ -37,7 +37,7 @@ pub(super) fn limits(state: &State, before: &Limits, now: Instant) -> (Limits, V
         let Some(rates) = rates(&host.limits) else { continue };
         let names = [host.nqn.as_ref().map(|nqn| nqn.as_str()), host.iqn.as_ref().map(|iqn| iqn.as_str())];
         let keys: Vec<_> = names.into_iter().flatten().map(InitiatorKey::of).collect();
-        let account = Account::follow(rates, keys.iter().find_map(|key| before.hosts.get(key)), now);
+        let account = Limiter::updated(rates, keys.iter().find_map(|key| before.hosts.get(key)), now);
         waits.push(("host", host.name.to_string(), Arc::clone(&account.waits)));
         limits.hosts.extend(keys.into_iter().map(|key| (key, Arc::clone(&account))));
     }
@@ -46,7 +46,7 @@ pub(super) fn limits(state: &State, before: &Limits, now: Instant) -> (Limits, V
 
 /// Whether two tables are of the same accounts.
 pub(super) fn same(one: &Limits, other: &Limits) -> bool {
-    fn equal<K: Ord>(one: &BTreeMap<K, Arc<Account>>, other: &BTreeMap<K, Arc<Account>>) -> bool {
+    fn equal<K: Ord>(one: &BTreeMap<K, Arc<Limiter>>, other: &BTreeMap<K, Arc<Limiter>>) -> bool {
         one.len() == other.len() && one.iter().zip(other).all(|((k, a), (l, b))| k == l && Arc::ptr_eq(a, b))
     }
     equal(&one.volumes, &other.volumes) && equal(&one.hosts, &other.hosts)

@@ -320,8 +320,8 @@ impl Reactor {
         let part = |&(home, info): &Place| {
             let here = self.volumes.borrow().get(&info.id).map(|volume| volume.volume().volume().clone());
             match here {
-                Some(AnyVolume::PassThrough(part)) if home == self.number => Part::Here(part),
-                _ => Part::There(self.exchange.remote(home, info)),
+                Some(AnyVolume::PassThrough(part)) if home == self.number => Part::Local(part),
+                _ => Part::Remote(self.exchange.remote(home, info)),
             }
         };
         let pieces = Components {
@@ -355,13 +355,13 @@ impl Reactor {
 
     /// Lets go of the disk that a volume serves as it is. See [`Self::image_failure`].
     pub fn take_out(&self, volume: VolumeId) -> Option<String> {
-        self.image(volume)?.take_out()
+        self.image(volume)?.hot_remove()
     }
 
     /// Serves the disk of a volume that is there again.
     pub fn put_in(&self, volume: VolumeId, device: OpenDevice) -> Result<(), String> {
         let disk = self.image(volume).ok_or("the volume is not served here")?;
-        disk.put_in(device.attach(&self.env).map_err(|error| error.to_string())?)
+        disk.reinsert(device.attach(&self.env).map_err(|error| error.to_string())?)
     }
 
     /// Makes room for a volume that lives here to be larger, which nobody sees until it is resized.

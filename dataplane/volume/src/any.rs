@@ -11,7 +11,7 @@ use ashlar_env::{Disk, Env, Volume, VolumeError};
 use crate::null::Null;
 use crate::pass_through::PassThrough;
 use crate::persist::{NoStore, ReservationStore};
-use crate::remote::{Carries, Remote};
+use crate::remote::{MeshMessage, Remote};
 use crate::striped::Striped;
 
 /// A volume of any kind, with static dispatch.
@@ -77,7 +77,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
@@ -96,7 +96,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     fn info(&self) -> VolumeInfo {

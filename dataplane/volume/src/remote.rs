@@ -28,7 +28,7 @@ pub use calls::CallId;
 use calls::Calls;
 pub use exchange::{Event, Exchange, Limits};
 
-/// A volume message between reactors. The node's message type embeds it as a variant; see [`Carries`].
+/// A volume message between reactors. The node's message type embeds it as a variant; see [`MeshMessage`].
 #[derive(Debug)]
 pub enum VolumeMessage {
     /// A request to execute an operation.
@@ -54,9 +54,9 @@ pub enum VolumeMessage {
 }
 
 /// A message type of a node that can carry a [`VolumeMessage`].
-pub trait Carries: From<VolumeMessage> + TryInto<VolumeMessage, Error = Self> + Send + 'static {}
+pub trait MeshMessage: From<VolumeMessage> + TryInto<VolumeMessage, Error = Self> + Send + 'static {}
 
-impl<M: From<VolumeMessage> + TryInto<VolumeMessage, Error = M> + Send + 'static> Carries for M {}
+impl<M: From<VolumeMessage> + TryInto<VolumeMessage, Error = M> + Send + 'static> MeshMessage for M {}
 
 /// A handle to a volume on another reactor, created by [`Exchange::remote`]. It also works, by the same path,
 /// for a volume on this reactor.
@@ -75,7 +75,7 @@ impl<X, M> Clone for Remote<X, M> {
     }
 }
 
-impl<X: Mesh<M>, M: Carries> Remote<X, M> {
+impl<X: Mesh<M>, M: MeshMessage> Remote<X, M> {
     /// Returns the reactor that owns the volume.
     #[must_use]
     pub fn home(&self) -> ReactorId {
@@ -90,7 +90,7 @@ impl<X: Mesh<M>, M: Carries> Remote<X, M> {
     }
 }
 
-impl<X: Mesh<M>, M: Carries> Volume for Remote<X, M> {
+impl<X: Mesh<M>, M: MeshMessage> Volume for Remote<X, M> {
     /// Returns the properties last announced by the owning reactor.
     fn info(&self) -> VolumeInfo {
         self.info.get()
@@ -106,7 +106,7 @@ impl<X: Mesh<M>, M: Carries> Volume for Remote<X, M> {
 }
 
 /// A remote operation in flight. Hand-written because an `async` block would be several times as large.
-struct RemoteCall<X: Mesh<M>, M: Carries> {
+struct RemoteCall<X: Mesh<M>, M: MeshMessage> {
     calls: Rc<Calls<X, M>>,
     home: ReactorId,
     step: Step<M>,
@@ -124,9 +124,9 @@ enum Step<M> {
 }
 
 // No field is structurally pinned.
-impl<X: Mesh<M>, M: Carries> Unpin for RemoteCall<X, M> {}
+impl<X: Mesh<M>, M: MeshMessage> Unpin for RemoteCall<X, M> {}
 
-impl<X: Mesh<M>, M: Carries> Future for RemoteCall<X, M> {
+impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
     type Output = Result<Outcome, VolumeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -150,7 +150,7 @@ impl<X: Mesh<M>, M: Carries> Future for RemoteCall<X, M> {
     }
 }
 
-impl<X: Mesh<M>, M: Carries> Drop for RemoteCall<X, M> {
+impl<X: Mesh<M>, M: MeshMessage> Drop for RemoteCall<X, M> {
     fn drop(&mut self) {
         match self.step {
             Step::Send { id, .. } => self.calls.give_up(id, false),

@@ -93,7 +93,7 @@ impl<D: Disk + Clone> Replaceable<D> {
 
     /// Releases the disk after its removal. Returns the failure reason if reinsertion needs an operator's
     /// consent.
-    pub fn take_out(&self) -> Option<String> {
+    pub fn hot_remove(&self) -> Option<String> {
         let inner = &self.inner;
         if let Some(disk) = inner.disk.take() {
             inner.info.set(disk.info());
@@ -105,12 +105,12 @@ impl<D: Disk + Clone> Replaceable<D> {
         self.failure()
     }
 
-    /// Reinserts the disk and clears any failure. The caller accepts the loss that [`Self::take_out`]
+    /// Reinserts the disk and clears any failure. The caller accepts the loss that [`Self::hot_remove`]
     /// reported.
     ///
     /// # Errors
     /// A description of the mismatch if the disk's properties differ from those reported to hosts.
-    pub fn put_in(&self, disk: D) -> Result<(), String> {
+    pub fn reinsert(&self, disk: D) -> Result<(), String> {
         let (inner, now) = (&self.inner, disk.info());
         let before = inner.info.get();
         if now.size_bytes != before.size_bytes {
@@ -130,7 +130,7 @@ impl<D: Disk + Clone> Replaceable<D> {
 
     /// Returns true while the disk is missing.
     #[must_use]
-    pub fn is_out(&self) -> bool {
+    pub fn is_removed(&self) -> bool {
         self.inner.disk.borrow().is_none()
     }
 

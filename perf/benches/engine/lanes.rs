@@ -227,14 +227,14 @@ fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock:
     let home = home();
     let reach = |&(at, info): &Place| match home.parts.borrow().iter().find(|part| part.info().id == info.id)
     {
-        Some(part) if at == here => Part::Here(part.clone()),
-        _ => Part::There(home.exchange.remote(at, info)),
+        Some(part) if at == here => Part::Local(part.clone()),
+        _ => Part::Remote(home.exchange.remote(at, info)),
     };
     let mut parts: Vec<_> = places.iter().map(reach).collect();
     if parts.len() == 1 {
         return match parts.remove(0) {
-            Part::Here(volume) => AnyVolume::PassThrough(volume),
-            Part::There(volume) => AnyVolume::Remote(volume),
+            Part::Local(volume) => AnyVolume::PassThrough(volume),
+            Part::Remote(volume) => AnyVolume::Remote(volume),
         };
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);

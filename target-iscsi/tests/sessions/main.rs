@@ -28,7 +28,7 @@ use ashlar_iscsi::wire::response::Async;
 use ashlar_iscsi::wire::text;
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, DiskFaults, DiskGeometry, NodeId, Profile, Sim, SimEnv};
-use ashlar_volume::qos::{self, Account, Rates, Scale};
+use ashlar_volume::qos::{self, Limiter, RateLimit, RateLimits};
 
 use node::{Instance, PORT, Service, TARGET, VOLUME};
 use raw::Raw;
@@ -75,8 +75,8 @@ impl Fixture {
     }
 
     /// Applies I/O rate limits to the volume on all reactors.
-    fn limit(&self, rates: Rates) {
-        let account = Account::follow(rates, None, self.env.now());
+    fn limit(&self, rates: RateLimits) {
+        let account = Limiter::updated(rates, None, self.env.now());
         let limits = qos::Limits { volumes: [(VOLUME, account)].into(), ..qos::Limits::default() };
         let limits = Arc::new(limits);
         self.instance.throttles.iter().for_each(|throttle| throttle.set(Arc::clone(&limits)));
@@ -347,7 +347,7 @@ fn an_abort_does_not_wait_for_the_throttle() {
         let mut one = fixture.log_in("iqn.a", 1).await;
         let mut other = fixture.log_in("iqn.b", 1).await;
         // One operation a second.
-        fixture.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
+        fixture.limit(RateLimits { ios: Some(RateLimit { rate: 1, burst: 1 }), bytes: None });
         one.read().await;
         let read = [0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0];
         for tag in 10..14 {
@@ -379,7 +379,7 @@ fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
             // Use FUA, so that the write is visible on the medium.
             one.command(10, ScsiCommand::WRITE, &[0x2A, 8, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
             let r2t = one.take(opcode::R2T).await.header();
-            fixture.limit(Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None });
+            fixture.limit(RateLimits { ios: Some(RateLimit { rate: 1, burst: 1 }), bytes: None });
             for tag in 11..17 {
                 one.command(tag, ScsiCommand::READ, &[0x28, 0, 0, 0, 0, 0, 0, 0, 1, 0], 512).await;
             }

@@ -9,7 +9,7 @@ use ashlar_iscsi::wire::opcode;
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::sleep;
-use ashlar_volume::qos::{Rates, Scale};
+use ashlar_volume::qos::{RateLimit, RateLimits};
 
 use crate::raw::Raw;
 use crate::run;
@@ -79,7 +79,7 @@ fn a_throttled_background_copy_does_not_delay_a_reset() {
     run(Access::any_host(), |fixture| async move {
         let mut one = fixture.log_in("iqn.a", 1).await;
         let token = populate(&mut one, range(0, 100)).await;
-        fixture.limit(Rates { ios: None, bytes: Some(Scale { rate: 1000, burst: 1000 }) });
+        fixture.limit(RateLimits { ios: None, bytes: Some(RateLimit { rate: 1000, burst: 1000 }) });
         // The first copy uses up about a minute of the rate limit, so the second is throttled for that long.
         for first in [100, 200] {
             assert_eq!(write(&mut one, 1, &token, range(first, 50)).await, (0, 0));

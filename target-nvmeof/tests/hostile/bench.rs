@@ -22,7 +22,7 @@ use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
-use ashlar_volume::qos::{self, Account, Limited, Rates, Scale, Throttle};
+use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
 use ashlar_volume::reservation_record::ReservationRecord;
 use ashlar_volume::{
     AnyVolume, PassThrough, ReservationStore, Reservations, Settings, StoreError, VolumeMessage, scratch_pool,
@@ -409,9 +409,9 @@ impl Arena {
 
     /// Limits `host` to 1 IOPS. `None` removes the limit.
     pub fn limit(&self, host: Option<&Identity>) {
-        let rates = Rates { ios: Some(Scale { rate: 1, burst: 1 }), bytes: None };
+        let rates = RateLimits { ios: Some(RateLimit { rate: 1, burst: 1 }), bytes: None };
         let account = |host: &Identity| {
-            (InitiatorKey::of(&host.host_nqn), Account::follow(rates, None, self.env.now()))
+            (InitiatorKey::of(&host.host_nqn), Limiter::updated(rates, None, self.env.now()))
         };
         let hosts = host.into_iter().map(account).collect();
         self.throttle.set(Arc::new(qos::Limits { hosts, ..qos::Limits::default() }));

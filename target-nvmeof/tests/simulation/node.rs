@@ -232,7 +232,7 @@ impl Life {
     pub fn left_over(&self) -> Option<String> {
         let connections = self.connections();
         let controllers = self.servers[0].controllers().len();
-        let calls: usize = self.exchanges.iter().map(Exchange::calls_open).sum();
+        let calls: usize = self.exchanges.iter().map(Exchange::pending_calls).sum();
         let tasks = self.control.task_count(self.node);
         let free: Vec<usize> = (0..self.servers.len())
             .map(|reactor| self.control.env(self.node, reactor as u16).buffers().free_count())

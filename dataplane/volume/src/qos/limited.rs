@@ -13,7 +13,7 @@ use ashlar_env::{Disk, Env, Volume, VolumeError};
 use super::throttle::{Throttle, Wait};
 use crate::any::AnyVolume;
 use crate::persist::ReservationStore;
-use crate::remote::Carries;
+use crate::remote::MeshMessage;
 
 /// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
 /// they start.
@@ -63,7 +63,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     fn info(&self) -> VolumeInfo {

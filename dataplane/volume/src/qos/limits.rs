@@ -13,7 +13,7 @@ use super::bucket::{Booking, Bucket, Unit};
 
 /// One rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Scale {
+pub struct RateLimit {
     /// Units per second; must be positive.
     pub rate: u64,
     /// Units available immediately after an idle period.
@@ -22,21 +22,21 @@ pub struct Scale {
 
 /// The limits of one volume or host. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rates {
+pub struct RateLimits {
     /// The IOPS limit.
-    pub ios: Option<Scale>,
+    pub ios: Option<RateLimit>,
     /// The throughput limit, in bytes.
-    pub bytes: Option<Scale>,
+    pub bytes: Option<RateLimit>,
 }
 
 /// Counters of throttled operations.
 #[derive(Debug, Default)]
-pub struct Waits {
+pub struct ThrottleStats {
     operations: AtomicU64,
     nanos: AtomicU64,
 }
 
-impl Waits {
+impl ThrottleStats {
     pub(super) fn note(&self, waited: Duration) {
         self.operations.fetch_add(1, Ordering::Relaxed);
         self.nanos.fetch_add(u64::try_from(waited.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -52,23 +52,23 @@ impl Waits {
 
 /// The token buckets of one volume or host.
 #[derive(Debug)]
-pub struct Account {
-    rates: Rates,
+pub struct Limiter {
+    rates: RateLimits,
     ios: Option<Bucket>,
     bytes: Option<Bucket>,
     /// Throttling counters, preserved when the limits change.
-    pub waits: Arc<Waits>,
+    pub waits: Arc<ThrottleStats>,
 }
 
-impl Account {
+impl Limiter {
     /// Returns the account that replaces `before` with `rates` at `now`; `before` itself if the rates are
     /// equal.
     #[must_use]
-    pub fn follow(rates: Rates, before: Option<&Arc<Self>>, now: Instant) -> Arc<Self> {
+    pub fn updated(rates: RateLimits, before: Option<&Arc<Self>>, now: Instant) -> Arc<Self> {
         if let Some(before) = before.filter(|before| before.rates == rates) {
             return Arc::clone(before);
         }
-        let make = |unit, scale: Option<Scale>, old: Option<&Bucket>| {
+        let make = |unit, scale: Option<RateLimit>, old: Option<&Bucket>| {
             let scale = scale?;
             let bucket = Bucket::new(unit, scale.rate, scale.burst, now);
             Some(match old {
@@ -113,9 +113,9 @@ pub(super) struct Booked {
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
     /// Per-volume limits.
-    pub volumes: BTreeMap<VolumeId, Arc<Account>>,
+    pub volumes: BTreeMap<VolumeId, Arc<Limiter>>,
     /// Per-host limits. A host with two names has two entries that share one account.
-    pub hosts: BTreeMap<InitiatorKey, Arc<Account>>,
+    pub hosts: BTreeMap<InitiatorKey, Arc<Limiter>>,
 }
 
 impl Limits {

@@ -23,5 +23,5 @@ pub use bucket::{Bucket, Unit};
 pub use fair::{FairShare, Member, Permit};
 pub use limited::Limited;
 pub(crate) use limits::data_bytes;
-pub use limits::{Account, Limits, Rates, Scale, Waits};
+pub use limits::{Limiter, Limits, RateLimit, RateLimits, ThrottleStats};
 pub use throttle::Throttle;

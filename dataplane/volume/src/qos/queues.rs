@@ -9,7 +9,7 @@ use ashlar_env::Instant;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{InitiatorKey, Issuer, WritePolicy};
 
-use super::limits::{Account, Booked, Cost, Limits};
+use super::limits::{Booked, Cost, Limiter, Limits};
 
 /// An index into the table of waiters.
 pub(super) type Ticket = u32;
@@ -41,7 +41,7 @@ struct Waiter {
 struct WaitQueue {
     volume: VolumeId,
     initiator: InitiatorKey,
-    accounts: [Option<Arc<Account>>; 2],
+    accounts: [Option<Arc<Limiter>>; 2],
     /// The head operation's bookings in `accounts`.
     booked: [Option<Booked>; 2],
     ready: Instant,
@@ -66,14 +66,14 @@ impl WaitQueue {
     }
 
     /// Returns the account whose limit delays the head operation the longest.
-    fn limiting_account(&self) -> Option<&Arc<Account>> {
+    fn limiting_account(&self) -> Option<&Arc<Limiter>> {
         let both = self.accounts.iter().zip(&self.booked);
         let ready = both.filter_map(|(account, booked)| Some((booked.as_ref()?.ready, account.as_ref()?)));
         ready.max_by_key(|(ready, _)| *ready).map(|(_, account)| account)
     }
 }
 
-fn accounts(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Option<Arc<Account>>; 2] {
+fn accounts(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Option<Arc<Limiter>>; 2] {
     [limits.hosts.get(&initiator).cloned(), limits.volumes.get(&volume).cloned()]
 }
 

@@ -13,7 +13,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
 use super::calls::{CallId, Calls};
-use super::{Carries, Remote, VolumeMessage};
+use super::{MeshMessage, Remote, VolumeMessage};
 
 /// Messages received per time slice, before yielding to other tasks.
 const TURN_MESSAGES_MAX: usize = 128;
@@ -72,7 +72,7 @@ struct Request {
     operation: Operation,
 }
 
-impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
+impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// Creates the exchange for the reactor that owns this end of the mesh.
     #[must_use]
     pub fn new(mesh: X, limits: Limits) -> Self {
@@ -121,7 +121,7 @@ impl<X: Mesh<M>, M: Carries, V: Volume> Exchange<X, M, V> {
 
     /// Returns the number of this reactor's operations in flight on other reactors. For metrics and tests.
     #[must_use]
-    pub fn calls_open(&self) -> usize {
+    pub fn pending_calls(&self) -> usize {
         self.shared.calls.open_count()
     }
 

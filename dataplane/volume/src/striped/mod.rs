@@ -28,7 +28,7 @@ use crate::any::Executes;
 use crate::detach::Detacher;
 use crate::pass_through::PassThrough;
 use crate::persist::{NoStore, ReservationStore};
-use crate::remote::{Carries, Remote};
+use crate::remote::{MeshMessage, Remote};
 
 pub use fifo_mutex::FifoMutex;
 
@@ -56,9 +56,9 @@ pub fn info_of(id: VolumeId, stripe_blocks: u64, parts: &[VolumeInfo]) -> Volume
 /// A reactor's handle to one part of a striped volume.
 pub enum Part<E, D, X, M, S = NoStore> {
     /// A part on this reactor.
-    Here(PassThrough<E, D, S>),
+    Local(PassThrough<E, D, S>),
     /// A part on another reactor.
-    There(Remote<X, M>),
+    Remote(Remote<X, M>),
 }
 
 /// The components of a striped volume.
@@ -118,13 +118,13 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
         match self {
-            Self::Here(part) => Either::One(part.start(issuer, operation)),
-            Self::There(part) => Either::Other(part.start(issuer, operation)),
+            Self::Local(part) => Either::One(part.start(issuer, operation)),
+            Self::Remote(part) => Either::Other(part.start(issuer, operation)),
         }
     }
 }
@@ -134,7 +134,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     /// Creates a striped volume from its components.
@@ -184,7 +184,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     fn info(&self) -> VolumeInfo {
@@ -203,8 +203,8 @@ where
         let Operation::Read { range } = *operation else { return None };
         let (part, range) = self.inner.of.stripes.within_one_stripe(range)?;
         match &self.inner.of.parts[part] {
-            Part::Here(part) => part.try_execute(issuer, &Operation::Read { range }),
-            Part::There(_) => None,
+            Part::Local(part) => part.try_execute(issuer, &Operation::Read { range }),
+            Part::Remote(_) => None,
         }
     }
 }

@@ -19,7 +19,7 @@ use ashlar_env::{Disk, Env, VolumeError};
 use super::{Inner, assembly_pool};
 use crate::check::check;
 use crate::persist::ReservationStore;
-use crate::remote::Carries;
+use crate::remote::MeshMessage;
 
 /// Bytes read and written per step of a copy between parts.
 const COPY_STEP_BYTES: u64 = 256 << 10;
@@ -43,7 +43,7 @@ where
     E: Env,
     D: Disk,
     X: Mesh<M>,
-    M: Carries,
+    M: MeshMessage,
     S: ReservationStore,
 {
     /// Executes an operation that cannot be routed to a single part.

@@ -15,7 +15,7 @@ use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
 use ashlar_sim::still::StillDisk;
-use ashlar_volume::remote::{Carries, Limits};
+use ashlar_volume::remote::{Limits, MeshMessage};
 use ashlar_volume::{AnyVolume, Exchange, Null, PassThrough, Reservations, VolumeMessage};
 
 const DEPTH: u64 = 32;
@@ -126,7 +126,7 @@ impl TryFrom<Message> for VolumeMessage {
     }
 }
 
-const fn carries<M: Carries>() {}
+const fn carries<M: MeshMessage>() {}
 const _: () = carries::<Message>();
 
 type Any = AnyVolume<TestEnv, StillDisk, TestMesh<Message>, Message>;

@@ -15,7 +15,7 @@ use ashlar_env::units::{BlockRange, BlockSize, ByteRange, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation, Outcome, WritePolicy};
 use ashlar_env::{Buf, BufMut, Clock, Instant, Spawn, Volume, VolumeError};
 use ashlar_sim::{Profile, Sim, SimEnv, SimMesh};
-use ashlar_volume::qos::{Account, FairShare, Limited, Limits, Rates, Scale, Throttle};
+use ashlar_volume::qos::{FairShare, Limited, Limiter, Limits, RateLimit, RateLimits, Throttle};
 use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
 const BLOCK: u64 = 4096;
@@ -174,16 +174,16 @@ fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> 
     assert!(done.get());
 }
 
-fn scale(rate: u64, burst: u64) -> Option<Scale> {
-    Some(Scale { rate, burst })
+fn scale(rate: u64, burst: u64) -> Option<RateLimit> {
+    Some(RateLimit { rate, burst })
 }
 
-fn ios(rate: u64, burst: u64) -> Rates {
-    Rates { ios: scale(rate, burst), bytes: None }
+fn ios(rate: u64, burst: u64) -> RateLimits {
+    RateLimits { ios: scale(rate, burst), bytes: None }
 }
 
-fn account(rates: Rates, env: &SimEnv) -> Arc<Account> {
-    Account::follow(rates, None, env.now())
+fn account(rates: RateLimits, env: &SimEnv) -> Arc<Limiter> {
+    Limiter::updated(rates, None, env.now())
 }
 
 fn seconds(n: u64) -> Duration {
@@ -217,7 +217,7 @@ fn a_host_has_one_limit_over_all_volumes_and_bytes_count() {
         let disk = Paced::new(&env, 64, Duration::from_micros(100));
         let (one, two) =
             (serve(&env, 1, disk.clone(), &throttle, None), serve(&env, 2, disk, &throttle, None));
-        let of_host = account(Rates { ios: None, bytes: scale(4 << 20, 64 << 10) }, &env);
+        let of_host = account(RateLimits { ios: None, bytes: scale(4 << 20, 64 << 10) }, &env);
         let of_volume = account(ios(300, 1), &env);
         throttle.set(Arc::new(Limits {
             volumes: [(id(2), of_volume)].into(),
@@ -400,7 +400,7 @@ fn new_limits_apply_to_queued_operations() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
         let volume = serve(&env, 1, Paced::new(&env, 64, Duration::from_micros(10)), &throttle, None);
-        let table = |account: &Arc<Account>| {
+        let table = |account: &Arc<Limiter>| {
             Arc::new(Limits { volumes: [(id(1), Arc::clone(account))].into(), ..Limits::default() })
         };
         let slow = account(ios(1, 1), &env);
@@ -416,7 +416,7 @@ fn new_limits_apply_to_queued_operations() {
         }
         env.sleep_until(env.now().plus(seconds(2))).await;
         assert!((2..=4).contains(&ended.get()), "{}", ended.get());
-        let faster = Account::follow(ios(10, 1), Some(&slow), env.now());
+        let faster = Limiter::updated(ios(10, 1), Some(&slow), env.now());
         throttle.set(table(&faster));
         env.sleep_until(env.now().plus(seconds(2))).await;
         assert!((20..=26).contains(&ended.get()), "{}", ended.get());

@@ -103,7 +103,7 @@ fn many_operations_from_all_reactors_reach_the_owner_through_short_links() {
             }
         });
         assert!((0..15).all(|n| disk.bytes()[n * 4096] == n as u8 * 16 + 4));
-        assert!(nodes.iter().all(|node| node.calls_open() == 0));
+        assert!(nodes.iter().all(|node| node.pending_calls() == 0));
     }
 }
 
@@ -120,11 +120,11 @@ fn a_dropped_call_completes_and_frees_its_slot() {
         let mut call = pin!(remote.execute(issuer(1), write));
         assert!(call.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     }
-    assert_eq!(nodes[1].calls_open(), 1);
+    assert_eq!(nodes[1].pending_calls(), 1);
     // The only call slot stays in use until the abandoned call's reply arrives.
     env.run(remote.execute(issuer(1), Operation::Flush)).unwrap();
     assert_eq!(disk.bytes()[8192], 7);
-    assert_eq!(nodes[1].calls_open(), 0);
+    assert_eq!(nodes[1].pending_calls(), 0);
 }
 
 #[test]

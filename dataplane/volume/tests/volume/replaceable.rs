@@ -38,14 +38,14 @@ fn a_flushed_disk_resumes_after_reinsertion() {
     write(&env, &disk, Durability::Cached).unwrap();
     env.run(disk.flush()).unwrap();
     write(&env, &disk, Durability::Fua).unwrap();
-    assert_eq!((disk.take_out(), disk.is_out()), (None, true));
+    assert_eq!((disk.hot_remove(), disk.is_removed()), (None, true));
     assert_eq!(disk.info(), there.info());
     assert_eq!(write(&env, &disk, Durability::Fua), Err(DiskError::Gone));
     assert_eq!(read(&env, &disk), Err(DiskError::Gone));
     assert_eq!(env.run(disk.flush()), Err(DiskError::Gone));
-    disk.put_in(there).unwrap();
+    disk.reinsert(there).unwrap();
     assert_eq!(read(&env, &disk).unwrap(), [7; 4096]);
-    assert_eq!((env.run(disk.flush()), disk.is_out()), (Ok(()), false));
+    assert_eq!((env.run(disk.flush()), disk.is_removed()), (Ok(()), false));
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_disk_without_a_cache_loses_nothing() {
     let info = DiskInfo { volatile_cache: false, ..disk_info(64 << 10, 4096) };
     let (disk, _) = replaceable(&env, info);
     write(&env, &disk, Durability::Cached).unwrap();
-    assert_eq!(disk.take_out(), None);
+    assert_eq!(disk.hot_remove(), None);
 }
 
 /// A flush covers only the writes that had completed when it started.
@@ -67,7 +67,7 @@ fn a_write_concurrent_with_a_flush_may_be_lost() {
     assert!(flush.as_mut().poll(&mut cx).is_pending());
     write(&env, &disk, Durability::Cached).unwrap();
     env.run(flush).unwrap();
-    assert!(disk.take_out().is_some());
+    assert!(disk.hot_remove().is_some());
 }
 
 #[test]
@@ -76,13 +76,13 @@ fn a_failed_disk_is_not_reported_as_merely_missing() {
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
     there.fail_next(DiskError::Medium("it burns".into()));
     assert!(env.run(disk.flush()).is_err());
-    assert_eq!(disk.take_out().as_deref(), Some("it burns"));
+    assert_eq!(disk.hot_remove().as_deref(), Some("it burns"));
     assert_eq!(env.run(disk.flush()), Err(DiskError::Latched("it burns".into())));
     // An error other than a medium error does not mark the disk as failed.
-    disk.put_in(there.clone()).unwrap();
+    disk.reinsert(there.clone()).unwrap();
     there.fail_next(DiskError::NoSpace);
     assert_eq!(write(&env, &disk, Durability::Fua), Err(DiskError::NoSpace));
-    assert_eq!(disk.take_out(), None);
+    assert_eq!(disk.hot_remove(), None);
 }
 
 /// A clock that stands still until the test releases it.
@@ -110,19 +110,19 @@ fn a_failure_during_removal_is_retryable() {
     let (there, goes_on) = (env.disk(disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
     let disk = Replaceable::new(Stopped(Rc::clone(&goes_on)), there.clone());
     let mut cx = Context::from_waker(Waker::noop());
-    for is_out in [true, false] {
+    for is_removed in [true, false] {
         goes_on.set(false);
         there.fail_next(DiskError::Medium("no answer".into()));
         let mut write = pin!(disk.write(0, Buf::zeroes(4096), Durability::Fua));
         assert!(write.as_mut().poll(&mut cx).is_pending());
-        if is_out {
-            assert_eq!(disk.take_out(), None);
+        if is_removed {
+            assert_eq!(disk.hot_remove(), None);
         }
         goes_on.set(true);
         let ended = env.run(write);
-        if is_out {
+        if is_removed {
             assert_eq!(ended, Err(DiskError::Gone));
-            disk.put_in(there.clone()).unwrap();
+            disk.reinsert(there.clone()).unwrap();
         } else {
             assert_eq!(ended, Err(DiskError::Medium("no answer".into())));
             assert_eq!(disk.failure().as_deref(), Some("no answer"));
@@ -135,12 +135,12 @@ fn a_different_disk_is_rejected() {
     let env = TestEnv::new(1);
     let before = disk_info(64 << 10, 4096);
     let (disk, there) = replaceable(&env, before);
-    disk.take_out();
+    disk.hot_remove();
     let larger = env.disk(disk_info(128 << 10, 4096));
-    assert_eq!(disk.put_in(larger).unwrap_err(), "it has 131072 bytes, and had 65536");
+    assert_eq!(disk.reinsert(larger).unwrap_err(), "it has 131072 bytes, and had 65536");
     let uncached = env.disk(DiskInfo { volatile_cache: false, ..before });
-    assert!(disk.put_in(uncached).is_err() && disk.is_out());
-    disk.put_in(there).unwrap();
+    assert!(disk.reinsert(uncached).is_err() && disk.is_removed());
+    disk.reinsert(there).unwrap();
 }
 
 /// A write in flight at the removal does not count for the reinserted disk.
@@ -151,10 +151,10 @@ fn a_completion_after_removal_is_retryable() {
     let mut late = pin!(disk.write(0, Buf::zeroes(4096), Durability::Cached));
     let mut cx = Context::from_waker(Waker::noop());
     assert!(late.as_mut().poll(&mut cx).is_pending());
-    assert_eq!(disk.take_out(), None);
-    disk.put_in(there).unwrap();
+    assert_eq!(disk.hot_remove(), None);
+    disk.reinsert(there).unwrap();
     assert_eq!(env.run(late), Err(DiskError::Gone));
-    assert_eq!(disk.take_out(), None);
+    assert_eq!(disk.hot_remove(), None);
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -197,7 +197,7 @@ proptest! {
             done.unwrap();
             is_dirty = after;
         }
-        prop_assert_eq!(disk.take_out().is_some(), is_dirty);
+        prop_assert_eq!(disk.hot_remove().is_some(), is_dirty);
         let is_reported = matches!(env.run(disk.flush()), Err(DiskError::Latched(_)));
         prop_assert_eq!(is_reported, is_dirty);
         prop_assert_eq!(matches!(read(&env, &disk), Err(DiskError::Latched(_))), is_dirty);

@@ -92,16 +92,16 @@ impl Run {
             node.publish(AnyVolume::PassThrough(part.clone()));
         }
         let reach = |node: &Node, here: usize, at: usize| match here == at {
-            true => Part::Here(parts[at].clone()),
-            false => Part::There(node.remote(ReactorId(at as u16), parts[at].info())),
+            true => Part::Local(parts[at].clone()),
+            false => Part::Remote(node.remote(ReactorId(at as u16), parts[at].info())),
         };
         let cross_stripe_lock = FifoMutex::default();
         let volume = |(here, node): (usize, &Node)| {
             let mut all: Vec<_> = (0..parts.len()).map(|at| reach(node, here, at)).collect();
             if all.len() == 1 {
                 return match all.remove(0) {
-                    Part::Here(volume) => AnyVolume::PassThrough(volume),
-                    Part::There(volume) => AnyVolume::Remote(volume),
+                    Part::Local(volume) => AnyVolume::PassThrough(volume),
+                    Part::Remote(volume) => AnyVolume::Remote(volume),
                 };
             }
             let stripes = Stripes::new(all.len(), STRIPE_SHIFT);

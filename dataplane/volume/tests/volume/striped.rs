@@ -54,8 +54,8 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     let cross_stripe_lock = FifoMutex::default();
     let volume = |(node, end): (&Exchange<_, _, Any>, &TestMesh<_>)| {
         let reach = |at: usize| match ReactorId(at as u16) {
-            here if here == end.local_id() => Part::Here(parts[at].clone()),
-            there => Part::There(node.remote(there, parts[at].info())),
+            here if here == end.local_id() => Part::Local(parts[at].clone()),
+            there => Part::Remote(node.remote(there, parts[at].info())),
         };
         let info = info_of(volume_id(1), 1 << SHIFT, &parts.iter().map(Volume::info).collect::<Vec<_>>());
         let parts = (0..PARTS).map(reach).collect();
