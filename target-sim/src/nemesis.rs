@@ -26,7 +26,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let plan = Plan::random(&mut rng);
     let mut profile = Profile::swarm(seed);
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
         "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-target-sim",
     );
@@ -94,7 +94,7 @@ impl Nemesis {
                 _ => {}
             }
         }
-        self.control.calm_network();
+        self.control.heal_network();
         self.audit().await;
         self.wait_until_idle().await;
     }
@@ -137,12 +137,12 @@ impl Nemesis {
         let host = NodeId(2 + self.rng.below(self.run.plan.hosts()) as u16);
         let (node, path) = (self.service.node, Some(self.rng.below(2) as u8));
         let both = self.rng.hits(Rate::percent(50));
-        self.control.set_cut(host, node, path, true);
-        self.control.set_cut(node, host, path, both);
+        self.control.set_path_down(host, node, path, true);
+        self.control.set_path_down(node, host, path, both);
         let long = self.rng.hits(Rate::percent(20));
         self.pause(if long { 90_000_000 } else { 300_000 }).await;
-        self.control.set_cut(host, node, path, false);
-        self.control.set_cut(node, host, path, false);
+        self.control.set_path_down(host, node, path, false);
+        self.control.set_path_down(node, host, path, false);
     }
 
     /// Reads every block over both protocols.
@@ -173,7 +173,7 @@ impl Nemesis {
 
     /// Returns the number of connections, sessions and buffers that the idle node still holds, if any.
     fn leaked(&self) -> Option<usize> {
-        let (node, all) = (self.service.node, Profile::calm().pool.limits.iter().sum::<usize>());
+        let (node, all) = (self.service.node, Profile::fault_free().pool.limits.iter().sum::<usize>());
         let free = |reactor| self.control.env(node, reactor).buffers().free_count();
         let held: usize = (0..self.run.plan.reactors).map(|reactor| all - free(reactor)).sum();
         let busy: usize = self.reactors.iter().map(Reactor::busy).sum();

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use ashlar_env::units::BlockSize;
-use ashlar_sim::check::ledger::Ledger;
+use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
 
 /// Coverage marks: states that a range of seeds must reach between them.
@@ -84,13 +84,13 @@ impl Plan {
 /// The state shared by all hosts of a run.
 pub struct Run {
     pub plan: Plan,
-    pub ledger: RefCell<Ledger>,
+    pub ledger: RefCell<VolumeChecker>,
     pub hosts_left: Cell<u64>,
 }
 
 impl Run {
     pub fn new(plan: Plan) -> Self {
-        let ledger = Ledger::new(0x51, plan.block_bytes, plan.volatile_cache);
+        let ledger = VolumeChecker::new(0x51, plan.block_bytes, plan.volatile_cache);
         Self { plan, ledger: RefCell::new(ledger), hosts_left: Cell::new(plan.hosts()) }
     }
 }

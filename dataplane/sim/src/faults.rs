@@ -79,7 +79,7 @@ pub struct DiskFaults {
     /// Rate of write errors, which latch the handle as failed.
     pub write_error: Rate,
     /// Whether a write error persists when the disk is reopened.
-    pub write_error_stays: bool,
+    pub write_error_persists: bool,
     /// Rate of flush errors, which latch the handle as failed.
     pub flush_error: Rate,
     /// Rate of lost writes, which are acknowledged but never applied.
@@ -117,7 +117,7 @@ impl Profile {
     /// Returns a profile without faults, with small delays and a seeded order. Operations are still split and
     /// reordered as far as the interfaces allow.
     #[must_use]
-    pub fn calm() -> Self {
+    pub fn fault_free() -> Self {
         Self {
             schedule: Schedule {
                 policy: Policy::Uniform,
@@ -146,7 +146,7 @@ impl Profile {
                 slow_max: Duration::from_millis(500),
                 latent_read_error: Rate::NEVER,
                 write_error: Rate::NEVER,
-                write_error_stays: false,
+                write_error_persists: false,
                 flush_error: Rate::NEVER,
                 lost_write: Rate::NEVER,
                 misdirected_write: Rate::NEVER,
@@ -167,7 +167,7 @@ impl Profile {
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let mut rng = Prng::split(seed, "profile", 0);
-        let mut it = Self::calm();
+        let mut it = Self::fault_free();
         it.schedule.policy = match rng.below(10) {
             0..6 => Policy::Uniform,
             6..8 => Policy::Oldest,
@@ -193,7 +193,7 @@ impl Profile {
         let mut rng = Prng::split(seed, "profile", 1);
         it.disk.latent_read_error = random_rate(&mut rng, 5);
         it.disk.write_error = random_rate(&mut rng, 2);
-        it.disk.write_error_stays = rng.hits(Rate::percent(50));
+        it.disk.write_error_persists = rng.hits(Rate::percent(50));
         it.disk.flush_error = random_rate(&mut rng, 5);
         it
     }

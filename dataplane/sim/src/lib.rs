@@ -37,11 +37,11 @@ pub mod faults;
 pub mod marks;
 mod mesh;
 mod net;
+pub mod no_alloc;
 mod node;
 pub mod planted;
 pub mod rng;
 pub mod scenario;
-pub mod still;
 mod world;
 
 pub use disk::{Allocator, DiskGeometry, DiskId, DiskImage, SimDisk};

@@ -42,7 +42,7 @@ fn live<F: Future<Output = ()> + 'static>(
     change: impl FnOnce(&mut Profile),
     life: impl FnOnce(SimEnv, SimDisk, Control, DiskId, NodeId) -> F,
 ) -> (Sim, DiskId) {
-    let mut profile = Profile::calm();
+    let mut profile = Profile::fault_free();
     change(&mut profile);
     let sim = Sim::new(seed, profile);
     let (node, other) = (sim.node("node", 1), sim.node("other", 1));
@@ -221,7 +221,7 @@ fn a_failed_write_or_flush_latches() {
     );
     let stays = |p: &mut Profile| {
         p.disk.flush_error = Rate::ALWAYS;
-        p.disk.write_error_stays = true;
+        p.disk.write_error_persists = true;
     };
     live(2, geometry(), stays, |env, disk, _, id, _| async move {
         assert!(matches!(disk.flush().await, Err(DiskError::Medium(_))));
@@ -293,7 +293,7 @@ fn a_misdirected_read_returns_other_data_and_changes_nothing() {
         |_| (),
         |env, disk, control, id, _| async move {
             write(&env, &disk, 0, 9, 512, Durability::Cached).await;
-            let faults = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::calm().disk };
+            let faults = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
             control.set_disk_faults(id, Some(faults));
             assert_eq!(read(&env, &disk, 0, 512).await.expect("a read"), [0; 512]);
             control.set_disk_faults(id, None);
@@ -350,7 +350,7 @@ fn one_disk_may_have_faults_of_its_own() {
         geometry(),
         |_| (),
         |env, disk, control, id, _| async move {
-            let faults = DiskFaults { bit_rot: Rate::ALWAYS, ..Profile::calm().disk };
+            let faults = DiskFaults { bit_rot: Rate::ALWAYS, ..Profile::fault_free().disk };
             let other = env.open_disk(control.disk("other", geometry()));
             control.set_disk_faults(id, Some(faults));
             for (disk, is_right) in [(&disk, false), (&other, true)] {
@@ -435,7 +435,7 @@ fn a_disk_begins_from_an_image() {
         },
     );
     let image = sim.image(disk);
-    let second = Sim::new(2, Profile::calm());
+    let second = Sim::new(2, Profile::fault_free());
     let copy = second.disk_from("copy", geometry(), &image);
     assert_eq!(second.image(copy).hash(), image.hash());
     let node = second.node("node", 1);

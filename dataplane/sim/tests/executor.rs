@@ -11,7 +11,7 @@ use ashlar_sim::conformance::{Signal, sleep};
 use ashlar_sim::{Crash, Failure, Profile, Sim};
 
 fn calm(seed: u64) -> Sim {
-    Sim::new(seed, Profile::calm())
+    Sim::new(seed, Profile::fault_free())
 }
 
 fn failure(sim: &Sim) -> Failure {
@@ -195,7 +195,7 @@ fn a_clock_that_jumps_never_goes_back() {
 fn clocks_drift_apart_and_sleeps_still_last() {
     let mut drifted = 0;
     for seed in 0..20 {
-        let mut profile = Profile::calm();
+        let mut profile = Profile::fault_free();
         profile.schedule.clock_drift_ppm_max = 200;
         let sim = Sim::new(seed, profile);
         let nodes = [sim.node("a", 1), sim.node("b", 1)];

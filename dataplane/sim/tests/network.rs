@@ -49,7 +49,7 @@ struct Scene {
 }
 
 fn scene(seed: u64, change: impl FnOnce(&mut Profile)) -> Scene {
-    let mut profile = Profile::calm();
+    let mut profile = Profile::fault_free();
     change(&mut profile);
     let sim = Sim::new(seed, profile);
     let (server, host) = (sim.node("server", 1), sim.node("host", 1));
@@ -188,11 +188,11 @@ fn a_healed_partition_loses_nothing() {
         let mut bytes = [0; 1000];
         fill(4, 0, &mut bytes);
         send_all(&stream, &bytes[..400]).await.expect("a send");
-        control.set_cut(host, server, Some(0), true);
+        control.set_path_down(host, server, Some(0), true);
         send_all(&stream, &bytes[400..]).await.expect("a send");
         sleep(&env, Duration::from_secs(20)).await;
         assert_eq!(got.get(), 0, "bytes crossed a partition");
-        control.set_cut(host, server, Some(0), false);
+        control.set_path_down(host, server, Some(0), false);
         sleep(&env, Duration::from_secs(20)).await;
         assert_eq!(got.get(), 1);
     });
@@ -298,7 +298,7 @@ fn a_stall_delays_one_direction() {
         let mut byte = [0];
         assert_eq!(receive(&stream, &mut byte).await, Ok(1));
         assert!(env.now().since(start) > Duration::from_millis(100), "two stalls went unnoticed");
-        control.calm_network();
+        control.heal_network();
         let stream = env.connect(to).await.expect("a connection");
         let start = env.now();
         send_all(&stream, b"x").await.expect("a send");

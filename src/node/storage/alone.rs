@@ -191,7 +191,7 @@ mod tests {
         each: Duration,
         body: impl FnOnce(SimEnv, Slow, Alone) -> F + 'static,
     ) {
-        let sim = Sim::new(1, Profile::calm());
+        let sim = Sim::new(1, Profile::fault_free());
         let control = sim.control();
         let node = control.node("node", 1);
         control.goal_on(node, 0, move |env| {

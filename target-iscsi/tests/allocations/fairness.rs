@@ -1,6 +1,6 @@
 //! A flood of commands on one connection must not delay another connection: each gets a bounded time slice.
 
-use ashlar_sim::still::StillEnv;
+use ashlar_sim::no_alloc::NoAllocEnv;
 
 use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
@@ -15,7 +15,7 @@ const BYTES: usize = 4096;
 
 #[test]
 fn a_flood_is_served_in_time_slices() {
-    let env = StillEnv::new();
+    let env = NoAllocEnv::new();
     serve(&env, &null(&env));
     let [mut light, mut flood] =
         ["iqn.quiet", "iqn.flood"].map(|name| Host::log_in(&env, name, Digests::default()));
@@ -28,7 +28,7 @@ fn a_flood_is_served_in_time_slices() {
     while served < FLOOD {
         let before = light.received_bytes();
         light.send(&mut one);
-        env.turn();
+        env.poll_tasks();
         assert!(light.received_bytes() >= before + BYTES, "the other connection is served during the flood");
         let now = flood.received_bytes() / BYTES;
         assert!(now - served <= BEFORE_OTHERS, "{} commands in one time slice", now - served);

@@ -7,7 +7,7 @@ use ashlar_iscsi::wire::bhs::FINAL;
 use ashlar_iscsi::wire::request::{DataOut, Login, ScsiCommand};
 use ashlar_iscsi::wire::response::{DataIn, R2t, ScsiResponse};
 use ashlar_iscsi::wire::{BHS_BYTES, Bhs, opcode, padding};
-use ashlar_sim::still::{Pipe, StillEnv};
+use ashlar_sim::no_alloc::{NoAllocEnv, Pipe};
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, FromZeros};
 
@@ -27,7 +27,7 @@ pub enum Kind {
 
 /// A session.
 pub struct Host {
-    env: StillEnv,
+    env: NoAllocEnv,
     pipe: Rc<Pipe>,
     digests: Digests,
     cmd_sn: u32,
@@ -43,8 +43,9 @@ pub struct Batch {
 }
 
 impl Host {
-    pub fn log_in(env: &StillEnv, name: &str, digests: Digests) -> Self {
-        let mut host = Self { env: env.clone(), pipe: env.dial(), digests: Digests::default(), cmd_sn: 1 };
+    pub fn log_in(env: &NoAllocEnv, name: &str, digests: Digests) -> Self {
+        let mut host =
+            Self { env: env.clone(), pipe: env.open_pipe(), digests: Digests::default(), cmd_sn: 1 };
         let digest = |on| if on { "CRC32C" } else { "None" };
         let keys = format!(
             "InitiatorName={name} TargetName={TARGET} HeaderDigest={} DataDigest={} MaxRecvDataSegmentLength=262144",
@@ -128,7 +129,7 @@ impl Host {
     fn await_completions(&self, count: usize, data: &mut [Vec<u8>]) {
         let (mut done, mut at) = (0, 0);
         for _ in 0..ITERATIONS_MAX {
-            self.env.turn();
+            self.env.poll_tasks();
             let bytes = self.pipe.to_host.borrow();
             while let Some((header, len)) = self.next(&bytes[at..]) {
                 let pdu = &bytes[at..at + len];

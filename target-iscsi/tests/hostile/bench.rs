@@ -116,7 +116,7 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
     play: impl FnOnce(Fixture) -> F + 'static,
 ) {
-    let profile = Profile { pool: POOL, ..Profile::calm() };
+    let profile = Profile { pool: POOL, ..Profile::fault_free() };
     let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-iscsi --test hostile");
     let target = sim.node("target", REACTORS);
     let fixture = Fixture {

@@ -64,13 +64,13 @@ impl Fixture {
     }
 
     fn buffers_held(&self) -> usize {
-        let all: usize = Profile::calm().pool.limits.iter().sum();
+        let all: usize = Profile::fault_free().pool.limits.iter().sum();
         (0..2).map(|n| all - self.control.env(self.service.node, n).buffers().free_count()).sum()
     }
 
     /// Sets the mean latency of disk operations.
     fn slow_down(&self, latency_mean: Duration) {
-        let faults = DiskFaults { latency_mean, ..Profile::calm().disk };
+        let faults = DiskFaults { latency_mean, ..Profile::fault_free().disk };
         self.control.set_disk_faults(self.service.disk, Some(faults));
     }
 
@@ -101,7 +101,7 @@ impl Fixture {
 }
 
 fn run<F: Future<Output = ()> + 'static>(access: Access, test: impl FnOnce(Fixture) -> F + 'static) {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let disk = sim.disk("disk", DiskGeometry::of_bytes(1 << 20));
     let node: NodeId = sim.node("node", 2);
     let limits = Limits { unauthenticated_per_address_max: 40, sessions_max: 8, ..Limits::default() };

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_nvmeof::wire::fabrics::property;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, R2t, flags, kind};
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, io};
-use ashlar_sim::still::{Pipe, StillEnv};
+use ashlar_sim::no_alloc::{NoAllocEnv, Pipe};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::bytes::{self, Digests, Identity};
@@ -18,7 +18,7 @@ const BLOCKS_IN_CAPSULE: u32 = 16;
 
 /// A controller with one I/O queue.
 pub struct Host {
-    env: StillEnv,
+    env: NoAllocEnv,
     io: Rc<Pipe>,
     digests: Digests,
     /// The controller lasts as long as its admin connection.
@@ -35,10 +35,16 @@ pub struct Batch {
 
 /// Runs the executor until `count` successful completions have arrived, answering R2Ts from `data`. Returns
 /// DW0 of the last completion.
-fn await_completions(env: &StillEnv, pipe: &Pipe, count: u16, digests: Digests, data: &mut [Vec<u8>]) -> u32 {
+fn await_completions(
+    env: &NoAllocEnv,
+    pipe: &Pipe,
+    count: u16,
+    digests: Digests,
+    data: &mut [Vec<u8>],
+) -> u32 {
     let (mut done, mut at, mut dw0) = (0, 0, 0);
     for _ in 0..TURNS_MAX {
-        env.turn();
+        env.poll_tasks();
         let bytes = pipe.to_host.borrow();
         while let Some((header, _)) = Header::read_from_prefix(&bytes[at..]).ok()
             && bytes.len() - at >= header.plen.get() as usize
@@ -77,13 +83,13 @@ fn answer(pipe: &Pipe, r2t: &R2t, digests: Digests, data: &mut [Vec<u8>]) {
 
 impl Host {
     /// Connects an admin queue, enables the controller, and connects an I/O queue of `entries`.
-    pub fn connect(env: &StillEnv, digests: Digests, entries: u16) -> Self {
+    pub fn connect(env: &NoAllocEnv, digests: Digests, entries: u16) -> Self {
         let identity = Identity {
             host_id: [1; 16],
             host_nqn: "nqn.2014-08.org.example:host".into(),
             subsystem: NQN.into(),
         };
-        let (admin, io) = (env.dial(), env.dial());
+        let (admin, io) = (env.open_pipe(), env.open_pipe());
         let call = |pipe: &Pipe, bytes: &[u8]| {
             pipe.to_server.borrow_mut().extend_from_slice(bytes);
             await_completions(env, pipe, 1, digests, &mut [])

@@ -19,7 +19,7 @@ use ashlar_nvmeof::server::Server;
 use ashlar_nvmeof::server::message::Message;
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
 use ashlar_nvmeof::wire::sqe::io;
-use ashlar_sim::still::{ADDRESS, SingleReactorMesh, StillDisk, StillEnv};
+use ashlar_sim::no_alloc::{ADDRESS, NoAllocDisk, NoAllocEnv, SingleReactorMesh};
 use ashlar_volume::{NoStore, Null, PassThrough, Reservations, Settings, scratch_pool};
 use bytes::Digests;
 use host::Host;
@@ -44,7 +44,7 @@ const MIXED: Mix = |n| match n % 4 {
 };
 
 /// Serves `volume`.
-fn serve<V: Volume>(env: &StillEnv, volume: &V) {
+fn serve<V: Volume>(env: &NoAllocEnv, volume: &V) {
     let manager = ManagerConfig {
         limits: Limits::default(),
         cntlid_min: 1,
@@ -65,8 +65,8 @@ fn serve<V: Volume>(env: &StillEnv, volume: &V) {
 }
 
 /// Runs the same load twice and returns the number of allocations in the second run.
-fn allocations<V: Volume>(volume: impl FnOnce(&StillEnv) -> V, digests: Digests, mix: Mix) -> u64 {
-    let env = StillEnv::new();
+fn allocations<V: Volume>(volume: impl FnOnce(&NoAllocEnv) -> V, digests: Digests, mix: Mix) -> u64 {
+    let env = NoAllocEnv::new();
     serve(&env, &volume(&env));
     let mut host = Host::connect(&env, digests, DEPTH + 1);
     let mut batch = host.batch((0..DEPTH).map(mix), BLOCKS);
@@ -95,11 +95,11 @@ fn targets(volume: &impl Volume) -> Targets {
     }
 }
 
-fn null(_: &StillEnv) -> Null {
+fn null(_: &NoAllocEnv) -> Null {
     Null::new(VOLUME, BlockSize::B512, BLOCKS).unwrap()
 }
 
-fn memory(env: &StillEnv, late: bool) -> PassThrough<StillEnv, StillDisk> {
+fn memory(env: &NoAllocEnv, late: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
     let settings = Settings {
         id: VOLUME,
         block_size: BlockSize::B512,
@@ -107,7 +107,7 @@ fn memory(env: &StillEnv, late: bool) -> PassThrough<StillEnv, StillDisk> {
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(env.clone(), StillDisk::new(BLOCKS * 512, late), settings, NoStore).unwrap()
+    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, late), settings, NoStore).unwrap()
 }
 
 #[test]

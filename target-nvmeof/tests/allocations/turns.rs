@@ -1,7 +1,7 @@
 //! Fairness: time slices are bounded, so a flood of commands on one connection does not starve another.
 
 use ashlar_nvmeof::wire::sqe::io;
-use ashlar_sim::still::StillEnv;
+use ashlar_sim::no_alloc::NoAllocEnv;
 
 use super::{BLOCKS, null, serve};
 use crate::bytes::Digests;
@@ -16,7 +16,7 @@ const BYTES: usize = 4096;
 
 #[test]
 fn a_flood_is_served_a_part_at_a_time() {
-    let env = StillEnv::new();
+    let env = NoAllocEnv::new();
     serve(&env, &null(&env));
     let [mut quiet, flood] = [(); 2].map(|()| Host::connect(&env, Digests::NONE, FLOOD + 1));
     let mut one = quiet.batch([(io::READ, 8)].into_iter(), BLOCKS);
@@ -28,7 +28,7 @@ fn a_flood_is_served_a_part_at_a_time() {
     while served < usize::from(FLOOD) {
         let before = quiet.received_bytes();
         quiet.send(&one);
-        env.turn();
+        env.poll_tasks();
         assert!(quiet.received_bytes() >= before + BYTES, "it has its turn beside the flood");
         let now = flood.received_bytes() / BYTES;
         assert!(now - served <= BEFORE_OTHERS, "{} commands in one turn", now - served);

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_sim::check::Value;
-use ashlar_sim::check::ledger::{Cause, FlushTicket, Ledger, ReadError, ReadTicket, WriteEnd, WriteTicket};
+use ashlar_sim::check::volume::{
+    Cause, FlushTicket, ReadError, ReadTicket, VolumeChecker, WriteEnd, WriteTicket,
+};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::node::NodePlan;
@@ -25,7 +27,7 @@ pub struct Books {
 }
 
 struct VolumeBooks {
-    ledger: Ledger,
+    ledger: VolumeChecker,
     block_bytes: usize,
     writes: BTreeMap<WriteId, WriteTicket>,
     /// (LBA, value) pairs that a Compare and Write has matched and replaced. Such a value never returns to
@@ -36,7 +38,7 @@ struct VolumeBooks {
 impl Books {
     pub fn new(plan: &NodePlan) -> Self {
         let volume = |(number, volume): (usize, &crate::node::VolumePlan)| VolumeBooks {
-            ledger: Ledger::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
+            ledger: VolumeChecker::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
             block_bytes: volume.block.bytes() as usize,
             writes: BTreeMap::new(),
             replaced: BTreeSet::new(),

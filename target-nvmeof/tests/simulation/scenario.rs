@@ -83,7 +83,7 @@ fn profile(seed: u64) -> Profile {
     if media_err(seed) && profile.disk.write_error == Rate::NEVER {
         profile.disk.write_error = Rate::percent(1);
     }
-    profile.disk.write_error_stays = false;
+    profile.disk.write_error_persists = false;
     profile
 }
 
@@ -290,8 +290,8 @@ impl Director {
         self.env.marks().hit("target: cut off");
         let (host, target) = (self.hosts[self.rng.index(self.hosts.len())].0, self.plan.node);
         let both = self.rng.hits(Rate::percent(50));
-        self.control.set_cut(host, target, None, true);
-        self.control.set_cut(target, host, None, both);
+        self.control.set_path_down(host, target, None, true);
+        self.control.set_path_down(target, host, None, both);
         let time = if self.rng.hits(Rate::percent(20)) { 40_000_000 } else { 400_000 };
         let time = Duration::from_micros(self.rng.tail(time));
         sleep(&self.env, time).await;
@@ -316,7 +316,7 @@ impl Director {
     /// Stops fault injection and checks that all commands complete.
     async fn heal(&mut self) {
         self.healed.set(true);
-        self.control.calm_network();
+        self.control.heal_network();
         let all_done = async {
             while !self.hosts.iter().all(|(_, host)| host.done.get()) {
                 sleep(&self.env, Duration::from_millis(100)).await;

@@ -5,7 +5,7 @@ use ashlar_nvmeof::wire::sqe::io;
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
-use ashlar_sim::check::ledger::WriteEnd;
+use ashlar_sim::check::volume::WriteEnd;
 use zerocopy::little_endian::U32;
 
 use crate::bytes;
@@ -238,13 +238,13 @@ impl Access<'_> {
                 if first.status == Status::COMPARE_FAILURE
                     && second.status == Status::ABORTED_FAILED_FUSED =>
             {
-                (Ok(Compared::Differs), WriteEnd::Refused)
+                (Ok(Compared::Differs), WriteEnd::Rejected)
             }
             (Ok(_), Ok(_)) => (Ok(Compared::Failed), WriteEnd::Fenced),
             // A single completion determines only the outcome of the write.
             (_, Ok(second)) if second.status.is_success() => (Err(Lost), WriteEnd::Done),
             (_, Ok(second)) if second.status == Status::ABORTED_FAILED_FUSED => (Err(Lost), WriteEnd::Fenced),
-            (Ok(first), _) if first.status == Status::COMPARE_FAILURE => (Err(Lost), WriteEnd::Refused),
+            (Ok(first), _) if first.status == Status::COMPARE_FAILURE => (Err(Lost), WriteEnd::Rejected),
             _ => (Err(Lost), WriteEnd::Unknown),
         };
         if compared == Ok(Compared::Equal) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_env::Rng;
 use ashlar_iscsi::wire::request::function;
 use ashlar_sim::SimEnv;
-use ashlar_sim::check::ledger::{WriteEnd, WriteTicket};
+use ashlar_sim::check::volume::{WriteEnd, WriteTicket};
 use ashlar_sim::conformance::{join_all, sleep, within};
 
 use super::TARGET;
@@ -237,7 +237,7 @@ impl Host {
             Some(reply) if reply.is_good() => self.end_write(ticket, WriteEnd::Done),
             Some(reply) => {
                 self.check_rejection(what, reply);
-                self.end_write(ticket, WriteEnd::Refused);
+                self.end_write(ticket, WriteEnd::Rejected);
             }
             None => {
                 self.env.marks().hit("host: unknown write");
@@ -309,7 +309,7 @@ impl Host {
         }
         if miscompare {
             self.env.marks().hit("host: miscompare");
-            self.end_write(write, WriteEnd::Refused);
+            self.end_write(write, WriteEnd::Rejected);
             return true;
         }
         self.finish_write("COMPARE AND WRITE", write, reply.as_ref())

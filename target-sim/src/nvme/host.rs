@@ -13,7 +13,7 @@ use ashlar_nvmeof::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY
 use ashlar_nvmeof::wire::sqe::{admin, fabrics, io};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
-use ashlar_sim::check::ledger::{ReadTicket, WriteEnd, WriteTicket};
+use ashlar_sim::check::volume::{ReadTicket, WriteEnd, WriteTicket};
 use ashlar_sim::conformance::{join_all, sleep, within};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromZeros, IntoBytes};
@@ -494,7 +494,7 @@ impl Host {
         let [compared, written] = &replies;
         let answered = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
         if written.as_ref().is_some_and(|reply| reply.status() == Status::ABORTED_FAILED_FUSED) {
-            self.end_write(write, WriteEnd::Refused);
+            self.end_write(write, WriteEnd::Rejected);
             return answered;
         }
         self.finish_write("fused write", association, write, written.as_ref()) && answered

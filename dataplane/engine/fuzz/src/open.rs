@@ -74,7 +74,7 @@ fn run<F: Future<Output = ()> + 'static>(
     image: Option<&DiskImage>,
     task: impl FnOnce(SimEnv, SimDisk) -> F,
 ) -> DiskImage {
-    let sim = Sim::new(0, Profile::calm());
+    let sim = Sim::new(0, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = match image {
         Some(image) => sim.disk_from("disk", geometry(), image),

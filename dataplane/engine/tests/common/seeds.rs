@@ -28,7 +28,7 @@ pub fn repeatable(sim: Sim) -> Sim {
 
 #[test]
 fn a_failure_names_the_test_that_shows_it_again() {
-    let sim = repeatable(Sim::new(0x1f, ashlar_sim::Profile::calm()));
+    let sim = repeatable(Sim::new(0x1f, ashlar_sim::Profile::fault_free()));
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |_| std::future::pending());
     let command = sim.run().expect_err("nothing ends it").reproduce;

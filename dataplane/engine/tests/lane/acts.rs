@@ -8,7 +8,7 @@ use ashlar_engine::lane::{Compression, LaneError};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
-use ashlar_sim::check::ledger::WriteEnd;
+use ashlar_sim::check::volume::WriteEnd;
 
 use super::host::{Host, Tolerance};
 use super::world::{SimLane, World};

@@ -33,7 +33,7 @@ pub type Sums = Vec<(String, u64)>;
 /// # Errors
 /// Returns a description of the first check that failed.
 pub fn start(world: &World) -> Result<Sums, String> {
-    let sim = Sim::new(1, Profile::calm()).reproduce_by("as the run around this one");
+    let sim = Sim::new(1, Profile::fault_free()).reproduce_by("as the run around this one");
     let control = sim.control();
     let copy = world.copy_to(&control);
     let found = Rc::new(RefCell::new(None));

@@ -59,7 +59,7 @@ async fn live(world: World, env: SimEnv, hosts: Vec<Host>) {
 /// crash.
 fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let control = sim.control();
     let geometry =

@@ -177,7 +177,7 @@ async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
 
 fn run(seed: u64, marks: &mut Marks) -> Result<(), Failure> {
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let control = sim.control();
     let geometry = DiskGeometry {

@@ -37,7 +37,7 @@ fn run<F: Future<Output = ()> + 'static>(
     replicas: usize,
     body: impl FnOnce(Bench, SimEnv) -> F + 'static,
 ) {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let mut world =
         World::with_disks(&control, tiny(seed), &vec![DiskGeometry::of_bytes(DEVICE_BYTES); replicas]);

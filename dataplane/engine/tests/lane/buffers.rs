@@ -17,7 +17,7 @@ use super::world::{SimLane, World, tiny};
 
 /// Runs `body` on a lane with the minimum number of buffers, of production size.
 fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { log: LogConfig::default(), scratch_bytes: 1, batch_bytes: 256 << 10, ..config };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(256 << 20));

@@ -24,7 +24,7 @@ fn run<F>(seed: u64, config: LaneConfig, slots: &[u64], replicas: usize, body: i
 where
     F: Future<Output = ()> + 'static,
 {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let disks: Vec<_> = slots.iter().map(|slots| DiskGeometry::of_bytes((slots + 1) * SLOT_BYTES)).collect();
     let mut world = World::with_disks(&control, config, &disks);

@@ -72,7 +72,7 @@ fn run(blow: Option<(u64, Blow)>) -> Outcome {
 /// Runs the script with one replica on each of `disks` disks. After a crash, the chunk data on disk
 /// `unreadable` cannot be read.
 fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) -> Outcome {
-    let sim = repeatable(Sim::new(11, Profile::calm()));
+    let sim = repeatable(Sim::new(11, Profile::fault_free()));
     let control = sim.control();
     let geometry =
         DiskGeometry { volatile_cache: true, ..DiskGeometry::of_bytes(SLOTS * SLOT_BYTES + SLOTS_START) };

@@ -59,7 +59,7 @@ fn run<F>(
 ) where
     F: Future<Output = ()> + 'static,
 {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig {
         checkpoint_bytes: 2 << 20,

@@ -43,7 +43,7 @@ struct World {
 }
 
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F + 'static) {
-    let sim = repeatable(Sim::new(3, Profile::calm()));
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let node = control.node("node", 1);
     let disk = control.disk("disk", DiskGeometry::of_bytes(SIZE_BYTES));

@@ -15,7 +15,7 @@ use super::world::{SimLane, World, tiny};
 
 /// Runs `body` on a separate node, against a `World` with one 4 MiB device.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, body: impl FnOnce(World, SimEnv) -> F) {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(4 << 20));
     control.goal_on(control.node("chaos", 1), 0, |env| body(world, env));

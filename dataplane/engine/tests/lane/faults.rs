@@ -126,7 +126,7 @@ async fn live(story: Story, env: SimEnv, fault: Fault) {
 fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64, u64), Failure> {
     let mut rng = Prng::split(seed, "faults", 0);
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,

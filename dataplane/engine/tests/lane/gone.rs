@@ -24,7 +24,7 @@ const BLOCKS: u64 = 100;
 
 /// Runs `body` on a separate node, against a `World` with two replicas on `devices` devices.
 pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(World, SimEnv) -> F) {
-    let sim = repeatable(Sim::new(3, Profile::calm()));
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::with_disks(&control, tiny(1), &vec![DiskGeometry::of_bytes(8 << 20); devices]);
     world.copies = 2;

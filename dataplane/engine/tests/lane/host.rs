@@ -15,8 +15,8 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
-use ashlar_sim::check::ledger::{Ledger, WriteEnd};
 use ashlar_sim::check::stamp::{Corruption, value_of};
+use ashlar_sim::check::volume::{VolumeChecker, WriteEnd};
 
 use super::world::World;
 
@@ -48,7 +48,7 @@ pub struct Host {
     pub number: u32,
     pub block: u32,
     pub blocks: u64,
-    pub ledger: Rc<RefCell<Ledger>>,
+    pub ledger: Rc<RefCell<VolumeChecker>>,
     pub tolerance: Rc<Cell<Tolerance>>,
     /// No new operation starts while this is set.
     pub held: Rc<Cell<bool>>,
@@ -72,7 +72,8 @@ const WRITERS_MAX: u32 = 16;
 
 impl Host {
     pub fn new(world: &World, number: u32, block: u32, blocks: u64) -> Self {
-        let ledger = Rc::new(RefCell::new(Ledger::new(u64::from(number), block, false).with_atomic_writes()));
+        let ledger =
+            Rc::new(RefCell::new(VolumeChecker::new(u64::from(number), block, false).with_atomic_writes()));
         Self {
             world: world.clone(),
             number,
@@ -231,7 +232,7 @@ impl Host {
         .await
     }
 
-    fn end(&self, ticket: ashlar_sim::check::ledger::WriteTicket, result: Option<Result<(), DiskError>>) {
+    fn end(&self, ticket: ashlar_sim::check::volume::WriteTicket, result: Option<Result<(), DiskError>>) {
         let end = match result {
             None => {
                 self.world.control.marks().hit("a write was dropped on its way");
@@ -308,7 +309,7 @@ impl Host {
 
     /// Resets the ledger to the contents `bytes`, which were written by hosts of volume `origin`.
     pub fn begin_with(&self, origin: u32, bytes: &[u8]) {
-        let mut ledger = Ledger::new(u64::from(origin), self.block, false).with_atomic_writes();
+        let mut ledger = VolumeChecker::new(u64::from(origin), self.block, false).with_atomic_writes();
         for (unit, from, value) in self.stamps(origin, bytes) {
             let ticket = ledger.begin_copy(&[(from, value)], unit, true);
             ledger.end_write(ticket, WriteEnd::Done).expect("it was not refused");

@@ -85,7 +85,7 @@ pub fn run<F: Future<Output = ()> + 'static>(
     let Kind { name, disks, copies, patience } = kind;
     let mut rng = Prng::split(seed, name, 0);
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,

@@ -17,7 +17,7 @@ const SNAPSHOTS: u64 = 1000;
 /// Returns the number of device reads needed to read each block once, right after startup with a minimal map
 /// cache. The preceding writes are always the same, with a snapshot after every `nth`.
 fn device_reads(nth: u64) -> u64 {
-    let sim = repeatable(Sim::new(3, Profile::calm()));
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..tiny(7) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(96 << 20));

@@ -159,7 +159,7 @@ fn a_true_medium_makes_up_for_a_false_one() {
 /// Overwrites blocks in pairs, so that each has an older version, then cuts the power and makes sector `bad`
 /// unreadable. Returns the outcome of recovery and the sectors that hold data.
 fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
-    let sim = repeatable(Sim::new(4, Profile::calm()));
+    let sim = repeatable(Sim::new(4, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..tiny(3) };
     let world = World::new(&control, config, DiskGeometry::of_bytes(2 << 20));

@@ -373,16 +373,21 @@ impl Cluster {
 /// Returns the error rates of a faulty disk.
 fn errors() -> DiskFaults {
     let often = Rate::percent(2);
-    DiskFaults { latent_read_error: often, write_error: often, flush_error: often, ..Profile::calm().disk }
+    DiskFaults {
+        latent_read_error: often,
+        write_error: often,
+        flush_error: often,
+        ..Profile::fault_free().disk
+    }
 }
 
 /// Runs one seed.
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let mut rng = Prng::split(seed, "nodes", 0);
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     // Network faults are also injected one at a time.
-    profile.net = Profile::calm().net;
+    profile.net = Profile::fault_free().net;
     profile.net.delay_mean = Duration::from_micros(rng.below(1000));
     let sim = repeatable(Sim::new(seed, profile));
     let control = sim.control();

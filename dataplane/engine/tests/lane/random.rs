@@ -148,7 +148,7 @@ impl Story {
     /// Checks that operations hold no buffers or other resources once all hosts are idle.
     async fn nothing_is_held(&self, lane: &SimLane, env: &SimEnv) {
         let end = env.now().plus(Duration::from_secs(10));
-        let buffers: usize = Profile::calm().pool.limits.iter().sum();
+        let buffers: usize = Profile::fault_free().pool.limits.iter().sum();
         loop {
             let taken = buffers - self.world.env().buffers().free_count();
             if lane.held().is_empty() && taken == 0 {
@@ -284,7 +284,7 @@ pub fn run(
     let mut rng = Prng::split(seed, "lane", 0);
     let mut profile = Profile::swarm(seed);
     // Several hosts hold buffers at once in this test.
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::with_bugs(seed, profile, planted));
     let slots = [40, 56, 96, 128, 200][rng.below(5) as usize];
     let small_slots = rng.below(2) == 0;

@@ -150,7 +150,7 @@ impl Run {
 pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Result<(), Failure> {
     let mut rng = Prng::split(seed, "replicas", 0);
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,
@@ -231,7 +231,7 @@ fn three_copies_on_three_devices() {
 fn a_device_that_hangs_for_good_is_left_out_of_reads() {
     const BLOCKS: u64 = 400;
     for reactor in [0, 1] {
-        let sim = repeatable(Sim::new(3, Profile::calm()));
+        let sim = repeatable(Sim::new(3, Profile::fault_free()));
         let control = sim.control();
         let world = World::with_disks(&control, tiny(1), &[DiskGeometry::of_bytes(8 << 20); 2]);
         let mut world = world.on(reactor);
@@ -267,7 +267,7 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
 /// The open segment is sealed, and the corrupt replica is rebuilt from the other one.
 #[test]
 fn what_rots_while_it_is_still_written_is_mended() {
-    let sim = repeatable(Sim::new(3, Profile::calm()));
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::with_disks(&control, tiny(1), &[DiskGeometry::of_bytes(8 << 20); 2]);
     world.copies = 2;

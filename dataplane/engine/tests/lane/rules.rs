@@ -16,7 +16,7 @@ pub fn id(number: u128) -> VolumeId {
 }
 
 pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
@@ -27,7 +27,7 @@ pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
 
 /// Runs `body` on a separate node, so that it survives crashes of the lane's node.
 pub fn run_beside<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;

@@ -102,7 +102,7 @@ async fn live(world: World, env: SimEnv) {
 fn lanes_share_a_store_and_nothing_else() {
     for seed in seeds(0..12) {
         let mut profile = Profile::swarm(seed);
-        profile.pool = Profile::calm().pool;
+        profile.pool = Profile::fault_free().pool;
         let sim = repeatable(Sim::new(seed, profile));
         let control = sim.control();
         let geometry = DiskGeometry::of_bytes(((160 * 64) << 10) + (64 << 10));

@@ -98,7 +98,7 @@ fn overwrite(slot_bytes: u32, percent: u64) {
     const BLOCKS: u64 = 25_600;
     const WRITERS: u64 = 16;
     const WRITES: u64 = BLOCKS / 2 / WRITERS;
-    let sim = repeatable(Sim::new(0, Profile::calm()));
+    let sim = repeatable(Sim::new(0, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig {
         checkpoint_bytes: 2 << 20,
@@ -148,7 +148,7 @@ fn the_segment_table_does_not_grow_with_what_is_overwritten() {
         hosted_part: LaneConfig::default().hosted_part,
         ..tiny(7)
     };
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
@@ -181,7 +181,7 @@ fn a_segment_table_may_be_longer_than_a_segment() {
     const WRITES: u64 = 1500;
     const BYTES: usize = 20 << 10;
     let config = LaneConfig { checkpoint_bytes: 4 << 20, checkpoint_bytes_max: 16 << 20, ..tiny(7) };
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(64 << 20));
     world.slot_bytes = 32 << 10;
@@ -239,7 +239,7 @@ fn run_on<F: Future<Output = ()> + 'static>(
     config: LaneConfig,
     body: impl FnOnce(World) -> F,
 ) {
-    run_with(Profile::calm(), &[size_bytes], slot_bytes, config, body);
+    run_with(Profile::fault_free(), &[size_bytes], slot_bytes, config, body);
 }
 
 /// Runs `body` on a node with one disk per entry of `disks_bytes`, and one replica on each.
@@ -413,7 +413,7 @@ fn change_maps_of_full_devices(disks_bytes: &[u64]) {
     const OTHER_PIECES: u64 = 200;
     let config =
         LaneConfig { shape: Shape::DEFAULT, leaves_max: 64 << 10, digest_bytes_max: 1 << 30, ..tiny(7) };
-    run_with(Profile::calm(), disks_bytes, 64 << 10, config, |world| async move {
+    run_with(Profile::fault_free(), disks_bytes, 64 << 10, config, |world| async move {
         let lane = world.create(&world.format().await).await;
         lane.set_compression(Compression::Lz4).await.unwrap();
         let other = lane.create_volume(id(1), OTHER_PIECES * PIECE).await.unwrap();

@@ -27,7 +27,7 @@ const NEIGHBOUR: LaneId = LaneId { group: GroupId(0x77), lane: 0 };
 
 /// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::calm()));
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(16 << 20));
     world.slot_bytes = 128 << 10;
@@ -348,7 +348,7 @@ async fn live(story: Story, neighbour: Host, env: SimEnv) {
 pub fn random(seed: u64, marks: &mut Marks) {
     let mut rng = Prng::split(seed, "thick", 0);
     let mut profile = Profile::swarm(seed);
-    profile.pool = Profile::calm().pool;
+    profile.pool = Profile::fault_free().pool;
     let sim = repeatable(Sim::new(seed, profile));
     let control = sim.control();
     let slots = 72 + rng.below(40);

@@ -53,7 +53,7 @@ async fn first_bytes(lanes: &[SimLane], volume: impl Fn(&SimLane) -> VolumeNumbe
 }
 
 fn simulate(seed: u64, body: impl AsyncFnOnce(World, SimEnv) + 'static) {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(((200 * 64) << 10) + (64 << 10)));
     let chaos = control.node("chaos", 1);

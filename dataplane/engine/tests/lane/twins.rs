@@ -89,7 +89,7 @@ async fn has_all(lane: &SimLane, holds: &[u8]) {
 /// Corrupts the checkpoint records that `places` selects, in each round at a different offset of at least
 /// `from` bytes. Returns how often the lane failed to open.
 fn rot(seed: u64, from: usize, places: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u64> + 'static) -> u32 {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { free_part: 256, table_bytes_max: 1000, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
@@ -150,7 +150,7 @@ async fn chunks(world: &World) -> String {
 
 #[test]
 fn a_newer_release_has_the_last_word() {
-    let sim = repeatable(Sim::new(6, Profile::calm()));
+    let sim = repeatable(Sim::new(6, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { free_part: 256, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));

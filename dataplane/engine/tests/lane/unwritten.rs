@@ -145,7 +145,7 @@ fn chunks(groups: &SimGroups) -> usize {
 
 /// Runs `body` on a node with one device of 64 slots for each replica.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, replicas: usize, body: impl FnOnce(Node) -> F) {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { batch_bytes: 64 << 10, ..LaneConfig::default() };
     let mut world = World::with_disks(&control, config, &vec![DiskGeometry::of_bytes(16 << 20); replicas]);

@@ -13,7 +13,7 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::slots::Slots;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Spawn};
-use ashlar_sim::still::{StillDisk, StillEnv};
+use ashlar_sim::no_alloc::{NoAllocDisk, NoAllocEnv};
 
 const DEVICE_BYTES: u64 = 128 << 20;
 const BLOCK: u64 = 4096;
@@ -24,16 +24,16 @@ const ROUNDS: u64 = 5;
 /// Allocations allowed per log record: the two parts of the chunk store operation, for each replica.
 const PER_RECORD: u64 = 4;
 
-type TestDisk = VolumeDisk<StillEnv, ChunkStore<StillEnv, StillDisk>>;
+type TestDisk = VolumeDisk<NoAllocEnv, ChunkStore<NoAllocEnv, NoAllocDisk>>;
 
 struct Bench {
-    env: StillEnv,
+    env: NoAllocEnv,
     disk: TestDisk,
-    _lane: Lane<StillEnv, ChunkStore<StillEnv, StillDisk>>,
+    _lane: Lane<NoAllocEnv, ChunkStore<NoAllocEnv, NoAllocDisk>>,
 }
 
 /// Returns data that differs per block, and is compressible unless `compression` is `None`.
-fn data(env: &StillEnv, seed: u64, blocks: u64, compression: Compression) -> Buf {
+fn data(env: &NoAllocEnv, seed: u64, blocks: u64, compression: Compression) -> Buf {
     let mut buf = env.buffers().try_alloc((blocks * BLOCK) as usize).unwrap();
     let mut state = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     for word in buf.as_chunks_mut::<8>().0 {
@@ -49,10 +49,10 @@ fn data(env: &StillEnv, seed: u64, blocks: u64, compression: Compression) -> Buf
 
 impl Bench {
     fn new(late: bool, compression: Compression) -> Self {
-        let env = StillEnv::new();
+        let env = NoAllocEnv::new();
         let made = async {
             let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
-            let disk = StillDisk::new(DEVICE_BYTES, late);
+            let disk = NoAllocDisk::new(DEVICE_BYTES, late);
             let store = ChunkStore::format(env.clone(), disk, options).await.unwrap();
             let id = LaneId { group: GroupId(1), lane: 0 };
             let lane = Lane::create(env.clone(), vec![store], id, LaneConfig::default()).await.unwrap();
@@ -157,7 +157,7 @@ fn writes_allocate_by_record() {
 #[test]
 fn the_counter_counts() {
     assert_eq!(allocation_counter::measure(|| drop(std::hint::black_box(Box::new(1)))).count_total, 1);
-    let env = StillEnv::new();
+    let env = NoAllocEnv::new();
     env.spawn(async {});
-    env.turn();
+    env.poll_tasks();
 }

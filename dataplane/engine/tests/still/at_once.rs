@@ -8,18 +8,18 @@ use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_sim::still::{StillDisk, StillEnv};
+use ashlar_sim::no_alloc::{NoAllocDisk, NoAllocEnv};
 
 const BLOCK: u64 = 4096;
 const BLOCKS: u64 = 64;
 
-type Store = ChunkStore<StillEnv, StillDisk>;
+type Store = ChunkStore<NoAllocEnv, NoAllocDisk>;
 
 /// Creates a volume on `device` with every third block overwritten and every fifth block discarded.
 async fn scattered(
-    env: &StillEnv,
-    device: StillDisk,
-) -> (Lane<StillEnv, Store>, VolumeDisk<StillEnv, Store>) {
+    env: &NoAllocEnv,
+    device: NoAllocDisk,
+) -> (Lane<NoAllocEnv, Store>, VolumeDisk<NoAllocEnv, Store>) {
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device, options).await.unwrap();
     let id = LaneId { group: GroupId(1), lane: 0 };
@@ -35,7 +35,7 @@ async fn scattered(
     (lane, disk)
 }
 
-fn filled(env: &StillEnv, with: u8) -> Buf {
+fn filled(env: &NoAllocEnv, with: u8) -> Buf {
     let mut buf = env.buffers().try_alloc(BLOCK as usize).unwrap();
     buf.fill(with);
     buf.freeze()
@@ -49,9 +49,9 @@ fn expected(at: u64) -> u8 {
 #[test]
 fn what_is_read_is_what_was_written() {
     for late in [false, true] {
-        let env = StillEnv::new();
+        let env = NoAllocEnv::new();
         env.run(async {
-            let (_lane, disk) = scattered(&env, StillDisk::new(128 << 20, late)).await;
+            let (_lane, disk) = scattered(&env, NoAllocDisk::new(128 << 20, late)).await;
             for (start, len) in
                 [(0, BLOCKS * BLOCK), (BLOCK, BLOCK), (7 * BLOCK, 9 * BLOCK), (512, 3 * BLOCK)]
             {
@@ -68,9 +68,9 @@ fn what_is_read_is_what_was_written() {
 
 #[test]
 fn damage_is_seen() {
-    let env = StillEnv::new();
+    let env = NoAllocEnv::new();
     env.run(async {
-        let device = StillDisk::new(128 << 20, false);
+        let device = NoAllocDisk::new(128 << 20, false);
         let (_lane, disk) = scattered(&env, device.clone()).await;
         let mut page = [0; BLOCK as usize];
         let mut all = (0..128 << 20).step_by(BLOCK as usize);

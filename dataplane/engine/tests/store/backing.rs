@@ -23,7 +23,7 @@ fn on<F: Future<Output = ()> + 'static>(
     allocator: Allocator,
     test: impl FnOnce(SimEnv, Store, SimDisk, Box<dyn Fn(bool)>) -> F + 'static,
 ) {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let (control, disk) = (sim.control(), sim.disk("disk", geometry_of(20)));
     control.put_on_file_system(disk, allocator, 4 << 20);
     sim.goal_on(sim.node("node", 1), 0, |env| async move {

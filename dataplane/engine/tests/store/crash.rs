@@ -58,7 +58,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, geometry: DiskGeometry) -> Self {
-        let sim = Sim::new(seed, Profile::calm());
+        let sim = Sim::new(seed, Profile::fault_free());
         let node = sim.node("node", 1);
         let disk = sim.disk("disk", geometry);
         let run = Self { sim, node, disk, count: Rc::default(), model: Rc::default() };

@@ -114,7 +114,7 @@ fn a_device_of_others_is_named() {
 
 #[test]
 fn a_device_with_larger_blocks_than_it_was_formatted_for_is_refused() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let fine = sim.disk("fine", geometry());
     let first = sim.control();
@@ -159,7 +159,7 @@ fn what_is_not_blank_is_not_formatted_unless_told() {
 
 #[test]
 fn a_disk_that_hangs_is_not_waited_for_without_end() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
     let control = sim.control();
     sim.goal_on(node, 0, move |env| async move {
@@ -236,7 +236,7 @@ fn rot_of_either_copy_changes_nothing_and_is_made_good() {
 
 #[test]
 fn a_copy_that_cannot_be_read_counts_as_damaged() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry());
     let control = sim.control();
@@ -365,7 +365,7 @@ fn the_layout_is_as_documented() {
 
 #[test]
 fn a_read_only_device_is_read() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry());
     let control = sim.control();

@@ -57,7 +57,7 @@ async fn check(env: &SimEnv, store: &Store) -> u32 {
 /// Grows a store, crashes at operation `at`, and finishes after a restart. Returns the number of operations
 /// issued before the crash, and the number of slots found after it.
 fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
-    let sim = Sim::new(at, Profile::calm());
+    let sim = Sim::new(at, Profile::fault_free());
     let (node, disk, count) = (sim.node("node", 1), sim.disk("disk", geometry), Rc::<Count>::default());
     let go = || drop(sim.run().unwrap_or_else(|failure| panic!("{how:?} at operation {at}: {failure}")));
     sim.goal_on(node, 0, |env| prepare(env.clone(), env.open_disk(disk)));

@@ -49,7 +49,7 @@ fn calmly_on<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F,
 ) {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry);
     sim.goal_on(node, 0, |env| test(env, disk));

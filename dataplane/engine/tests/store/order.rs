@@ -195,7 +195,7 @@ fn headers_are_numbered_upwards_in_all_lives() {
 
 #[test]
 fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
     sim.goal_on(node, 0, |env| async move {

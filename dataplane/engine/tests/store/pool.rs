@@ -92,7 +92,7 @@ fn with<F: Future<Output = ()> + 'static>(
     geometries: &[DiskGeometry],
     test: impl FnOnce(SimEnv, ThisPool, Vec<Store>) -> F + 'static,
 ) {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let bench = Bench::new(&sim, geometries);
     sim.goal_on(bench.node, 0, |env| async move {
         let stores = bench.format(&env).await;
@@ -312,7 +312,7 @@ fn a_drain_of_a_device_that_is_taken_out_fails() {
 
 #[test]
 fn devices_that_do_not_fit_are_refused() {
-    let sim = Sim::new(1, Profile::calm());
+    let sim = Sim::new(1, Profile::fault_free());
     let coarse = DiskGeometry { block_bytes: 4096, ..geometry() };
     let bench = Bench::new(&sim, &[geometry(), larger(), coarse, coarse]);
     sim.goal_on(bench.node, 0, |env| async move {
@@ -355,7 +355,7 @@ fn devices_that_do_not_fit_are_refused() {
 
 #[test]
 fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
@@ -386,7 +386,7 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
 /// chunk with the same id.
 #[test]
 fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
@@ -411,7 +411,7 @@ fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
 /// the device.
 #[test]
 fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
@@ -443,7 +443,7 @@ const READ_ONCE: u64 = 3;
 /// Drains one chunk from device 0. After `issued` more operations, its disk starts to have `faults` if
 /// `begins` is true, and stops having them otherwise.
 fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, move |env| async move {
         drop(bench.format(&env).await);
@@ -471,20 +471,20 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
 
 #[test]
 fn a_drain_does_not_rely_on_a_single_read() {
-    let strays = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::calm().disk };
+    let strays = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
     drain_under(strays, false, READ_ONCE);
 }
 
 #[test]
 fn what_a_dying_device_gave_once_is_kept() {
-    let broken = DiskFaults { latent_read_error: Rate::ALWAYS, ..Profile::calm().disk };
+    let broken = DiskFaults { latent_read_error: Rate::ALWAYS, ..Profile::fault_free().disk };
     drain_under(broken, true, READ_ONCE);
 }
 
 /// All devices reject older writers as soon as the call is made, so one durable copy of the fence suffices.
 #[test]
 fn a_fence_does_not_wait_for_a_device_that_hangs() {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
@@ -520,7 +520,7 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
 /// and a drain of that device finds it.
 #[test]
 fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
@@ -547,7 +547,7 @@ fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
 /// The script of the crash test: writes chunks to two devices and drains the first. Returns the number of
 /// disk operations.
 fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
-    let sim = Sim::new(seed, Profile::calm());
+    let sim = Sim::new(seed, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     let (control, disks) = (sim.control(), bench.clone());
     let maker = sim.node("maker", 1);

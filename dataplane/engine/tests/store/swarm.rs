@@ -212,7 +212,7 @@ async fn through_crashes(bench: Bench, env: SimEnv) {
 
 /// Runs one seed. Returns the number of acknowledgements checked.
 fn run(seed: u64) -> u64 {
-    let profile = Profile { pool: Profile::calm().pool, ..Profile::swarm(seed) };
+    let profile = Profile { pool: Profile::fault_free().pool, ..Profile::swarm(seed) };
     let sim =
         Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-engine --test store swarm (seed {seed})");
     let geometry = DiskGeometry {

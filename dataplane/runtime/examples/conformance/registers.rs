@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ashlar_sim::Prng;
-use ashlar_sim::check::ledger::{Ledger, WriteEnd};
+use ashlar_sim::check::volume::{VolumeChecker, WriteEnd};
 
 const BLOCK_BYTES: usize = 512;
 /// The number of contended blocks, and the maximum blocks per command.
@@ -23,13 +23,13 @@ struct AlignedBuf([u8; TRANSFER_MAX as usize * BLOCK_BYTES]);
 /// One thread of a host.
 struct Host<'a> {
     device: &'a File,
-    ledger: &'a Mutex<Ledger>,
+    ledger: &'a Mutex<VolumeChecker>,
     number: u32,
     random: Prng,
 }
 
 impl Host<'_> {
-    fn book<T>(&self, entry: impl FnOnce(&mut Ledger) -> T) -> T {
+    fn book<T>(&self, entry: impl FnOnce(&mut VolumeChecker) -> T) -> T {
         entry(&mut self.ledger.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -70,7 +70,7 @@ pub fn run(seconds: u64, paths: &[String]) -> Result<u64, String> {
         opened.map_err(|error| format!("{path}: {error}"))
     };
     let devices = paths.iter().map(open).collect::<Result<Vec<File>, String>>()?;
-    let ledger = Mutex::new(Ledger::new(1, BLOCK_BYTES as u32, true));
+    let ledger = Mutex::new(VolumeChecker::new(1, BLOCK_BYTES as u32, true));
     let end = Instant::now() + Duration::from_secs(seconds);
     std::thread::scope(|scope| {
         let hosts = (0..THREADS * devices.len() as u32).map(|number| {

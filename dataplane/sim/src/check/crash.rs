@@ -94,7 +94,7 @@ impl Oracle {
     }
 
     /// Records that a write was refused: it never took effect and never will.
-    pub fn refuse_write(&mut self, id: WriteId) {
+    pub fn reject_write(&mut self, id: WriteId) {
         if let Some(unit) = self.open.remove(&id) {
             self.unit(unit).retain(|write| write.id != id);
         }

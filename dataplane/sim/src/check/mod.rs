@@ -9,14 +9,14 @@
 //! * [`stamp`]: self-describing sectors.
 //! * [`crash`]: the values that a unit may hold after a crash.
 //! * [`atomic`]: atomicity of multi-block writes.
-//! * [`ledger`]: all of the above for multi-block commands. Host models and load generators use this.
+//! * [`volume`]: all of the above for multi-block commands. Host models and load generators use this.
 
 pub mod atomic;
 pub mod crash;
 pub mod history;
-pub mod ledger;
 pub mod register;
 pub mod stamp;
+pub mod volume;
 
 /// A logical timestamp. Any monotonic clock shared by all users of a checker works; a counter incremented for
 /// each event is the most precise. Starts at 1, because 0 precedes everything.

@@ -132,7 +132,7 @@ impl Checker {
     ///
     /// # Errors
     /// [`Violation::Phantom`] if a read has already returned its value.
-    pub fn refuse_write(&mut self, id: OperationId, at: Time) -> Result<(), Violation> {
+    pub fn reject_write(&mut self, id: OperationId, at: Time) -> Result<(), Violation> {
         let Some(register) = self.end(id) else { return Ok(()) };
         let Some(index) = register.live.iter().position(|e| e.write == Some(id)) else { return Ok(()) };
         let entry = register.live.remove(index);
@@ -363,11 +363,11 @@ mod tests {
     fn a_refused_write_is_never_seen() {
         let mut it = Checker::new();
         let refused = it.begin_write(0, A, 1);
-        assert_eq!(it.refuse_write(refused, 2), Ok(()));
+        assert_eq!(it.reject_write(refused, 2), Ok(()));
         assert!(read(&mut it, 3, 4, A).is_err());
         let refused = it.begin_write(0, B, 5);
         assert_eq!(read(&mut it, 6, 7, B), Ok(()));
-        assert_eq!(it.refuse_write(refused, 8), Err(Violation::Phantom { value: B }));
+        assert_eq!(it.reject_write(refused, 8), Err(Violation::Phantom { value: B }));
     }
 
     #[test]

@@ -90,7 +90,7 @@ impl SimDisk {
     }
 
     /// Checks for errors that are known when a write is issued.
-    fn refuse_write(&self, start: u64, len: u64) -> Result<(), DiskError> {
+    fn reject_write(&self, start: u64, len: u64) -> Result<(), DiskError> {
         let mut disks = self.world().disks.borrow_mut();
         let media = disks.media(self.id);
         if media.info().read_only {
@@ -172,7 +172,7 @@ impl SimDisk {
 
     fn latch(&self, why: &str) -> DiskError {
         self.latched.borrow_mut().get_or_insert_with(|| why.to_owned());
-        if self.faults().write_error_stays {
+        if self.faults().write_error_persists {
             self.world().disks.borrow_mut().media(self.id).broken = Some(why.to_owned());
         }
         DiskError::Medium(why.to_owned())
@@ -345,7 +345,7 @@ impl Disk for SimDisk {
         if let Some(overlay) = &self.overlay {
             return self.end(overlay.write(start, &data));
         }
-        if let Err(error) = self.refuse_write(start, data.len() as u64) {
+        if let Err(error) = self.reject_write(start, data.len() as u64) {
             return self.fail(error);
         }
         let (first, _) = self.sectors(start, 0);
@@ -362,7 +362,7 @@ impl Disk for SimDisk {
         if self.overlay.is_some() {
             return self.end(Ok(()));
         }
-        if let Err(error) = self.refuse_write(0, 0) {
+        if let Err(error) = self.reject_write(0, 0) {
             // A device that cannot be written has nothing to flush.
             let done = if error == DiskError::ReadOnly { Ok(()) } else { Err(error) };
             return self.end(done);
@@ -393,7 +393,7 @@ impl Disk for SimDisk {
         if self.overlay.is_some() {
             return self.fail(DiskError::Unsupported);
         }
-        if let Err(error) = self.refuse_write(range.start, range.len) {
+        if let Err(error) = self.reject_write(range.start, range.len) {
             return self.fail(error);
         }
         let (first, count) = self.sectors(range.start, range.len);
@@ -411,7 +411,7 @@ impl Disk for SimDisk {
         if let Some(overlay) = &self.overlay {
             return self.end(overlay.write_zeroes(range));
         }
-        if let Err(error) = self.refuse_write(range.start, range.len) {
+        if let Err(error) = self.reject_write(range.start, range.len) {
             return self.fail(error);
         }
         let (first, count) = self.sectors(range.start, range.len);

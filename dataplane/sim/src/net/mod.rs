@@ -96,7 +96,7 @@ impl NetState {
         port
     }
 
-    pub fn set_cut(&mut self, from: NodeId, to: NodeId, path: Option<u8>, cut: bool) {
+    pub fn set_path_down(&mut self, from: NodeId, to: NodeId, path: Option<u8>, cut: bool) {
         if cut {
             self.cuts.insert((from, to, path));
         } else if path.is_none() {

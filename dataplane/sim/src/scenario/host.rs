@@ -7,7 +7,7 @@ use ashlar_env::{Net, Rng};
 
 use super::wire::{Opcode, REPLY_BYTES, Request, parse_reply};
 use super::{Plan, Shared};
-use crate::check::ledger::{Cause, WriteEnd};
+use crate::check::volume::{Cause, WriteEnd};
 use crate::conformance::{receive, send_all, sleep, within};
 use crate::{SimEnv, SimStream};
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use ashlar_env::Clock;
 
-use crate::check::ledger::Ledger;
+use crate::check::volume::VolumeChecker;
 use crate::conformance::{sleep, within};
 use crate::rng::{Prng, Rate};
 use crate::{Control, Crash, DiskGeometry, DiskId, Failure, NodeId, Planted, Profile, Report, Sim};
@@ -53,7 +53,7 @@ struct Plan {
 
 /// The state shared by all hosts.
 struct SharedState {
-    ledger: Ledger,
+    ledger: VolumeChecker,
     hosts_left: u64,
 }
 
@@ -83,7 +83,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let server = sim.node("server", plan.reactors);
     let nemesis = sim.node("nemesis", 1);
     server::start(&sim, server, disk);
-    let ledger = Ledger::new(VOLUME, 512, plan.volatile_cache);
+    let ledger = VolumeChecker::new(VOLUME, 512, plan.volatile_cache);
     let shared = Rc::new(RefCell::new(SharedState { ledger, hosts_left: plan.hosts }));
     for number in 0..plan.hosts {
         let node = sim.node(&format!("host {number}"), 1);
@@ -131,7 +131,7 @@ async fn inject_faults(
             _ => {}
         }
     }
-    control.calm_network();
+    control.heal_network();
     let audit = host::audit(env.clone(), plan, addresses(server), Rc::clone(&shared));
     if within(&env, Duration::from_secs(600), audit).await.is_none() {
         env.fail("liveness", "the audit did not finish after the network was healed");
@@ -159,10 +159,10 @@ async fn partition_host(env: &impl Clock, control: &Control, rng: &mut Prng, ser
     // Host node IDs follow those of the server and the nemesis.
     let (host, path) = (NodeId(2 + rng.below(6) as u16), Some(rng.below(2) as u8));
     let both = rng.hits(Rate::percent(50));
-    control.set_cut(host, server, path, true);
-    control.set_cut(server, host, path, both);
+    control.set_path_down(host, server, path, true);
+    control.set_path_down(server, host, path, both);
     let time = if rng.hits(Rate::percent(20)) { 90_000_000 } else { 300_000 };
     sleep(env, Duration::from_micros(rng.tail(time))).await;
-    control.set_cut(host, server, path, false);
-    control.set_cut(server, host, path, false);
+    control.set_path_down(host, server, path, false);
+    control.set_path_down(server, host, path, false);
 }

@@ -14,7 +14,7 @@ use ashlar_env::slots::Slots;
 use ashlar_env::units::BlockSize;
 use ashlar_env::volume::{Operation, Outcome};
 use ashlar_env::{Env, Volume};
-use ashlar_sim::still::StillDisk;
+use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_volume::remote::{Limits, MeshMessage};
 use ashlar_volume::{AnyVolume, Exchange, Null, PassThrough, Reservations, VolumeMessage};
 
@@ -24,8 +24,8 @@ fn env() -> TestEnv {
     TestEnv::with_pool(1, BufPool::on_heap(PoolPlan { limits: [3 * DEPTH as usize, 0, 0, 0, 0] }))
 }
 
-fn pass_through(env: &TestEnv, late: bool) -> PassThrough<TestEnv, StillDisk> {
-    let disk = StillDisk::new(1 << 20, late);
+fn pass_through(env: &TestEnv, late: bool) -> PassThrough<TestEnv, NoAllocDisk> {
+    let disk = NoAllocDisk::new(1 << 20, late);
     let settings = settings(BlockSize::B4096, Reservations::default());
     PassThrough::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
 }
@@ -129,7 +129,7 @@ impl TryFrom<Message> for VolumeMessage {
 const fn carries<M: MeshMessage>() {}
 const _: () = carries::<Message>();
 
-type Any = AnyVolume<TestEnv, StillDisk, TestMesh<Message>, Message>;
+type Any = AnyVolume<TestEnv, NoAllocDisk, TestMesh<Message>, Message>;
 
 #[test]
 fn on_a_volume_of_another_reactor() {

@@ -161,7 +161,7 @@ fn p99(times: &Times) -> Duration {
 }
 
 fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> F + 'static) {
-    let sim = Sim::new(7, Profile::calm());
+    let sim = Sim::new(7, Profile::fault_free());
     let control = sim.control();
     let node = control.node("node", 1);
     let done = Rc::new(Cell::new(false));

@@ -128,7 +128,7 @@ async fn copy(to: &TestVolume, from: u128, first: u64, blocks: u64, at: u64) -> 
 }
 
 fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> F + 'static) {
-    let sim = Sim::new(3, Profile::calm());
+    let sim = Sim::new(3, Profile::fault_free());
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, test);
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));

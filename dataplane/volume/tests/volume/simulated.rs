@@ -259,7 +259,7 @@ impl Host {
                 }
                 Err(VolumeError::Miscompare { .. }) => {
                     model.oracle.fence_write(durable, at);
-                    if let Err(violation) = model.checker.refuse_write(write, at) {
+                    if let Err(violation) = model.checker.reject_write(write, at) {
                         self.run.fail(format!("a refused write was seen: {violation}"));
                     }
                 }

@@ -33,7 +33,7 @@ fn on<F: Future<Output = ()> + 'static>(
     image: Option<&DiskImage>,
     body: impl FnOnce(World) -> F + 'static,
 ) -> Result<DiskImage, Failure> {
-    let sim = repeatable(Sim::new(3, Profile::calm()));
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let node = control.node("node", 1);
     let geometry = DiskGeometry::of_bytes(SIZE_BYTES);

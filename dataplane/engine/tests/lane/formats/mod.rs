@@ -116,7 +116,7 @@ impl Work {
 /// Runs a random workload and periodically decodes the device using the document. Returns how often each
 /// format feature was encountered.
 fn read_beside_work(seed: u64) -> BTreeMap<&'static str, u64> {
-    let sim = repeatable(Sim::new(seed, Profile::calm()));
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     // With every other seed, checkpoints store volumes and snapshots in separate parts.
     let config = LaneConfig { table_bytes_max: [200, 4 << 20][(seed % 2) as usize], ..tiny(seed) };

@@ -17,7 +17,7 @@ use super::{Time, Value, Violation};
 
 /// The ledger of one volume.
 #[derive(Clone, Debug)]
-pub struct Ledger {
+pub struct VolumeChecker {
     volume: u64,
     /// Number of 512-byte sectors per block.
     block_sectors: u64,
@@ -68,7 +68,7 @@ pub enum WriteEnd {
     /// Failed, aborted, or its controller is known to be gone: it has taken effect by now or never will.
     Fenced,
     /// Rejected before anything was written, such as for a conflict, a miscompare or an invalid range.
-    Refused,
+    Rejected,
     /// Unanswered, and never to be fenced. If a fence will follow, keep the ticket until then instead.
     Unknown,
 }
@@ -105,7 +105,7 @@ pub enum Cause {
     },
 }
 
-impl Ledger {
+impl VolumeChecker {
     /// Creates the ledger for a zeroed volume with blocks of `block_bytes`. `volume` is the ID stamped into
     /// its sectors, and `volatile_cache` is the value that it reports to hosts.
     ///
@@ -238,9 +238,9 @@ impl Ledger {
                     self.checker.fence_write(write, at);
                     self.oracle.fence_write(oracle, at);
                 }
-                WriteEnd::Refused => {
-                    result = result.and(self.checker.refuse_write(write, at));
-                    self.oracle.refuse_write(oracle);
+                WriteEnd::Rejected => {
+                    result = result.and(self.checker.reject_write(write, at));
+                    self.oracle.reject_write(oracle);
                 }
                 WriteEnd::Unknown => {}
             }
@@ -351,12 +351,12 @@ impl Ledger {
 mod tests {
     use super::*;
 
-    fn read(it: &mut Ledger, lba: u64, data: &[u8]) -> Result<Vec<Value>, ReadError> {
+    fn read(it: &mut VolumeChecker, lba: u64, data: &[u8]) -> Result<Vec<Value>, ReadError> {
         let ticket = it.begin_read(lba, data.len() as u64 / 4096);
         it.end_read(ticket, data)
     }
 
-    fn write(it: &mut Ledger, lba: u64, blocks: usize, end: WriteEnd) -> Vec<u8> {
+    fn write(it: &mut VolumeChecker, lba: u64, blocks: usize, end: WriteEnd) -> Vec<u8> {
         let mut data = vec![0; blocks * 4096];
         let ticket = it.begin_write(1, lba, &mut data, false);
         it.end_write(ticket, end).expect("no read has returned it");
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn a_block_holds_its_last_write() {
-        let mut it = Ledger::new(7, 4096, true);
+        let mut it = VolumeChecker::new(7, 4096, true);
         let old = write(&mut it, 10, 2, WriteEnd::Done);
         assert!(read(&mut it, 10, &old).is_ok());
         let new = write(&mut it, 10, 2, WriteEnd::Done);
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn an_atomic_write_is_not_torn_by_a_crash() {
-        let mut it = Ledger::new(7, 4096, false).with_atomic_writes();
+        let mut it = VolumeChecker::new(7, 4096, false).with_atomic_writes();
         let old = write(&mut it, 0, 4, WriteEnd::Done);
         let new = write(&mut it, 0, 4, WriteEnd::Unknown);
         let other = write(&mut it, 3, 1, WriteEnd::Done);
@@ -394,7 +394,7 @@ mod tests {
         // A block overwritten since the crash reveals nothing about the interrupted write.
         let later = write(&mut it, 0, 1, WriteEnd::Done);
         assert!(read(&mut it, 0, &[&later[..], &old[4096..3 * 4096]].concat()).is_ok());
-        let mut parts = Ledger::new(7, 4096, false);
+        let mut parts = VolumeChecker::new(7, 4096, false);
         write(&mut parts, 0, 4, WriteEnd::Done);
         write(&mut parts, 0, 4, WriteEnd::Unknown);
         parts.power_failed();
@@ -403,9 +403,9 @@ mod tests {
 
     #[test]
     fn zeroes_and_refused_writes() {
-        let mut it = Ledger::new(7, 4096, true);
+        let mut it = VolumeChecker::new(7, 4096, true);
         let data = write(&mut it, 0, 1, WriteEnd::Done);
-        let refused = write(&mut it, 0, 1, WriteEnd::Refused);
+        let refused = write(&mut it, 0, 1, WriteEnd::Rejected);
         assert!(read(&mut it.clone(), 0, &refused).is_err());
         assert!(read(&mut it, 0, &data).is_ok());
         let ticket = it.begin_zeroes(0, 1, false);
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_copy_carries_its_stamp() {
-        let mut it = Ledger::new(7, 4096, true);
+        let mut it = VolumeChecker::new(7, 4096, true);
         let data = write(&mut it, 0, 1, WriteEnd::Done);
         let values = read(&mut it, 0, &data).expect("a read");
         assert!(read(&mut it.clone(), 5, &data).is_err(), "the block was never copied");
@@ -428,7 +428,7 @@ mod tests {
 
     #[test]
     fn a_power_failure_may_lose_unflushed_writes() {
-        let mut it = Ledger::new(7, 4096, true);
+        let mut it = VolumeChecker::new(7, 4096, true);
         let first = write(&mut it, 0, 1, WriteEnd::Done);
         let flush = it.begin_flush();
         it.end_flush(flush);

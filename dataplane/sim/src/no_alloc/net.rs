@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use ashlar_env::net::NetError;
 use ashlar_env::{Listener, Mesh, ReactorId, Stream};
 
-use super::StillEnv;
+use super::NoAllocEnv;
 
 /// The address of both the server and its hosts.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 4420);
@@ -34,10 +34,10 @@ impl Pipe {
     }
 }
 
-/// The listener of a [`StillEnv`].
-pub struct StillListener(pub(super) StillEnv);
+/// The listener of a [`NoAllocEnv`].
+pub struct NoAllocListener(pub(super) NoAllocEnv);
 
-impl Listener for StillListener {
+impl Listener for NoAllocListener {
     type Accepted = usize;
 
     fn local_addr(&self) -> SocketAddr {

@@ -11,12 +11,12 @@ use ashlar_env::units::ByteRange;
 
 /// An initially zeroed disk that completes I/O immediately or after one yield. Clones share it.
 #[derive(Clone)]
-pub struct StillDisk {
+pub struct NoAllocDisk {
     bytes: Rc<RefCell<Vec<u8>>>,
     yields: bool,
 }
 
-impl StillDisk {
+impl NoAllocDisk {
     /// Creates a disk of `size_bytes`. If `yields` is true, reads and writes yield once before completing.
     #[must_use]
     pub fn new(size_bytes: u64, yields: bool) -> Self {
@@ -24,7 +24,7 @@ impl StillDisk {
     }
 }
 
-impl Disk for StillDisk {
+impl Disk for NoAllocDisk {
     fn info(&self) -> DiskInfo {
         DiskInfo {
             size_bytes: self.bytes.borrow().len() as u64,

@@ -15,8 +15,8 @@ use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::net::NetError;
 use ashlar_env::{Clock, Env, Instant, Net, Rng, Spawn};
 
-pub use disk::StillDisk;
-pub use net::{ADDRESS, Pipe, PipeEnd, SingleReactorMesh, StillListener};
+pub use disk::NoAllocDisk;
+pub use net::{ADDRESS, NoAllocListener, Pipe, PipeEnd, SingleReactorMesh};
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
@@ -30,9 +30,9 @@ struct World {
 
 /// The allocation-free environment. Clones share it.
 #[derive(Clone)]
-pub struct StillEnv(Rc<World>);
+pub struct NoAllocEnv(Rc<World>);
 
-impl StillEnv {
+impl NoAllocEnv {
     /// Creates an environment without tasks, with buffers for a few hundred concurrent operations.
     #[must_use]
     pub fn new() -> Self {
@@ -47,7 +47,7 @@ impl StillEnv {
 
     /// Opens a connection and returns the host's end.
     #[must_use]
-    pub fn dial(&self) -> Rc<Pipe> {
+    pub fn open_pipe(&self) -> Rc<Pipe> {
         let pipe = Rc::new(Pipe::new());
         self.0.pipes.borrow_mut().push(Rc::clone(&pipe));
         pipe
@@ -64,7 +64,7 @@ impl StillEnv {
     }
 
     /// Polls every task once.
-    pub fn turn(&self) {
+    pub fn poll_tasks(&self) {
         let mut tasks = self.0.tasks.borrow_mut();
         tasks.append(&mut self.0.spawned.borrow_mut());
         let mut cx = Context::from_waker(Waker::noop());
@@ -79,24 +79,24 @@ impl StillEnv {
             if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
                 return output;
             }
-            self.turn();
+            self.poll_tasks();
         }
     }
 }
 
-impl Default for StillEnv {
+impl Default for NoAllocEnv {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Spawn for StillEnv {
+impl Spawn for NoAllocEnv {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.0.spawned.borrow_mut().push(Box::pin(task));
     }
 }
 
-impl Clock for StillEnv {
+impl Clock for NoAllocEnv {
     fn now(&self) -> Instant {
         Instant(0)
     }
@@ -110,20 +110,20 @@ impl Clock for StillEnv {
     }
 }
 
-impl Rng for StillEnv {
+impl Rng for NoAllocEnv {
     fn random_u64(&self) -> u64 {
         4
     }
 }
 
-impl Net for StillEnv {
+impl Net for NoAllocEnv {
     type Stream = PipeEnd;
-    type Listener = StillListener;
+    type Listener = NoAllocListener;
     /// The index of the connection.
     type Accepted = usize;
 
-    fn listen(&self, _: SocketAddr) -> Result<StillListener, NetError> {
-        Ok(StillListener(self.clone()))
+    fn listen(&self, _: SocketAddr) -> Result<NoAllocListener, NetError> {
+        Ok(NoAllocListener(self.clone()))
     }
 
     fn adopt(&self, accepted: usize) -> Result<PipeEnd, NetError> {
@@ -135,7 +135,7 @@ impl Net for StillEnv {
     }
 }
 
-impl Env for StillEnv {
+impl Env for NoAllocEnv {
     fn buffers(&self) -> &BufPool {
         &self.0.pool
     }
