@@ -6,11 +6,11 @@ use crate::scan::{is_allowed, line_of, scan, without_tests, words};
 
 /// Path prefixes of the files on the data path.
 pub const DATA_PATH: [&str; 23] = [
-    "dataplane/engine/src/lane/direct.rs",
-    "dataplane/engine/src/lane/disk.rs",
-    "dataplane/engine/src/lane/pack.rs",
-    "dataplane/engine/src/lane/read.rs",
-    "dataplane/engine/src/lane/write.rs",
+    "dataplane/engine/src/lane/io/read_fast_path.rs",
+    "dataplane/engine/src/lane/io/volume_disk.rs",
+    "dataplane/engine/src/lane/io/compression.rs",
+    "dataplane/engine/src/lane/io/read.rs",
+    "dataplane/engine/src/lane/io/write.rs",
     "dataplane/engine/src/log/assemble.rs",
     "dataplane/engine/src/log/send.rs",
     "dataplane/engine/src/log/writer.rs",

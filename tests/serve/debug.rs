@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 
 use ashlar_cluster::state::Backing;
+use ashlar_engine::format::checkpoint::{SegmentState, State};
 use ashlar_engine::ids::SegmentKind;
-use ashlar_engine::lane::state::{SegmentState, State};
 use ashlar_nvmeof::wire::Status;
 use uuid::Uuid;
 

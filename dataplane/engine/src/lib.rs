@@ -10,6 +10,7 @@
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
 //! * [`remote`] lets lanes run on reactors other than the one that owns the devices.
 //! * [`groups`] manages the lanes of one reactor, one per group, over a local or remote pool of devices.
+//! * [`format`](mod@format) defines the on-disk structures.
 //! * [`debug`] verifies a stopped store and dumps its on-disk structures.
 //!
 //! **Architecture invariant:** this crate accesses disks, time, randomness and tasks only through
@@ -18,6 +19,7 @@
 mod awake;
 pub mod chunks;
 pub mod debug;
+pub mod format;
 pub mod groups;
 pub mod ids;
 pub mod lane;

@@ -11,7 +11,7 @@ use ashlar_cluster::service::{Diff, DiffQuery};
 use ashlar_cluster::state::{self, LANES_MAX, Reason, RefusalKind};
 use ashlar_engine::groups::PoolLane;
 use ashlar_engine::ids::GroupId;
-use ashlar_engine::lane::together::{self, Member, Unrestored};
+use ashlar_engine::lane::multi_lane::{self, Member, Unrestored};
 use ashlar_engine::lane::{LaneError, SnapshotNumber};
 use ashlar_env::Clock;
 use ashlar_env::stripes::{PARTS_MAX, Stripes, part_id};
@@ -145,18 +145,18 @@ impl Home {
 
     /// Cuts a snapshot of all lanes at one moment.
     pub async fn snapshot_all(self: Rc<Self>, lanes: Vec<Lane>) -> Result<u64, Reason> {
-        together::snapshot(&self.far(&lanes)).await.map(u64::from).map_err(|error| reason(&error))
+        multi_lane::snapshot(&self.far(&lanes)).await.map(u64::from).map_err(|error| reason(&error))
     }
 
     /// Restores all lanes, or none. Where it is neither they are to be closed and opened again.
     pub async fn restore_all(self: Rc<Self>, lanes: Vec<Lane>, snapshot: u64) -> Result<(), Unrestored> {
         let number = SnapshotNumber::try_from(snapshot).unwrap_or(SnapshotNumber::MAX);
-        together::restore(&self.far(&lanes), number).await
+        multi_lane::restore(&self.far(&lanes), number).await
     }
 
     /// Ends a restore of all lanes that a crash or a failure has interrupted.
     pub async fn finish_restore(self: Rc<Self>, lanes: Vec<Lane>) -> Result<(), Unrestored> {
-        together::finish(&self.far(&lanes)).await
+        multi_lane::finish(&self.far(&lanes)).await
     }
 }
 

@@ -7,7 +7,7 @@ use ashlar_cluster::state::{GroupId, Reason};
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::GroupId as EngineGroup;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane::together::Unrestored;
+use ashlar_engine::lane::multi_lane::Unrestored;
 use ashlar_env::units::VolumeId as EngineVolume;
 
 use super::NodeStorage;

@@ -6,13 +6,13 @@
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::scan::scan;
 use ashlar_engine::debug::text::{contents, one};
+use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
+use ashlar_engine::format::checkpoint::{self, State};
+use ashlar_engine::format::control::Control;
+use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::relocation_index;
+use ashlar_engine::format::translation::Runs;
 use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::lane::arrivals;
-use ashlar_engine::lane::batch::{self, ITEM_BYTES, ItemKind};
-use ashlar_engine::lane::control::Control;
-use ashlar_engine::lane::digest::{self, Told};
-use ashlar_engine::lane::runs::Runs;
-use ashlar_engine::lane::state::{self, State};
 use ashlar_engine::log::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::map::{Address, page};
 
@@ -96,7 +96,7 @@ fn reseal_batch(bytes: &mut [u8]) {
 
 fn reseal_checkpoint(bytes: &mut [u8]) {
     const CRC_AT: usize = 24;
-    let len = bound(bytes, 12, bytes.len()).max(state::HEADER_BYTES);
+    let len = bound(bytes, 12, bytes.len()).max(checkpoint::HEADER_BYTES);
     put(bytes, CRC_AT, 0);
     let crc = crc32c(&bytes[..len]);
     put(bytes, CRC_AT, crc);
@@ -150,7 +150,7 @@ fn batches(bytes: &[u8]) {
 
 /// Decodes a relocation index as recovery does, and checks its address translation.
 fn moved(tail: &[u8]) {
-    let Some(said) = arrivals::decode(tail, SEGMENT) else { return };
+    let Some(said) = relocation_index::decode(tail, SEGMENT) else { return };
     let all: Vec<_> = said.into_iter().map(|(_, runs)| runs).collect();
     for runs in all.iter().cloned().chain([Runs::joined(all.clone())]) {
         assert!(runs.parts().iter().all(|(host, _)| *host == SEGMENT));
@@ -166,7 +166,7 @@ fn moved(tail: &[u8]) {
 fn checkpoint(bytes: &[u8]) {
     let Some(state) = State::decode(bytes) else { return };
     assert_eq!(State::decode(&state.encode()).as_ref(), Some(&state));
-    let said = digest::decode(&state.digest);
+    let said = delta::decode(&state.digest);
     for told in said.into_iter().flatten() {
         match told {
             Told::Control(control) => same_control(&control),

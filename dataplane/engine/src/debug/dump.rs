@@ -8,9 +8,9 @@ use super::scan::{batch_at, checkpoint_at};
 use super::text::{
     content, contents, field, line, one, put_digest, put_lists, put_page, put_state, put_superblock,
 };
+use crate::format::batch::{Item, ItemKind};
+use crate::format::checkpoint::{Spot, State};
 use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
-use crate::lane::batch::{Item, ItemKind};
-use crate::lane::state::{Spot, State};
 use crate::store::format::{
     Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };

@@ -2,10 +2,10 @@
 
 use ashlar_codec::crc32c;
 
+use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
+use crate::format::checkpoint::State;
+use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
-use crate::lane::arrivals;
-use crate::lane::batch::{self, HEADER_BYTES, Item, ItemKind};
-use crate::lane::state::State;
 use crate::log::record::{Extent, Record, RecordError, decode_header, verify_payload};
 
 /// A corrupt range of a chunk.
@@ -148,7 +148,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned 
             found.whole += 1;
             found.items += items.len() as u64;
             found.flaws.extend(items.iter().filter_map(|item| item_flaw(item, bytes)));
-            if items.is_empty() && arrivals::sources(&bytes[at..at + total], id.segment).is_none() {
+            if items.is_empty() && relocation_index::sources(&bytes[at..at + total], id.segment).is_none() {
                 found.flaws.push(Flaw::at(at, "where its blocks came from cannot be read"));
             }
             at += total;
@@ -238,8 +238,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::format::relocation_index::Arrivals;
     use crate::ids::{GroupId, LaneId, SegmentId};
-    use crate::lane::arrivals::Arrivals;
     use crate::log::record::MAGIC;
 
     #[test]

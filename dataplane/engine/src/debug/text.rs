@@ -6,12 +6,12 @@ use ashlar_codec::crc32c;
 
 use super::dump::DumpError;
 use super::scan::{batch_at, checkpoint_at, record_at};
+use crate::format::batch::{Item, ItemKind};
+use crate::format::checkpoint::{Root, SegmentState, State};
+use crate::format::control::Control;
+use crate::format::delta::{self, Told};
+use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
-use crate::lane::arrivals;
-use crate::lane::batch::{Item, ItemKind};
-use crate::lane::control::Control;
-use crate::lane::digest::{self, Told};
-use crate::lane::state::{Root, SegmentState, State};
 use crate::log::record::{BlockSum, Extent, Record, verify_payload};
 use crate::map::{Entry, page};
 use crate::store::format::{Content, Damage, Superblock};
@@ -153,7 +153,8 @@ pub fn one(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String,
                 batch_at(id, bytes, at, align).ok_or_else(|| nothing("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
             items.iter().for_each(|item| put_item(&mut out, item, bytes));
-            let sources = arrivals::sources(&bytes[at..at + total], id.segment).filter(|_| items.is_empty());
+            let sources =
+                relocation_index::sources(&bytes[at..at + total], id.segment).filter(|_| items.is_empty());
             for (segment, granules) in sources.into_iter().flatten() {
                 let moved = u64::from(granules) * GRANULE_BYTES as u64;
                 line(&mut out, 1, format!("{moved} bytes of segment {} are in this one", segment.0));
@@ -359,7 +360,7 @@ fn segment_text(segment: &SegmentState) -> String {
 
 /// Prints the metadata delta of a checkpoint.
 pub(super) fn put_digest(out: &mut String, state: &State) {
-    let Some(all) = digest::decode(&state.digest) else {
+    let Some(all) = delta::decode(&state.digest) else {
         return field(out, "damage", "its digest cannot be read");
     };
     for told in all {

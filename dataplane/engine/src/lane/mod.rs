@@ -1,69 +1,26 @@
 //! A lane: one reactor's share of a volume group, with its own log, maps, snapshots and checkpoints.
 //!
-//! * In-memory state, and how log operations change it: `core`, `table`.
-//! * Data path: `read`, `direct`, `write`, `disk`; write throttling: `throttle`.
-//! * Checkpoints: `checkpoint`, `incremental`, `interim`, `headroom`, `digest`, `state`.
-//! * Recovery: `open`, `find`, `replay`.
-//! * Snapshots and space reclamation: `snapshots`, `reclaim`, `compact`, scheduled by `background`.
-//! * Atomic changes across lanes: `together`.
-//! * Integrity: `check` verifies an idle lane, `verify` runs concurrently with writers, and `scrub`
-//!   incrementally verifies the data on the devices.
+//! * `state`: the in-memory state, and how log operations change it.
+//! * `io`: reads, writes, reflink copies and compression.
+//! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
+//! * `compaction`: garbage collection.
+//! * `snapshot`: snapshots, clones, restores and deletion.
+//! * `space`: space reservation, write throttling and usage reports.
+//! * `integrity`: scrubbing, verification and replica repair.
+//! * `background`: the task that schedules checkpoints, reclamation and compaction.
 
 mod activity;
-mod allocation;
-pub mod arrivals;
 mod background;
-pub mod batch;
-mod buffers;
-mod check;
 mod checkpoint;
-mod compact;
+mod compaction;
 mod config;
-pub mod control;
-mod copy;
-mod core;
-mod counter;
-pub mod digest;
-mod direct;
-mod disk;
 mod error;
-mod failover;
-mod find;
-mod gate;
-mod gc_requests;
-mod headroom;
-mod held;
-mod idle;
-mod incremental;
-mod interim;
-mod open;
-mod pack;
-mod pages;
-mod parts;
-mod range_guard;
-mod ranges;
-mod read;
-mod readdress;
-mod reclaim;
-mod repair;
-mod replay;
-mod report;
-mod reuse;
-pub mod runs;
-mod scan;
-mod scrub;
-mod shared;
-mod snapshots;
-pub mod state;
-mod stream;
-mod table;
-mod thick;
-mod throttle;
-pub mod together;
-mod verify;
-mod walk;
-mod write;
-mod zstd;
+mod integrity;
+mod io;
+mod recovery;
+mod snapshot;
+mod space;
+mod state;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
@@ -72,29 +29,31 @@ use ashlar_env::Env;
 use ashlar_env::buf::BufPool;
 
 use crate::chunks::Chunks;
+use crate::format::control::Control;
 use crate::ids::{Epoch, LaneId, SegmentId};
 use crate::log::record::stored_bytes;
 use crate::log::{Applied, AppliedOp, Coordinator, Event, Log, Op, Sink};
 use crate::map::Entry;
 use crate::segment::Segments;
 
-use self::core::Core;
+use self::state::Core;
 use crate::signal::Signal;
 
 pub use self::activity::Activity;
-pub use self::check::{CheckReport, DamagedBlock, Holders, Maps};
 pub use self::config::{LaneConfig, Planted};
-pub use self::core::{SnapshotNumber, VolumeNumber};
-pub use self::disk::VolumeDisk;
-pub(crate) use self::disk::{disk_error, disk_info};
 pub use self::error::LaneError;
-pub use self::open::Recovery;
-pub(crate) use self::open::delete_chunk;
-pub use self::pack::Compression;
-pub use self::repair::Copies;
-pub use self::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
-pub use self::scrub::{ScrubDamage, ScrubProgress, ScrubReport};
-pub use self::verify::{Damage, DamagedPlace, Verified};
+pub use self::integrity::offline_check::{CheckReport, DamagedBlock, Holders, Maps};
+pub use self::integrity::repair::Copies;
+pub use self::integrity::scrub::{ScrubDamage, ScrubProgress, ScrubReport};
+pub use self::integrity::verify::{Damage, DamagedPlace, Verified};
+pub use self::io::volume_disk::VolumeDisk;
+pub(crate) use self::io::volume_disk::{disk_error, disk_info};
+pub use self::recovery::Recovery;
+pub(crate) use self::recovery::delete_chunk;
+pub use self::snapshot::multi_lane;
+pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
+pub use self::state::{SnapshotNumber, VolumeNumber};
+pub use crate::format::compression::Compression;
 
 /// Replay cost charged per log operation in addition to its data, in bytes.
 const OPERATION_BYTES: u64 = 512;
@@ -108,7 +67,7 @@ impl<E: Env, C: Chunks> Clone for Lane<E, C> {
     }
 }
 
-struct Inner<E: Env, C: Chunks> {
+pub(crate) struct Inner<E: Env, C: Chunks> {
     env: E,
     id: LaneId,
     epoch: Epoch,
@@ -122,20 +81,20 @@ struct Inner<E: Env, C: Chunks> {
     log: OnceCell<Log<E, C, Rc<Shared>>>,
     /// Commits the decisions that invalidate a replica or an older checkpoint.
     coordinator: OnceCell<Rc<dyn Coordinator>>,
-    repair: repair::Repair,
+    repair: integrity::repair::Repair,
     /// The checkpoint segments; `None` while a checkpoint record is being written.
-    checkpoints: RefCell<Option<checkpoint::CheckpointSegments<C>>>,
+    checkpoints: RefCell<Option<checkpoint::full::CheckpointSegments<C>>>,
     /// The stream that map pages are written to.
-    pages: RefCell<Option<stream::Stream<C>>>,
+    pages: RefCell<Option<io::batch_stream::Stream<C>>>,
     /// The streams that compaction writes relocated data to.
-    moved: RefCell<compact::Streams<C>>,
+    moved: RefCell<compaction::garbage_collection::Streams<C>>,
     /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
     /// bytes.
     left_open: RefCell<Vec<(SegmentId, u32)>>,
     /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
     /// the next checkpoint must be full. `base_bytes` is the size of an incremental checkpoint excluding its
     /// metadata delta; `delta_bytes` is the total size of the deltas written on top of the base.
-    base: RefCell<Option<state::State>>,
+    base: RefCell<Option<crate::format::checkpoint::State>>,
     base_bytes: Cell<usize>,
     delta_bytes: Cell<usize>,
     /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
@@ -143,23 +102,23 @@ struct Inner<E: Env, C: Chunks> {
     /// True if the last full checkpoint failed for lack of space.
     is_checkpoint_out_of_space: Cell<bool>,
     /// The incremental checkpoints written while the current full checkpoint is in progress.
-    interim: RefCell<interim::Interim>,
+    interim: RefCell<checkpoint::interim::Interim>,
     /// Private buffer pools, so that the lane never waits for buffers that its callers hold.
-    buffers: buffers::Buffers,
-    zstd: RefCell<zstd::Zstd>,
+    buffers: io::buffer_pools::Buffers,
+    zstd: RefCell<io::zstd::Zstd>,
     /// Buffers for batches.
     batches: BufPool,
     /// Wakes tasks that wait for progress of the background task.
     progressed: Signal,
     /// Writes in flight.
-    ranges: ranges::Ranges,
+    ranges: io::range_lock::Ranges,
     /// Modifying operations whose futures were dropped before completion.
-    orphans: RefCell<range_guard::Orphans>,
+    orphans: RefCell<io::range_guard::Orphans>,
     orphaned: Signal,
     /// Excludes writers during a restore.
-    gate: gate::Gate,
+    gate: io::rw_lock::Gate,
     /// Throttles writers to the progress of compaction and full checkpoints.
-    throttle: throttle::WriteThrottle,
+    throttle: space::write_throttle::WriteThrottle,
     background: Cell<background::Requests>,
     /// Segments reserved on the stores for thick volumes.
     reserved_segments: Cell<u32>,
@@ -184,7 +143,7 @@ struct Inner<E: Env, C: Chunks> {
     /// True if maps contain rewritten block addresses that no checkpoint has persisted yet.
     is_readdressing: Cell<bool>,
     /// Where the next readdressing pass resumes.
-    readdressed: Cell<readdress::Cursor>,
+    readdressed: Cell<compaction::address_rewrite::Cursor>,
     /// Cached victim candidates for the next compaction rounds, on a large store.
     candidates: RefCell<Vec<SegmentId>>,
     /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
@@ -193,24 +152,24 @@ struct Inner<E: Env, C: Chunks> {
     /// Segments in which corruption was found. Compaction skips them until the lane is reopened.
     immovable: RefCell<std::collections::BTreeSet<SegmentId>>,
     /// Scrub progress.
-    scrub: RefCell<scrub::Scrub>,
+    scrub: RefCell<integrity::scrub::Scrub>,
     /// True until the background task exits.
     running: Cell<bool>,
     activity: activity::Counts,
     /// Reusable allocations for reads and writes in flight.
-    directs: Rc<reuse::FuturePool>,
-    reads: Rc<reuse::FuturePool>,
-    writes: Rc<reuse::FuturePool>,
-    sums: Rc<reuse::VecPool<u32>>,
-    entries: Rc<reuse::VecPool<Entry>>,
-    runs: Rc<reuse::VecPool<read::Run>>,
+    directs: Rc<io::object_pools::FuturePool>,
+    reads: Rc<io::object_pools::FuturePool>,
+    writes: Rc<io::object_pools::FuturePool>,
+    sums: Rc<io::object_pools::VecPool<u32>>,
+    entries: Rc<io::object_pools::VecPool<Entry>>,
+    runs: Rc<io::object_pools::VecPool<io::read::Run>>,
 }
 
 /// The state that the lane shares with its log, which applies completed operations to it.
 pub(crate) struct Shared {
     core: RefCell<Core>,
     /// The metadata delta for the next incremental checkpoint.
-    digest: RefCell<digest::Digest>,
+    digest: RefCell<crate::format::delta::Digest>,
     /// Bytes logged since the last checkpoint barrier.
     logged_bytes: Cell<u64>,
     /// The first unrecoverable error. Once it is set, the lane rejects writes.
@@ -297,7 +256,7 @@ impl Shared {
             Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
                 core.clear(volume, first, u64::from(count))
             }
-            Applied::Control(bytes) => match control::Control::decode(bytes) {
+            Applied::Control(bytes) => match Control::decode(bytes) {
                 Some(control) => core.control(&control),
                 None => Ok(()),
             },
@@ -340,8 +299,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     fn new(env: E, epoch: Epoch, config: LaneConfig, segments: Segments<C>, core: Core) -> Rc<Self> {
         let shared = Shared::of(core);
-        let buffers = buffers::Buffers::new(&env, config.scratch_bytes);
-        let batches = stream::batch_pool(&env, config.batch_bytes, compact::STREAMS_MAX + 1);
+        let buffers = io::buffer_pools::Buffers::new(&env, config.scratch_bytes);
+        let batches = io::batch_stream::batch_pool(
+            &env,
+            config.batch_bytes,
+            compaction::garbage_collection::STREAMS_MAX + 1,
+        );
         Rc::new(Self {
             id: segments.lane(),
             align_bytes: segments.align_bytes() as usize,
@@ -353,7 +316,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             shared: Rc::new(shared),
             log: OnceCell::new(),
             coordinator: OnceCell::new(),
-            repair: repair::Repair::default(),
+            repair: integrity::repair::Repair::default(),
             checkpoints: RefCell::default(),
             pages: RefCell::default(),
             moved: RefCell::default(),
@@ -368,11 +331,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             zstd: RefCell::default(),
             batches,
             progressed: Signal::default(),
-            ranges: ranges::Ranges::default(),
+            ranges: io::range_lock::Ranges::default(),
             orphans: RefCell::default(),
             orphaned: Signal::default(),
-            gate: gate::Gate::default(),
-            throttle: throttle::WriteThrottle::default(),
+            gate: io::rw_lock::Gate::default(),
+            throttle: space::write_throttle::WriteThrottle::default(),
             background: Cell::default(),
             reserved_segments: Cell::new(0),
             held_bytes: Cell::new(0),

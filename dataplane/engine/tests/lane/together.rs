@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::{GroupId, LaneId};
-use ashlar_engine::lane::together::{self, Unrestored};
+use ashlar_engine::lane::multi_lane::{self, Unrestored};
 use ashlar_engine::lane::{LaneError, VolumeNumber};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
@@ -83,7 +83,7 @@ fn a_snapshot_of_all_lanes_is_of_one_moment() {
             let mut latest = 0;
             for _ in 0..5 {
                 env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(20_000)))).await;
-                let number = together::snapshot(&lanes).await.expect("there is space");
+                let number = multi_lane::snapshot(&lanes).await.expect("there is space");
                 let clone = id(u128::from(number) + 100);
                 for lane in &lanes {
                     lane.clone_volume(clone, number, 1).await.expect("the snapshot is there");
@@ -123,7 +123,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
         for lane in &lanes {
             write(lane, 1, 0, 512, 1).await;
         }
-        let number = together::snapshot(&lanes).await.expect("there is space");
+        let number = multi_lane::snapshot(&lanes).await.expect("there is space");
         for lane in &lanes {
             write(lane, 1, 0, 512, 2).await;
         }
@@ -132,7 +132,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
         let told = Rc::new(RefCell::new(None));
         let (all, tell) = (lanes.clone(), Rc::clone(&told));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
-            let restored = together::restore(&all, number).await;
+            let restored = multi_lane::restore(&all, number).await;
             *tell.borrow_mut() = Some(restored);
         });
         while told.borrow().is_none() && world.control.is_up(world.node) {
@@ -152,7 +152,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
             let (all, over) = (lanes.clone(), Rc::new(Cell::new(false)));
             let (ended, fate) = (Rc::clone(&over), Rc::clone(&world.fate));
             world.control.spawn_on(world.node, world.reactor, move |_| async move {
-                together::finish(&all).await.expect("the disk is well");
+                multi_lane::finish(&all).await.expect("the disk is well");
                 fate.blow.set(None);
                 ended.set(true);
             });
@@ -176,7 +176,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
             for lane in &lanes {
                 write(lane, 1, 0, 512, 3).await;
             }
-            together::finish(&lanes).await.expect("the disk is well");
+            multi_lane::finish(&lanes).await.expect("the disk is well");
             assert_eq!(first_bytes(&lanes, |_| 1).await, [3; LANES]);
             return;
         }
@@ -208,16 +208,16 @@ fn a_lane_that_fails_leaves_the_others_to_be_finished() {
 fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
     simulate(3, async |world: World, _| {
         let lanes = create(&world).await;
-        let number = together::snapshot(&lanes).await.expect("there is space");
+        let number = multi_lane::snapshot(&lanes).await.expect("there is space");
         // One lane has a later snapshot.
         let later = lanes[1].snapshot().await.expect("there is space");
-        let refused = together::restore(&lanes, number).await;
+        let refused = multi_lane::restore(&lanes, number).await;
         assert!(matches!(refused, Err(Unrestored::Untouched(LaneError::InUse(_)))), "{refused:?}");
         for lane in &lanes {
             write(lane, 1, 0, 512, 7).await;
         }
         assert_eq!(first_bytes(&lanes, |_| 1).await, [7; LANES]);
         // A group snapshot's number exceeds the snapshot numbers of every lane.
-        assert!(together::snapshot(&lanes).await.unwrap() > later);
+        assert!(multi_lane::snapshot(&lanes).await.unwrap() > later);
     });
 }

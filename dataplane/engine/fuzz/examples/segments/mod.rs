@@ -2,15 +2,15 @@
 
 use ashlar_codec::crc32c;
 use ashlar_engine::debug::scan::scan;
-use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
-use ashlar_engine::lane::Compression;
-use ashlar_engine::lane::arrivals::Arrivals;
-use ashlar_engine::lane::batch::{self, Item, ItemKind};
-use ashlar_engine::lane::control::Control;
-use ashlar_engine::lane::digest;
-use ashlar_engine::lane::state::{
+use ashlar_engine::format::batch::{self, Item, ItemKind};
+use ashlar_engine::format::checkpoint::{
     HeldState, LeavingState, Root, SegmentState, SharedState, SnapshotState, State, VolumeState,
 };
+use ashlar_engine::format::control::Control;
+use ashlar_engine::format::delta;
+use ashlar_engine::format::relocation_index::Arrivals;
+use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
+use ashlar_engine::lane::Compression;
 use ashlar_engine::log::record::{BlockSum, Extent, Header, encode_header};
 use ashlar_engine::log::{Place, Position};
 use ashlar_engine::map::{Address, Entry, page};
@@ -35,7 +35,7 @@ pub fn all() {
     save("moved", SegmentKind::Moved, &[&blocks[..], &arrivals].concat());
     save("moved-arrivals", SegmentKind::Moved, &arrivals);
     save("checkpoint", SegmentKind::Checkpoint, &padded(checkpoint().encode()).repeat(2));
-    assert_eq!(digest::decode(&digest()).map(|said| said.len()), Some(5));
+    assert_eq!(delta::decode(&digest()).map(|said| said.len()), Some(5));
     let segments = checkpoint().segments;
     save("checkpoint-part", SegmentKind::Checkpoint, &checkpoint().part(segments).encode());
 }

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use ashlar_codec::crc32c;
 use ashlar_engine::debug::Found;
+use ashlar_engine::format::checkpoint::{Root, SegmentState, State};
 use ashlar_engine::groups::Groups;
 use ashlar_engine::ids::{GroupId, SegmentId, SegmentKind};
-use ashlar_engine::lane::state::{Root, SegmentState, State};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
 use ashlar_engine::map::{Entry, page};
 use ashlar_engine::store::{ChunkStore, FormatOptions};

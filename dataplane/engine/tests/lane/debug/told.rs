@@ -1,9 +1,9 @@
 //! Checkpoints with valid checksums but impossible contents. Recovery reports corruption and modifies
 //! nothing.
 
+use ashlar_engine::format::checkpoint::{SnapshotState, State};
+use ashlar_engine::format::control::Control;
 use ashlar_engine::groups::Groups;
-use ashlar_engine::lane::control::Control;
-use ashlar_engine::lane::state::{SnapshotState, State};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Env;

@@ -3,15 +3,15 @@
 
 use ashlar_codec::crc32c;
 use ashlar_engine::chunks::Seal;
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::lane::Compression;
-use ashlar_engine::lane::arrivals::{Arrivals, bytes_max};
-use ashlar_engine::lane::batch::{self, Item, ItemKind};
-use ashlar_engine::lane::control::Control;
-use ashlar_engine::lane::digest::{self, Told};
-use ashlar_engine::lane::state::{
+use ashlar_engine::format::batch::{self, Item, ItemKind};
+use ashlar_engine::format::checkpoint::{
     HeldState, LeavingState, Root, SegmentState, SharedState, SnapshotState, State, VolumeState,
 };
+use ashlar_engine::format::control::Control;
+use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::relocation_index::{Arrivals, bytes_max};
+use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::lane::Compression;
 use ashlar_engine::log::record::{Extent, Header, encode_header};
 use ashlar_engine::log::{BlockSum, Place, Position};
 use ashlar_engine::map::{Address, Entry, page};
@@ -255,7 +255,7 @@ fn what_a_digest_tells() {
     assert_eq!(document.codes("Told"), (1..=all.len() as u8).collect::<Vec<_>>());
     for ((told, fields, expected), code) in all.into_iter().zip(1..) {
         let bytes = [&[code][..], &fields].concat();
-        assert_eq!(digest::decode(&bytes), Some(vec![told]));
+        assert_eq!(delta::decode(&bytes), Some(vec![told]));
         let mut rest = &bytes[..];
         let (_, values) = document.read_code("Told", &mut rest).expect("it has a row");
         assert!(rest.is_empty());

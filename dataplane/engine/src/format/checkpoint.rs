@@ -1,0 +1,621 @@
+//! The checkpoint record: all metadata other than map pages that recovery needs before it replays the log.
+//! `FORMATS.md` specifies its fields and version history.
+//!
+//! Lists that are too long for one record are first written as parts (`lane::checkpoint::multipart`). An
+//! incremental checkpoint lists only the segments that changed since its base, which is one of its parts.
+//!
+//! In a record with metadata deltas ([`crate::format::delta`]), the other fields are those of the last full
+//! checkpoint, except for the log position, the segment locations and the next numbers. Applying the deltas
+//! in order leads to the log position.
+
+use ashlar_codec::{crc32c, crc32c_append};
+use ashlar_env::units::VolumeId;
+
+use crate::format::compression::Compression;
+use crate::ids::{Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use crate::log::Position;
+use crate::map::{Address, Entry};
+use crate::segment::ShardSet;
+use crate::wire::{Reader, Writer};
+
+/// Size of the header, which contains the checkpoint's length, in bytes.
+pub const HEADER_BYTES: usize = 32;
+
+const MAGIC: [u8; 8] = *b"ASHLchk\n";
+const VERSION: u32 = 7;
+/// The version of records that contain their volume and snapshot lists inline.
+const VERSION_WITH_LISTS: u32 = 6;
+/// The last version without parts.
+const VERSION_BEFORE_PARTS: u32 = 5;
+/// The first version, which has no reflinks.
+const VERSION_FIRST: u32 = 1;
+/// The last version without thick volumes.
+const VERSION_BEFORE_THICK: u32 = 2;
+/// The last version without metadata deltas.
+const VERSION_BEFORE_DIGESTS: u32 = 3;
+const CRC_AT: usize = 24;
+const TWIN_AT: usize = 28;
+const FLAGS_AT: usize = 29;
+const LOST_AT: usize = 30;
+const OPEN: u32 = u32::MAX;
+const RESTORING: u8 = 1 << 1;
+const PART: u8 = 1 << 2;
+/// Encoded size of a volume, in bytes.
+pub const VOLUME_BYTES: usize = 69;
+/// Encoded size of a snapshot excluding its volumes, in bytes.
+const SNAPSHOT_BYTES: usize = 9;
+/// Encoded size of a volume within a snapshot, in bytes.
+pub const HELD_BYTES: usize = 53;
+/// Minimum encoded size of a segment, in bytes.
+const SEGMENT_BYTES: usize = 22;
+/// The highest root level: 2^63 blocks at the smallest fan-out.
+const LEVEL_MAX: u8 = 63;
+
+/// The address of a checkpoint record: segment and byte offset.
+pub type Spot = (SegmentId, u32);
+
+/// A checkpoint record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct State {
+    /// The lane that wrote the record.
+    pub lane: LaneId,
+    /// The segment that contains the record. Guards against stale records from an earlier use of the slot,
+    /// even by the same lane.
+    pub segment: SegmentId,
+    /// True if this record is only a part, which a later checkpoint refers to.
+    pub is_part: bool,
+    /// True if the volume and snapshot lists are stored in the parts.
+    pub lists_apart: bool,
+    /// True if a duplicate of the record follows it; see `find`.
+    pub has_twin: bool,
+    /// The number of needed segments that were already lost when the record was written, capped at
+    /// [`u16::MAX`].
+    pub lost: u16,
+    /// The sequence number, which increases with each checkpoint.
+    pub sequence: u64,
+    /// The writer's epoch.
+    pub epoch: Epoch,
+    /// The log position at which replay starts.
+    pub position: Position,
+    /// The birth assigned to new writes.
+    pub birth: u32,
+    /// The number of the next segment.
+    pub next_segment: u32,
+    /// Durable bytes of the open map segment. Used by older format versions only; superseded by `open`.
+    pub pages_bytes: u32,
+    /// The number of the next volume.
+    pub next_volume: u32,
+    /// The compression method for new blocks.
+    pub compression: Compression,
+    /// True while a restore of all lanes of the group is in progress: see [`crate::lane::multi_lane`].
+    pub restoring: bool,
+    /// The binary logarithm of the maps' fan-out.
+    pub fanout_bits: u8,
+    /// The volumes.
+    pub volumes: Vec<VolumeState>,
+    /// The snapshots.
+    pub snapshots: Vec<SnapshotState>,
+    /// Volume versions that await reclamation.
+    pub leaving: Vec<LeavingState>,
+    /// The segment table. With parts, only the entries that the parts lack or that have changed.
+    pub segments: Vec<SegmentState>,
+    /// Reference counts of reflinked blocks.
+    pub shared: Vec<SharedState>,
+    /// The numbers of the thick volumes.
+    pub thick: Vec<u32>,
+    /// The unsealed batch segments, with the durable length of each in bytes.
+    pub open: Vec<(SegmentId, u32)>,
+    /// The checkpoints that contain the earlier metadata deltas, oldest first.
+    pub earlier: Vec<Spot>,
+    /// The addresses of this checkpoint's parts.
+    pub parts: Vec<Spot>,
+    /// Segments that the parts may list but that have since been removed.
+    pub gone: Vec<SegmentId>,
+    /// The metadata delta: the operations logged since the previous checkpoint.
+    pub digest: Vec<u8>,
+}
+
+/// The root of a map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Root {
+    /// The root's level; leaves are at level 0.
+    pub level: u8,
+    /// The entry that addresses the root page.
+    pub page: Entry,
+}
+
+/// A volume in a checkpoint record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeState {
+    /// The volume's number in the lane.
+    pub number: u32,
+    /// The volume's UUID.
+    pub id: VolumeId,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// For a clone, the source snapshot and the source volume in it.
+    pub origin: Option<(u32, u32)>,
+    /// Mapped blocks.
+    pub mapped: i64,
+    /// Granules that the mapped blocks occupy.
+    pub stored: i64,
+    /// The root of the block map.
+    pub root: Root,
+}
+
+/// A snapshot in a checkpoint record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotState {
+    /// The snapshot's number.
+    pub number: u32,
+    /// True if the snapshot is deleted but not yet reclaimed.
+    pub leaving: bool,
+    /// The volumes that the snapshot contains.
+    pub volumes: Vec<HeldState>,
+}
+
+/// A volume's state within a snapshot, in a checkpoint record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldState {
+    /// The volume's number.
+    pub volume: u32,
+    /// Size in bytes when the snapshot was taken.
+    pub size_bytes: u64,
+    /// For a clone, the source snapshot and the source volume in it.
+    pub origin: Option<(u32, u32)>,
+    /// Mapped blocks.
+    pub mapped: i64,
+    /// Granules that the mapped blocks occupy.
+    pub stored: i64,
+    /// The root of the block map.
+    pub root: Root,
+}
+
+/// A volume version that awaits reclamation, in a checkpoint record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeavingState {
+    /// The volume's number.
+    pub volume: u32,
+    /// Blocks and pages with a birth up to this value belong to other versions.
+    pub floor: u32,
+    /// The lane's birth when the version was discarded.
+    pub birth: u32,
+    /// The root of the block map.
+    pub root: Root,
+}
+
+/// A segment table entry in a checkpoint record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SegmentState {
+    /// The segment's number.
+    pub id: SegmentId,
+    /// The kind of data that the segment stores.
+    pub kind: SegmentKind,
+    /// The relocation targets, if the segment no longer has chunks of its own.
+    pub hosts: Option<Vec<SegmentId>>,
+    /// The length in bytes, once the segment is sealed.
+    pub sealed: Option<u32>,
+    /// The birth of the first data written to the segment.
+    pub birth: u32,
+    /// Granules that map entries reference.
+    pub live: i64,
+}
+
+/// A reflinked block in a checkpoint record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedState {
+    /// The block's address.
+    pub address: Address,
+    /// The stored size, in granules.
+    pub granules: u8,
+    /// True if the block that the data was written to still references it.
+    pub original: bool,
+    /// The number of reflinks.
+    pub copies: u32,
+}
+
+impl SnapshotState {
+    /// Returns the encoded size, in bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        SNAPSHOT_BYTES + HELD_BYTES * self.volumes.len()
+    }
+}
+
+impl SegmentState {
+    /// Returns the encoded size, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        SEGMENT_BYTES + self.hosts.as_ref().map_or(0, |hosts| 4 + 4 * hosts.len())
+    }
+}
+
+impl State {
+    /// Encodes the record, without alignment padding.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.digest.len()));
+        let bit = |is_set, bit| if is_set { bit } else { 0 };
+        let flags = bit(self.restoring, RESTORING) | bit(self.is_part, PART);
+        let version = if self.lists_apart { VERSION } else { VERSION_WITH_LISTS };
+        out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
+        out.u8(u8::from(self.has_twin)).u8(flags).bytes(&self.lost.to_le_bytes());
+        out.u64(self.lane.group.0).u32(u32::from(self.lane.lane)).u32(self.segment.0).u64(self.epoch.0);
+        let position = &self.position;
+        out.u32(position.segment.0)
+            .u32(position.offset)
+            .u64(position.sequence)
+            .u32(position.previous)
+            .u8(position.shards.0);
+        out.u32(self.birth)
+            .u32(self.next_segment)
+            .u32(self.pages_bytes)
+            .u32(self.next_volume)
+            .u8(self.compression.code())
+            .u8(self.fanout_bits);
+        out.u32(self.volumes.len() as u32);
+        for volume in &self.volumes {
+            let (snapshot, of) = volume.origin.unwrap_or((0, 0));
+            out.u32(volume.number).bytes(volume.id.0.as_bytes()).u64(volume.size_bytes);
+            out.u32(snapshot).u32(of).u64(volume.mapped as u64).u64(volume.stored as u64);
+            put_root(&mut out, volume.root);
+        }
+        out.u32(self.snapshots.len() as u32);
+        for snapshot in &self.snapshots {
+            out.u32(snapshot.number).u8(u8::from(snapshot.leaving)).u32(snapshot.volumes.len() as u32);
+            for held in &snapshot.volumes {
+                let (snapshot, of) = held.origin.unwrap_or((0, 0));
+                out.u32(held.volume).u64(held.size_bytes).u32(snapshot).u32(of);
+                out.u64(held.mapped as u64).u64(held.stored as u64);
+                put_root(&mut out, held.root);
+            }
+        }
+        out.u32(self.leaving.len() as u32);
+        for version in &self.leaving {
+            out.u32(version.volume).u32(version.floor).u32(version.birth);
+            put_root(&mut out, version.root);
+        }
+        out.u32(self.segments.len() as u32);
+        for segment in &self.segments {
+            out.u32(segment.id.0).u8(segment.kind as u8).u8(u8::from(segment.hosts.is_some()));
+            if let Some(hosts) = &segment.hosts {
+                hosts.iter().fold(out.u32(hosts.len() as u32), |out, target| out.u32(target.0));
+            }
+            out.u32(segment.sealed.unwrap_or(OPEN));
+            out.u32(segment.birth).u64(segment.live as u64);
+        }
+        out.u32(self.shared.len() as u32);
+        for block in &self.shared {
+            out.u32(block.address.segment.0).u32(block.address.position).u8(block.granules);
+            out.u8(u8::from(block.original)).u32(block.copies);
+        }
+        out.u32(self.thick.len() as u32);
+        for volume in &self.thick {
+            out.u32(*volume);
+        }
+        for places in [&self.open, &self.earlier, &self.parts] {
+            out.u32(places.len() as u32);
+            places.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
+        }
+        self.gone.iter().fold(out.u32(self.gone.len() as u32), |out, gone| out.u32(gone.0));
+        out.u32(self.digest.len() as u32).bytes(&self.digest);
+        let mut bytes = out.0;
+        let len = bytes.len() as u32;
+        bytes[12..16].copy_from_slice(&len.to_le_bytes());
+        let crc = crc32c(&bytes);
+        bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    /// Returns the record length in bytes from the first [`HEADER_BYTES`] of `bytes`, or `None` if they are
+    /// not a checkpoint header.
+    #[must_use]
+    pub fn length(bytes: &[u8]) -> Option<usize> {
+        let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
+        let is_one = fields.array()? == MAGIC && fields.u32()? >= VERSION_FIRST;
+        let len = fields.u32()? as usize;
+        (is_one && len >= HEADER_BYTES).then_some(len)
+    }
+
+    /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
+    #[must_use]
+    pub fn is_newer(bytes: &[u8]) -> bool {
+        whole(bytes).is_some_and(|(version, _)| version > VERSION)
+    }
+
+    /// Returns the sequence number in a record's header, without verifying the checksum.
+    #[must_use]
+    pub fn sequence(bytes: &[u8]) -> Option<u64> {
+        Reader(bytes.get(16..)?).u64()
+    }
+
+    /// Returns the lane and segment named in a record, without verifying the checksum.
+    #[must_use]
+    pub fn place(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
+        let mut fields = Reader(bytes.get(HEADER_BYTES..)?);
+        let group = GroupId(fields.u64()?);
+        let lane = LaneId { group, lane: u16::try_from(fields.u32()?).ok()? };
+        Some((lane, SegmentId(fields.u32()?)))
+    }
+
+    /// Decodes the record at the start of `bytes`. Returns `None` if it is absent, corrupt or too new.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (version, bytes) =
+            whole(bytes).filter(|(version, _)| (VERSION_FIRST..=VERSION).contains(version))?;
+        let sequence = u64::from_le_bytes(bytes[16..24].try_into().ok()?);
+        let mut fields = Reader(&bytes[HEADER_BYTES..]);
+        let mut state = Self::fields(&mut fields, sequence, version)?;
+        state.has_twin = bytes[TWIN_AT] == 1;
+        state.restoring = bytes[FLAGS_AT] & RESTORING != 0;
+        state.is_part = bytes[FLAGS_AT] & PART != 0;
+        state.lost = u16::from_le_bytes([bytes[LOST_AT], bytes[LOST_AT + 1]]);
+        if version > VERSION_FIRST {
+            state.shared = list(&mut fields, 14, shared)?;
+        }
+        if version > VERSION_BEFORE_THICK {
+            state.thick = list(&mut fields, 4, |fields| fields.u32())?;
+        }
+        if version > VERSION_BEFORE_DIGESTS {
+            let place = |fields: &mut Reader<'_>| Some((SegmentId(fields.u32()?), fields.u32()?));
+            state.open = list(&mut fields, 8, place)?;
+            state.earlier = list(&mut fields, 8, place)?;
+            if version > VERSION_BEFORE_PARTS {
+                state.parts = list(&mut fields, 8, place)?;
+                state.gone = list(&mut fields, 4, |fields| fields.u32().map(SegmentId))?;
+            }
+            let len = fields.count(1)?;
+            let (digest, rest) = fields.0.split_at(len);
+            (state.digest, fields.0) = (digest.into(), rest);
+        }
+        fields.is_empty().then_some(state)
+    }
+
+    fn fields(fields: &mut Reader<'_>, sequence: u64, version: u32) -> Option<Self> {
+        let group = GroupId(fields.u64()?);
+        let lane = LaneId { group, lane: u16::try_from(fields.u32()?).ok()? };
+        Some(Self {
+            lane,
+            segment: SegmentId(fields.u32()?),
+            is_part: false,
+            lists_apart: version > VERSION_WITH_LISTS,
+            has_twin: false,
+            lost: 0,
+            sequence,
+            epoch: Epoch(fields.u64()?),
+            position: Position {
+                segment: SegmentId(fields.u32()?),
+                offset: fields.u32()?,
+                sequence: fields.u64()?,
+                previous: fields.u32()?,
+                shards: ShardSet(fields.u8()?),
+            },
+            birth: fields.u32()?,
+            next_segment: fields.u32()?,
+            pages_bytes: fields.u32()?,
+            next_volume: fields.u32()?,
+            compression: Compression::of(fields.u8()?)?,
+            restoring: false,
+            fanout_bits: fields.u8()?,
+            volumes: list(fields, VOLUME_BYTES, volume)?,
+            snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
+            leaving: list(fields, 29, leaving)?,
+            segments: list(fields, SEGMENT_BYTES, |fields| segment(fields, version))?,
+            shared: Vec::new(),
+            thick: Vec::new(),
+            open: Vec::new(),
+            earlier: Vec::new(),
+            parts: Vec::new(),
+            gone: Vec::new(),
+            digest: Vec::new(),
+        })
+    }
+}
+
+/// Verifies the checksum of the record at the start of `bytes`, and returns its version and exact bytes.
+fn whole(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    let bytes = bytes.get(..State::length(bytes)?)?;
+    let stored = u32::from_le_bytes(bytes[CRC_AT..CRC_AT + 4].try_into().ok()?);
+    let crc = crc32c_append(crc32c(&bytes[..CRC_AT]), &[0; 4]);
+    let version = u32::from_le_bytes(bytes[8..12].try_into().ok()?);
+    (crc32c_append(crc, &bytes[CRC_AT + 4..]) == stored).then_some((version, bytes))
+}
+
+fn list<T>(
+    fields: &mut Reader<'_>,
+    each: usize,
+    read: impl Fn(&mut Reader<'_>) -> Option<T>,
+) -> Option<Vec<T>> {
+    let count = fields.count(each)?;
+    (0..count).map(|_| read(fields)).collect()
+}
+
+fn put_root(out: &mut Writer, root: Root) {
+    out.u8(root.level).bytes(&root.page.encode());
+}
+
+fn root(fields: &mut Reader<'_>) -> Option<Root> {
+    let level = fields.u8().filter(|level| *level <= LEVEL_MAX)?;
+    Some(Root { level, page: Entry::decode(&fields.array()?)? })
+}
+
+fn volume(fields: &mut Reader<'_>) -> Option<VolumeState> {
+    let number = fields.u32()?;
+    let id = VolumeId(uuid::Uuid::from_bytes(fields.array()?));
+    let size_bytes = fields.u64()?;
+    let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
+    let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
+    Some(VolumeState { number, id, size_bytes, origin, mapped, stored, root: root(fields)? })
+}
+
+fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotState> {
+    let (number, leaving) = (fields.u32()?, fields.u8()? != 0);
+    let volumes = list(fields, HELD_BYTES, held)?;
+    Some(SnapshotState { number, leaving, volumes })
+}
+
+fn held(fields: &mut Reader<'_>) -> Option<HeldState> {
+    let (volume, size_bytes) = (fields.u32()?, fields.u64()?);
+    let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
+    let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
+    Some(HeldState { volume, size_bytes, origin, mapped, stored, root: root(fields)? })
+}
+
+fn leaving(fields: &mut Reader<'_>) -> Option<LeavingState> {
+    let (volume, floor, birth) = (fields.u32()?, fields.u32()?, fields.u32()?);
+    Some(LeavingState { volume, floor, birth, root: root(fields)? })
+}
+
+fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentState> {
+    let id = SegmentId(fields.u32()?);
+    let kind = SegmentKind::of(fields.u8()?)?;
+    let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
+    let hosts = match fields.u8()? {
+        0 => None,
+        count if version <= VERSION_BEFORE_PARTS => {
+            Some((1..count).map(|_| target(fields)).collect::<Option<_>>()?)
+        }
+        _ => Some(list(fields, 4, target)?),
+    };
+    let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
+    Some(SegmentState { id, kind, hosts, sealed, birth: fields.u32()?, live: fields.u64()? as i64 })
+}
+
+fn shared(fields: &mut Reader<'_>) -> Option<SharedState> {
+    let address = Address { segment: SegmentId(fields.u32()?), position: fields.u32()? };
+    let (granules, original) = (fields.u8()?, fields.u8()? != 0);
+    Some(SharedState { address, granules, original, copies: fields.u32()? })
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    pub fn sample() -> State {
+        let page = Entry::new(Address { segment: SegmentId(3), position: 8 }, 64, 77, 2);
+        let root = Root { level: 1, page };
+        let id = VolumeId(uuid::Uuid::from_u128(5));
+        let held =
+            HeldState { volume: 1, size_bytes: 1 << 30, origin: Some((1, 2)), mapped: 4, stored: 256, root };
+        State {
+            lane: LaneId { group: GroupId(9), lane: 0 },
+            segment: SegmentId(6),
+            is_part: true,
+            lists_apart: false,
+            has_twin: true,
+            lost: 3,
+            sequence: 4,
+            epoch: Epoch(2),
+            position: Position {
+                segment: SegmentId(7),
+                offset: 4096,
+                sequence: 99,
+                previous: 1,
+                shards: ShardSet(1),
+            },
+            birth: 3,
+            next_segment: 8,
+            pages_bytes: 8192,
+            next_volume: 3,
+            compression: Compression::Zstd,
+            restoring: true,
+            fanout_bits: 9,
+            volumes: vec![
+                VolumeState {
+                    number: 1,
+                    id,
+                    size_bytes: 1 << 30,
+                    origin: None,
+                    mapped: 5,
+                    stored: 320,
+                    root,
+                },
+                VolumeState {
+                    number: 2,
+                    id,
+                    size_bytes: 1 << 20,
+                    origin: Some((1, 1)),
+                    mapped: 0,
+                    stored: 0,
+                    root: Root { level: 0, page: Entry::EMPTY },
+                },
+            ],
+            snapshots: vec![SnapshotState { number: 1, leaving: true, volumes: vec![held] }],
+            leaving: vec![LeavingState { volume: 4, floor: 1, birth: 2, root }],
+            segments: vec![
+                SegmentState {
+                    id: SegmentId(1),
+                    kind: SegmentKind::Log,
+                    hosts: Some(vec![SegmentId(5), SegmentId(6)]),
+                    sealed: Some(65536),
+                    birth: 1,
+                    live: 40,
+                },
+                SegmentState {
+                    id: SegmentId(7),
+                    kind: SegmentKind::Log,
+                    hosts: None,
+                    sealed: None,
+                    birth: 1,
+                    live: 0,
+                },
+            ],
+            shared: vec![SharedState {
+                address: Address { segment: SegmentId(1), position: 77 },
+                granules: 64,
+                original: false,
+                copies: 3,
+            }],
+            thick: vec![2],
+            open: vec![(SegmentId(7), 8192)],
+            earlier: vec![(SegmentId(5), 512)],
+            parts: vec![(SegmentId(4), 0), (SegmentId(5), 0)],
+            gone: vec![SegmentId(2)],
+            digest: vec![2, 1, 0, 0, 0, 0, 2, 0, 0],
+        }
+    }
+
+    #[test]
+    fn encoding_round_trips_and_detects_every_changed_byte() {
+        let apart = State { lists_apart: true, ..sample() };
+        assert_eq!(State::decode(&apart.encode()), Some(apart));
+        let state = sample();
+        let mut bytes = state.encode();
+        assert_eq!(State::decode(&bytes), Some(state.clone()));
+        for at in 0..bytes.len() {
+            bytes[at] ^= 1;
+            assert_eq!(State::decode(&bytes), None, "byte {at}");
+            bytes[at] ^= 1;
+        }
+        bytes.extend_from_slice(&[0; 99]);
+        assert_eq!(State::decode(&bytes), Some(state));
+    }
+
+    #[test]
+    fn a_segment_may_be_in_any_number_of_others() {
+        for count in [0, 1, 254, 255, 256, 70_000] {
+            let mut state = sample();
+            state.segments[0].hosts = Some((0..count).map(SegmentId).collect());
+            assert_eq!(State::decode(&state.encode()), Some(state), "{count}");
+        }
+    }
+
+    #[test]
+    fn reported_sizes_match_the_encoding() {
+        let (state, mut less) = (sample(), sample());
+        (less.volumes, less.snapshots, less.segments) = (Vec::new(), Vec::new(), Vec::new());
+        let snapshots: usize = state.snapshots.iter().map(SnapshotState::bytes).sum();
+        let segments: usize = state.segments.iter().map(SegmentState::bytes).sum();
+        let bytes = state.volumes.len() * VOLUME_BYTES + snapshots + segments;
+        assert_eq!(state.encode().len() - less.encode().len(), bytes);
+    }
+
+    proptest! {
+        #[test]
+        fn any_fields_are_a_state_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            let _ = State::decode(&bytes);
+            let _ = State::fields(&mut Reader(&bytes), 1, VERSION);
+        }
+    }
+}

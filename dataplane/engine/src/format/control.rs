@@ -1,0 +1,212 @@
+//! Control operations: the log entries that change volumes and snapshots. The log treats each as opaque
+//! bytes, which are a code followed by little-endian fields.
+
+use std::rc::Rc;
+
+use ashlar_env::units::VolumeId;
+
+use crate::format::compression::Compression;
+use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX};
+use crate::log::record::is_range;
+use crate::map::Entry;
+use crate::map::entry::ENTRY_BYTES;
+use crate::wire::{Reader, Writer};
+
+/// A control operation on a lane's volumes and snapshots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Control {
+    /// Code 1: creates an empty volume.
+    Create {
+        /// The volume's number in the lane.
+        volume: u32,
+        /// The volume's UUID.
+        id: VolumeId,
+        /// Size in bytes.
+        size_bytes: u64,
+        /// True if space is reserved for the full size. The code is then 11.
+        thick: bool,
+    },
+    /// Code 2: creates a volume as a clone of a volume in a snapshot.
+    Clone {
+        /// The new volume's number in the lane.
+        volume: u32,
+        /// The new volume's UUID.
+        id: VolumeId,
+        /// The source snapshot.
+        snapshot: u32,
+        /// The source volume in that snapshot.
+        of: u32,
+    },
+    /// Code 3: resizes a volume.
+    Resize {
+        /// The volume's number.
+        volume: u32,
+        /// The new size in bytes.
+        size_bytes: u64,
+    },
+    /// Code 4: deletes a volume. Its data in snapshots is retained.
+    Delete {
+        /// The volume's number.
+        volume: u32,
+    },
+    /// Code 5: takes a snapshot of all volumes.
+    Snapshot {
+        /// The snapshot's number, which equals the birth of the last writes before it.
+        number: u32,
+    },
+    /// Code 6: deletes a snapshot.
+    DeleteSnapshot {
+        /// The snapshot's number.
+        number: u32,
+    },
+    /// Code 7: rolls the volumes back to the latest snapshot.
+    Restore {
+        /// The snapshot's number.
+        number: u32,
+    },
+    /// Code 8: sets the compression method for future writes.
+    Compress {
+        /// Encoded as [`Compression::code`]. Methods newer than LZ4 use operation code 12, so that releases
+        /// without them reject the log.
+        method: Compression,
+    },
+    /// Code 9: maps blocks to existing data by reference (reflink).
+    Copy {
+        /// The destination volume.
+        volume: u32,
+        /// The first destination block.
+        first: u64,
+        /// The source's map entry for each block; empty where the source has a hole.
+        entries: Rc<[Entry]>,
+    },
+    /// Code 10: a no-op, logged to wait until all earlier operations are applied.
+    Nothing,
+    /// Code 13: all lanes of the group are about to be restored to their latest snapshot. Logged by the first
+    /// lane, which is restored last, so that recovery can resume the restore ([`crate::lane::multi_lane`]).
+    Restoring,
+}
+
+impl Control {
+    /// Encodes the operation.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Writer::default();
+        match *self {
+            Self::Copy { volume, first, ref entries } => {
+                out.u8(9).u32(volume).u64(first).u32(entries.len() as u32);
+                entries.iter().fold(&mut out, |out, entry| out.bytes(&entry.encode()))
+            }
+            Self::Create { volume, id, size_bytes, thick } => {
+                out.u8(if thick { 11 } else { 1 }).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes)
+            }
+            Self::Clone { volume, id, snapshot, of } => {
+                out.u8(2).u32(volume).bytes(id.0.as_bytes()).u32(snapshot).u32(of)
+            }
+            Self::Resize { volume, size_bytes } => out.u8(3).u32(volume).u64(size_bytes),
+            Self::Delete { volume } => out.u8(4).u32(volume),
+            Self::Snapshot { number } => out.u8(5).u32(number),
+            Self::DeleteSnapshot { number } => out.u8(6).u32(number),
+            Self::Restore { number } => out.u8(7).u32(number),
+            Self::Compress { method } => out.u8(if method.is_later() { 12 } else { 8 }).u8(method.code()),
+            Self::Nothing => out.u8(10),
+            Self::Restoring => out.u8(13),
+        };
+        out.0
+    }
+
+    /// Decodes the operation at the start of `bytes`, ignoring trailing padding. Returns `None` if it is
+    /// invalid.
+    #[must_use]
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let mut fields = Reader(bytes);
+        let id = |fields: &mut Reader<'_>| Some(VolumeId(uuid::Uuid::from_bytes(fields.array()?)));
+        Some(match fields.u8()? {
+            code @ (1 | 11) => Self::Create {
+                volume: fields.u32()?,
+                id: id(&mut fields)?,
+                size_bytes: fields.u64()?,
+                thick: code == 11,
+            },
+            2 => Self::Clone {
+                volume: fields.u32()?,
+                id: id(&mut fields)?,
+                snapshot: fields.u32()?,
+                of: fields.u32()?,
+            },
+            3 => Self::Resize { volume: fields.u32()?, size_bytes: fields.u64()? },
+            4 => Self::Delete { volume: fields.u32()? },
+            5 => Self::Snapshot { number: fields.u32()? },
+            6 => Self::DeleteSnapshot { number: fields.u32()? },
+            7 => Self::Restore { number: fields.u32()? },
+            8 | 12 => Self::Compress { method: Compression::of(fields.u8()?)? },
+            9 => {
+                let (volume, first) = (fields.u32()?, fields.u64()?);
+                let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;
+                let entries = (0..count).map(|_| Entry::decode(&fields.array()?).filter(is_block));
+                Self::Copy { volume, first, entries: entries.collect::<Option<_>>()? }
+            }
+            10 => Self::Nothing,
+            13 => Self::Restoring,
+            _ => return None,
+        })
+    }
+}
+
+/// Returns true if `entry` is valid for a data block. Only map pages can be larger than a block.
+fn is_block(entry: &Entry) -> bool {
+    let end = entry.address().position + u32::from(entry.granules());
+    entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn encoding_round_trips() {
+        let id = VolumeId(uuid::Uuid::from_u128(0x1234_5678_9ABC));
+        let address = crate::map::Address { segment: crate::ids::SegmentId(5), position: 9 };
+        let entry = Entry::new(address, 64, 0x5EED, 3).copied(0);
+        for control in [
+            Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: false },
+            Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: true },
+            Control::Clone { volume: 2, id, snapshot: 3, of: 1 },
+            Control::Resize { volume: 1, size_bytes: 4096 },
+            Control::Delete { volume: 9 },
+            Control::Snapshot { number: 4 },
+            Control::DeleteSnapshot { number: 4 },
+            Control::Restore { number: 5 },
+            Control::Compress { method: Compression::Lz4 },
+            Control::Compress { method: Compression::Zstd },
+            Control::Nothing,
+            Control::Restoring,
+            Control::Copy { volume: 3, first: 7, entries: [entry, Entry::EMPTY].into() },
+        ] {
+            let mut bytes = control.encode();
+            assert_eq!(Control::decode(&bytes), Some(control.clone()));
+            bytes.extend_from_slice(&[0; 64]);
+            assert_eq!(Control::decode(&bytes), Some(control));
+        }
+    }
+
+    #[test]
+    fn a_copy_with_invalid_entries_is_rejected() {
+        let address = |position| crate::map::Address { segment: crate::ids::SegmentId(5), position };
+        let copy = |first, entries: &[Entry]| {
+            Control::decode(&Control::Copy { volume: 3, first, entries: entries.into() }.encode()).is_some()
+        };
+        let last = Entry::new(address(CHUNK_GRANULES_MAX - 64), 64, 1, 0);
+        assert!(copy(7, &[last, Entry::EMPTY]));
+        assert!(!copy(u64::MAX, &[last, last]) && !copy(7, &[]));
+        assert!(!copy(7, &[Entry::new(address(CHUNK_GRANULES_MAX - 63), 64, 1, 0)]));
+        assert!(!copy(7, &[Entry::new(address(0), 65, 1, 0)]));
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_a_change_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+            let _ = Control::decode(&bytes);
+        }
+    }
+}

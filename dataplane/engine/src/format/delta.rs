@@ -1,0 +1,243 @@
+//! The metadata delta: the operations logged since the last full checkpoint, without their data.
+//!
+//! A write takes about 30 bytes in a delta, whereas saving the map pages that it dirties takes up to 8 KiB.
+//! Most checkpoints are therefore incremental (`incremental`) and carry only a delta, which recovery applies
+//! before it replays the log.
+//!
+//! `FORMATS.md` specifies the codes and their fields.
+
+use smallvec::SmallVec;
+
+use crate::format::control::Control;
+use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
+use crate::log::record::{DATA_BLOCKS_MAX, is_range};
+use crate::log::recover::Event;
+use crate::log::{Applied, AppliedOp, BlockSum, Place};
+use crate::wire::{Reader, Writer};
+
+/// Bytes per block in a delta: its granule count and checksum.
+const SUM_BYTES: usize = 5;
+
+/// An owned log event, which outlives the log's buffers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Told {
+    /// A log segment was opened.
+    Opened(SegmentId),
+    /// A log segment was sealed at the given length in bytes.
+    Sealed(SegmentId, u32),
+    /// Blocks were written.
+    Data {
+        /// The volume's number in the lane.
+        volume: u32,
+        /// The first block.
+        first: u64,
+        /// The stored size and checksum of each block.
+        sums: SmallVec<[BlockSum; 1]>,
+        /// The location of the data in the log.
+        place: Place,
+    },
+    /// Blocks were zeroed or unmapped.
+    Clear {
+        /// The volume's number in the lane.
+        volume: u32,
+        /// The first block.
+        first: u64,
+        /// The number of blocks.
+        count: u32,
+    },
+    /// A control operation on volumes or snapshots.
+    Control(Control),
+    /// A control operation that is invalid or unknown to this release.
+    Unknown,
+}
+
+impl Told {
+    /// Converts an event from log recovery into its owned form.
+    pub fn of(event: Event<'_>) -> Self {
+        match event {
+            Event::Opened(segment) => Self::Opened(segment),
+            Event::Sealed(segment, length) => Self::Sealed(segment, length),
+            Event::Applied(AppliedOp { op, .. }) => match op {
+                Applied::Data { volume, first, sums, place } => {
+                    Self::Data { volume, first, sums: sums.into(), place }
+                }
+                Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
+                    Self::Clear { volume, first, count }
+                }
+                Applied::Control(bytes) => Self::control(bytes),
+            },
+        }
+    }
+
+    fn control(bytes: &[u8]) -> Self {
+        Control::decode(bytes).map_or(Self::Unknown, Self::Control)
+    }
+}
+
+/// Accumulates a metadata delta. Records nothing before the first [`Digest::begin`].
+#[derive(Default)]
+pub(crate) struct Digest {
+    out: Writer,
+    gathers: bool,
+}
+
+impl Digest {
+    /// Enables recording, and takes the delta recorded so far.
+    pub fn begin(&mut self) -> Vec<u8> {
+        self.gathers = true;
+        self.take()
+    }
+
+    /// Discards the delta and disables recording until the next [`Self::begin`].
+    pub fn end(&mut self) {
+        *self = Self::default();
+    }
+
+    /// Returns the size of the recorded delta, in bytes.
+    pub fn len(&self) -> usize {
+        self.out.0.len()
+    }
+
+    /// Takes the delta recorded so far. Recording continues.
+    pub fn take(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.out.0)
+    }
+
+    /// Appends `event` to the delta, if recording is enabled.
+    pub fn add(&mut self, event: Event<'_>) {
+        if !self.gathers {
+            return;
+        }
+        let out = &mut self.out;
+        match event {
+            Event::Opened(segment) => out.u8(1).u32(segment.0),
+            Event::Sealed(segment, length) => out.u8(2).u32(segment.0).u32(length),
+            Event::Applied(AppliedOp { op, .. }) => match op {
+                Applied::Data { volume, first, sums, place } => {
+                    out.u8(3).u32(volume).u64(first).u32(place.segment.0).u32(place.granule);
+                    out.u32(sums.len() as u32);
+                    sums.iter().fold(out, |out, sum| out.u8(sum.granules).u32(sum.crc))
+                }
+                Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
+                    out.u8(4).u32(volume).u64(first).u32(count)
+                }
+                Applied::Control(bytes) => out.u8(5).u32(bytes.len() as u32).bytes(bytes),
+            },
+        };
+    }
+}
+
+/// Decodes a metadata delta into its events, in log order. Returns `None` if `bytes` is malformed.
+#[must_use]
+pub fn decode(bytes: &[u8]) -> Option<Vec<Told>> {
+    let mut fields = Reader(bytes);
+    let mut all = Vec::new();
+    while !fields.is_empty() {
+        all.push(told(&mut fields)?);
+    }
+    Some(all)
+}
+
+fn told(fields: &mut Reader<'_>) -> Option<Told> {
+    Some(match fields.u8()? {
+        1 => Told::Opened(SegmentId(fields.u32()?)),
+        2 => Told::Sealed(SegmentId(fields.u32()?), fields.u32()?),
+        3 => {
+            let (volume, first) = (fields.u32()?, fields.u64()?);
+            let place = Place { segment: SegmentId(fields.u32()?), granule: fields.u32()? };
+            let count = fields.count(SUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
+            let sum = |_| Some(BlockSum { granules: fields.u8()?, crc: fields.u32()? });
+            let sums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
+            if !is_range(first, count as u64) || !is_place(place, &sums) {
+                return None;
+            }
+            Told::Data { volume, first, sums, place }
+        }
+        4 => {
+            let (volume, first, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
+            is_range(first, count.into()).then_some(Told::Clear { volume, first, count })?
+        }
+        5 => {
+            let len = fields.count(1)?;
+            let (control, rest) = fields.0.split_at(len);
+            fields.0 = rest;
+            Told::control(control)
+        }
+        _ => return None,
+    })
+}
+
+/// Returns true if blocks of the sizes in `sums` can be stored at `place`.
+fn is_place(place: Place, sums: &[BlockSum]) -> bool {
+    let end = sums.iter().fold(u64::from(place.granule), |end, sum| end + u64::from(sum.granules));
+    let are_blocks = sums.iter().all(|sum| (1..=BLOCK_GRANULES).contains(&sum.granules));
+    place.segment.0 != 0 && are_blocks && end <= u64::from(CHUNK_GRANULES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::record::BLOCK_END_MAX;
+    use proptest::prelude::*;
+
+    fn applied(op: Applied<'_>) -> Event<'_> {
+        Event::Applied(AppliedOp { sequence: 7, op })
+    }
+
+    #[test]
+    fn a_delta_round_trips_log_events() {
+        let place = Place { segment: SegmentId(9), granule: 128 };
+        let sums = [BlockSum { granules: 64, crc: 5 }, BlockSum { granules: 3, crc: u32::MAX }];
+        let control = Control::Snapshot { number: 4 }.encode();
+        let events = [
+            Event::Opened(SegmentId(9)),
+            applied(Applied::Data { volume: 1, first: 1 << 40, sums: &sums, place }),
+            applied(Applied::Control(&control)),
+            applied(Applied::Zero { volume: 2, first: 7, count: 9 }),
+            applied(Applied::Unmap { volume: 2, first: 8, count: 1 }),
+            Event::Sealed(SegmentId(9), 4096),
+        ];
+        let mut digest = Digest::default();
+        digest.add(events[0]);
+        assert_eq!(digest.len(), 0, "nothing is recorded before begin()");
+        digest.begin();
+        events.iter().for_each(|event| digest.add(*event));
+        let bytes = digest.take();
+        let told: Vec<_> = events.into_iter().map(|event| Told::of(event)).collect();
+        assert_eq!(decode(&bytes), Some(told));
+        assert_eq!((digest.len(), decode(&[])), (0, Some(Vec::new())));
+        assert!((1..bytes.len()).any(|end| decode(&bytes[..end]).is_none()));
+    }
+
+    #[test]
+    fn a_delta_with_out_of_range_blocks_is_rejected() {
+        let place = Place { segment: SegmentId(9), granule: 0 };
+        let sums = [BlockSum { granules: 1, crc: 5 }; 2];
+        let many = [sums[0]; DATA_BLOCKS_MAX + 1];
+        let data = |first, sums| applied(Applied::Data { volume: 1, first, sums, place });
+        let clear = |first, count| applied(Applied::Unmap { volume: 1, first, count });
+        for (event, is_one) in [
+            (data(BLOCK_END_MAX - 2, &sums), true),
+            (data(BLOCK_END_MAX - 1, &sums), false),
+            (data(u64::MAX, &sums), false),
+            (data(0, &[]), false),
+            (data(0, &many), false),
+            (clear(BLOCK_END_MAX - 2, 2), true),
+            (clear(BLOCK_END_MAX - 1, 2), false),
+            (clear(u64::MAX, 2), false),
+            (clear(0, 0), false),
+        ] {
+            let mut digest = Digest::default();
+            digest.begin();
+            digest.add(event);
+            assert_eq!(decode(&digest.take()).is_some(), is_one, "{event:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_a_digest_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&bytes);
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! The on-disk structures, with their encoders and decoders. `FORMATS.md` specifies the fields.
+
+pub mod batch;
+pub mod checkpoint;
+pub mod compression;
+pub mod control;
+pub mod delta;
+pub mod relocation_index;
+pub mod translation;

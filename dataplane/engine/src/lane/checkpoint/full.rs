@@ -1,0 +1,540 @@
+//! Full checkpoints. A lane recovers by loading a checkpoint and replaying the log after it.
+//!
+//! 1. *Barrier.* Atomically record the log position, take a reference to each map's root and start a new
+//!    generation. Writers continue, and copy on write any node that the checkpoint references.
+//! 2. *Pages.* Write the dirty map pages: snapshots before volumes, children before their parents.
+//! 3. *State.* Once all pages are durable, write the remaining metadata as one record. This is the commit
+//!    point.
+//! 4. *Space.* Delete the segments that had no live data at the barrier.
+//!
+//! Most checkpoints are incremental on top of the last full one: see
+//! [`crate::lane::checkpoint::incremental`].
+
+use std::collections::BTreeSet;
+
+use ashlar_env::Env;
+use ashlar_env::buf::{CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::spawn::yield_now;
+use ashlar_env::units::VolumeId;
+
+use crate::chunks::Chunks;
+use crate::format::checkpoint::{
+    HeldState, LeavingState, Root, SegmentState, SnapshotState, Spot, State, VolumeState,
+};
+use crate::format::compression::Compression;
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::checkpoint::interim::Interim;
+use crate::lane::state::segment_table::{Location, Segment};
+use crate::lane::state::{Core, SnapshotNumber, Space, VolumeNumber};
+use crate::lane::{Inner, LaneError};
+use crate::log::Position;
+use crate::map::save::unsaved;
+use crate::map::{Address, Tree};
+use crate::segment::SegmentWriter;
+
+/// The checkpoint segments of a lane: the one being appended to, and the older ones.
+pub(crate) struct CheckpointSegments<C: Chunks> {
+    pub writer: Option<SegmentWriter<C>>,
+    /// Segments with older checkpoints. Each is deleted once the latest checkpoint no longer needs it.
+    pub old: Vec<SegmentId>,
+    /// The sequence number of the last checkpoint write that was started.
+    pub sequence: u64,
+    /// The addresses of the last full checkpoint and of its parts.
+    pub parts: Vec<Spot>,
+    /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
+    pub incrementals: Vec<Spot>,
+}
+
+impl<C: Chunks> CheckpointSegments<C> {
+    /// Creates the state for a lane whose checkpoints are all in `old` and are numbered up to `sequence`.
+    pub const fn after(sequence: u64, old: Vec<SegmentId>) -> Self {
+        Self { writer: None, old, sequence, parts: Vec::new(), incrementals: Vec::new() }
+    }
+
+    /// Returns the segments that the next incremental checkpoint would depend on.
+    pub fn needed(&self) -> impl Iterator<Item = SegmentId> {
+        self.parts.iter().chain(&self.incrementals).map(|(segment, _)| *segment)
+    }
+}
+
+/// A volume as of the checkpoint barrier.
+struct FrozenVolume {
+    number: VolumeNumber,
+    id: VolumeId,
+    size_bytes: u64,
+    origin: Option<(SnapshotNumber, VolumeNumber)>,
+    thick: bool,
+    tree: Tree,
+}
+
+/// A snapshot as of the checkpoint barrier.
+struct FrozenSnapshot {
+    number: SnapshotNumber,
+    leaving: bool,
+    /// The snapshot's volumes: (volume, size in bytes, map).
+    volumes: Vec<(VolumeNumber, u64, Tree)>,
+}
+
+/// A lane as of the checkpoint barrier.
+struct Frozen {
+    position: Position,
+    birth: u32,
+    restoring: bool,
+    compression: Compression,
+    next_volume: VolumeNumber,
+    volumes: Vec<FrozenVolume>,
+    snapshots: Vec<FrozenSnapshot>,
+    /// Versions that await reclamation: (volume, floor, birth, map).
+    leaving: Vec<(VolumeNumber, u32, u32, Tree)>,
+    /// The volume versions that snapshots under reclamation are compared with, oldest first: (birth when
+    /// reclamation began, generation, volume, map).
+    heads: Vec<(u32, u64, VolumeNumber, Tree)>,
+    logged_bytes: u64,
+    unsaved_bytes: u64,
+}
+
+impl Frozen {
+    /// Returns all maps captured at the barrier.
+    fn trees(&self) -> impl Iterator<Item = &Tree> {
+        let held = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
+        let heads = self.heads.iter().map(|(.., tree)| tree);
+        let leaving = self.leaving.iter().map(|(.., tree)| tree);
+        let volumes = self.volumes.iter().map(|volume| &volume.tree);
+        held.chain(heads).chain(leaving).chain(volumes)
+    }
+
+    /// Returns the number of dirty level-1 map nodes, which the write throttle uses as progress steps.
+    fn steps(&self) -> usize {
+        self.trees().map(|tree| unsaved(tree).get(1).map_or(0, Vec::len)).sum()
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Writes a full checkpoint of all operations applied so far. Returns once it is durable.
+    pub(crate) async fn checkpoint(&self) -> Result<(), LaneError> {
+        // Recovery must be able to start in this position's segment. No await separates this from the
+        // barrier.
+        let position = self.log().settled().await?;
+        let frozen = self.freeze(position);
+        // Wake writers that wait for checkpoint headroom: further changes belong to the next checkpoint.
+        self.progressed.notify();
+        // The space that a checkpoint frees becomes available only when it completes.
+        let budget_bytes = self.log_budget_during_checkpoint(frozen.logged_bytes).min(self.free_bytes() / 2);
+        let is_standalone = self.throttle.begin_checkpoint(budget_bytes, frozen.steps());
+        let written = self.write_checkpoint(&frozen).await;
+        self.is_checkpoint_out_of_space.set(written == Err(LaneError::Full));
+        match &written {
+            Ok(()) => {
+                self.thaw(&frozen);
+                self.adjust_reservation(false).await;
+                self.activity.note(|activity| activity.checkpoints += 1);
+            }
+            Err(_) => {
+                self.abort(&frozen);
+                self.activity.note(|activity| activity.given_up += 1);
+            }
+        }
+        if is_standalone {
+            self.throttle.end();
+        }
+        self.progressed.notify();
+        self.evict_all_excess().await;
+        let begins = frozen.position.segment;
+        drop(frozen);
+        written?;
+        self.settle_space(begins).await
+    }
+
+    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `begins` is the
+    /// log segment in which replay starts.
+    pub(crate) async fn settle_space(&self, begins: SegmentId) -> Result<(), LaneError> {
+        if !self.commit_checkpoint(begins).await {
+            // Recovery could still choose an older checkpoint, so retain the segments that it needs.
+            return Ok(());
+        }
+        self.core().reclaimed_uncommitted = None;
+        self.is_settled.set(true);
+        self.is_readdressing.set(false);
+        let mut unneeded = self.take_old();
+        let dead = self.take_dead();
+        let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
+        unneeded.extend(dead);
+        // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
+        self.segments.delete_all(unneeded, self.epoch).await?;
+        self.note_reclaimed(reclaimed_bytes);
+        Ok(())
+    }
+
+    fn freeze(&self, mut position: Position) -> Frozen {
+        if self.config.planted.position_ahead {
+            position.sequence += 1;
+        }
+        let mut core = self.core();
+        core.frozen = Some(core.generation);
+        core.frozen_at =
+            Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
+        core.generation += 1;
+        let unsaved_bytes = std::mem::take(&mut core.unsaved_bytes);
+        let before = self.shared.digest.borrow_mut().begin();
+        *self.interim.borrow_mut() = Interim::after(position, before);
+        let core = &*core;
+        let volumes = core.volumes.iter().map(|(&number, volume)| FrozenVolume {
+            number,
+            id: volume.id,
+            size_bytes: volume.size_bytes,
+            origin: volume.origin,
+            thick: volume.thick.is_some(),
+            tree: volume.tree.clone(),
+        });
+        let snapshots = core.snapshots.iter().map(|(&number, snapshot)| {
+            let held =
+                snapshot.volumes.iter().map(|(&volume, held)| (volume, held.size_bytes, held.tree.clone()));
+            FrozenSnapshot { number, leaving: snapshot.is_deleted(), volumes: held.collect() }
+        });
+        let leaving = core
+            .leaving
+            .iter()
+            .map(|version| (version.volume, core.floor_of(version), version.birth, version.tree.clone()))
+            .collect();
+        let reclamations = core.snapshots.values().filter_map(|snapshot| snapshot.reclamation());
+        let heads = reclamations.flat_map(|reclamation| {
+            let head = |(number, tree): (&VolumeNumber, &Tree)| {
+                (reclamation.birth, reclamation.generation, *number, tree.clone())
+            };
+            reclamation.heads.iter().map(head)
+        });
+        let mut heads: Vec<_> = heads.collect();
+        heads.sort_by_key(|(birth, generation, ..)| (*birth, *generation));
+        Frozen {
+            position,
+            birth: core.birth,
+            restoring: core.restoring,
+            compression: core.compression,
+            next_volume: core.next_volume,
+            volumes: volumes.collect(),
+            snapshots: snapshots.collect(),
+            leaving,
+            heads,
+            logged_bytes: self.shared.logged_bytes.get(),
+            unsaved_bytes,
+        }
+    }
+
+    async fn write_checkpoint(&self, frozen: &Frozen) -> Result<(), LaneError> {
+        if self.renew.take() {
+            self.close_open_segments().await?;
+        }
+        let taken = self.pages.borrow_mut().take();
+        let mut stream = match taken {
+            Some(stream) => stream,
+            // An idle lane takes no slot for pages. A new one does, while its space is reserved.
+            None if !frozen.volumes.is_empty()
+                && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
+            {
+                return self.write_full(self.state(frozen)).await;
+            }
+            None => self.stream(SegmentKind::Map).await?,
+        };
+        self.core().volatile_from.get_or_insert(stream.end());
+        let saved = self.save_all(frozen, &mut stream).await;
+        if saved.is_ok() {
+            self.core().volatile_from = None;
+        }
+        *self.pages.borrow_mut() = Some(stream);
+        saved?;
+        let state = self.state(frozen);
+        self.write_full(state).await
+    }
+
+    /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
+    async fn write_full(&self, mut state: State) -> Result<(), LaneError> {
+        let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
+        for mut part in state.divide(bytes_max) {
+            let (spot, _) = self.write_state(&mut part).await?;
+            state.parts.push(spot);
+        }
+        let table_bytes: usize = state.segments.iter().map(SegmentState::bytes).sum();
+        let (spot, bytes) = self.write_state(&mut state).await?;
+        state.segments = Vec::new();
+        state.parts.push(spot);
+        if let Some(place) = &mut *self.checkpoints.borrow_mut() {
+            place.parts.clone_from(&state.parts);
+            place.incrementals.clone_from(&state.earlier);
+        }
+        self.base_bytes.set(bytes - table_bytes);
+        self.delta_bytes.set(self.interim.borrow().digest_bytes);
+        *self.base.borrow_mut() = Some(state);
+        Ok(())
+    }
+
+    /// Makes the next checkpoint start a new segment. If it is a full one, the older segments are then
+    /// deleted.
+    pub(crate) fn close_checkpoint_segment(&self) {
+        if let Some(place) = &mut *self.checkpoints.borrow_mut()
+            && let Some(writer) = place.writer.take()
+        {
+            place.old.push(writer.segment());
+        }
+    }
+
+    /// Stops writing to the open checkpoint, map and relocation segments, and seals the latter two kinds.
+    async fn close_open_segments(&self) -> Result<(), LaneError> {
+        self.close_checkpoint_segment();
+        let pages = self.pages.borrow_mut().take();
+        if let Some(mut pages) = pages {
+            self.finish_stream(&mut pages).await?;
+            self.core().volatile_from = None;
+            self.seal_stream(pages).await?;
+        }
+        let moved = std::mem::take(&mut *self.moved.borrow_mut());
+        for stream in moved.into_iter().flatten() {
+            self.seal_stream(stream).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the unsealed batch segments, with the durable length of each in bytes.
+    pub(crate) fn open_streams(&self) -> Vec<(SegmentId, u32)> {
+        let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
+        let written =
+            pages.iter().chain(moved.iter().flatten()).map(crate::lane::io::batch_stream::Stream::durable);
+        written.chain(self.left_open.borrow().iter().copied()).collect()
+    }
+
+    async fn save_all(
+        &self,
+        frozen: &Frozen,
+        stream: &mut crate::lane::io::batch_stream::Stream<C>,
+    ) -> Result<(), LaneError> {
+        // Save the versions of a node oldest first, because each page supersedes the previous one.
+        let mut heads = frozen.heads.iter().peekable();
+        for snapshot in &frozen.snapshots {
+            while let Some((_, _, number, tree)) = heads.next_if(|(birth, ..)| *birth <= snapshot.number) {
+                self.save(*number, tree, stream).await?;
+            }
+            for (number, _, tree) in &snapshot.volumes {
+                self.save(*number, tree, stream).await?;
+            }
+        }
+        for (_, _, number, tree) in heads {
+            self.save(*number, tree, stream).await?;
+        }
+        for (number, _, _, tree) in &frozen.leaving {
+            self.save(*number, tree, stream).await?;
+        }
+        for volume in &frozen.volumes {
+            self.save(volume.number, &volume.tree, stream).await?;
+        }
+        self.finish_stream(stream).await
+    }
+
+    /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
+    fn state(&self, frozen: &Frozen) -> State {
+        self.core().table.save();
+        let lost = self.lost_now();
+        let interim = self.interim.borrow();
+        let core = self.core();
+        let held = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
+            let held = core.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
+            let (mapped, stored) = at_barrier(held.map(|held| held.space));
+            // The snapshot cannot have been reclaimed since the barrier: the same task does both.
+            let origin = held.and_then(|held| held.origin);
+            let (volume, size_bytes) = (*volume, *size_bytes);
+            HeldState { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
+        };
+        let snapshots = frozen.snapshots.iter().map(|snapshot| SnapshotState {
+            number: snapshot.number,
+            leaving: snapshot.leaving,
+            volumes: snapshot.volumes.iter().map(|volume| held(snapshot.number, volume)).collect(),
+        });
+        let volumes = frozen.volumes.iter().map(|volume| {
+            let (mapped, stored) = at_barrier(core.volumes.get(&volume.number).map(|volume| volume.space));
+            let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
+            let (origin, root) = (volume.origin, root_of(&volume.tree));
+            VolumeState { number, id, size_bytes, origin, mapped, stored, root }
+        });
+        let leaving = frozen.leaving.iter().map(|(volume, floor, birth, tree)| LeavingState {
+            volume: *volume,
+            floor: *floor,
+            birth: *birth,
+            root: root_of(tree),
+        });
+        State {
+            lane: self.id,
+            // Set by `append_state`, which chooses the segment.
+            segment: SegmentId(0),
+            is_part: false,
+            lists_apart: false,
+            has_twin: true,
+            lost,
+            sequence: 0,
+            epoch: self.epoch,
+            position: interim.position,
+            birth: frozen.birth,
+            next_segment: self.segments.next_number(),
+            pages_bytes: 0,
+            next_volume: frozen.next_volume,
+            compression: frozen.compression,
+            restoring: frozen.restoring,
+            fanout_bits: core.shape.bits() as u8,
+            volumes: volumes.collect(),
+            snapshots: snapshots.collect(),
+            leaving: leaving.collect(),
+            segments: core.table.sorted().into_iter().map(segment_state).collect(),
+            shared: core.table.shared.at_barrier().collect(),
+            thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
+            open: self.open_streams(),
+            earlier: interim.since.clone(),
+            parts: Vec::new(),
+            gone: Vec::new(),
+            digest: Vec::new(),
+        }
+    }
+
+    /// Durably writes `state` under the next sequence number. Returns its address and its size in bytes.
+    pub(crate) async fn write_state(&self, state: &mut State) -> Result<(Spot, usize), LaneError> {
+        // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
+        if let Some(what) = self.core().table.damage() {
+            return Err(LaneError::Damaged(what.to_owned()));
+        }
+        let mut place =
+            self.checkpoints.borrow_mut().take().expect("only one checkpoint is written at a time");
+        // Never reuse a sequence number: a failed write may still have reached a device intact.
+        place.sequence += 1;
+        state.sequence = place.sequence;
+        let written = self.append_state(&mut place, state).await;
+        *self.checkpoints.borrow_mut() = Some(place);
+        written
+    }
+
+    /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
+    fn take_old(&self) -> Vec<SegmentId> {
+        let mut checkpoints = self.checkpoints.borrow_mut();
+        let Some(place) = &mut *checkpoints else { return Vec::new() };
+        let needed: BTreeSet<_> = place.needed().collect();
+        place.old.extract_if(.., |old| !needed.contains(old)).collect()
+    }
+
+    /// Appends `state` to the checkpoint segment, starting a new segment if it does not fit.
+    async fn append_state(
+        &self,
+        place: &mut CheckpointSegments<C>,
+        state: &mut State,
+    ) -> Result<(Spot, usize), LaneError> {
+        state.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
+        let mut bytes = state.encode();
+        // Encoding a metadata delta takes milliseconds.
+        yield_now().await;
+        let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
+        if len > self.segments.segment_bytes() as usize {
+            return Err(LaneError::Damaged(format!(
+                "what the lane's state takes beside its lists, {len} bytes, is more than a segment holds"
+            )));
+        }
+        // With 1 replica the record is written twice, to survive corruption of one copy: see `find`.
+        let has_twin = !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
+        let is_known = std::mem::replace(&mut state.has_twin, has_twin) == has_twin;
+        let room = len * (1 + usize::from(has_twin));
+        let fits = place.writer.as_ref().is_some_and(|writer| writer.room() as usize >= room);
+        if !fits {
+            let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
+            state.segment = next.segment();
+            if let Some(full) = place.writer.replace(next) {
+                place.old.push(full.segment());
+            }
+        }
+        if !fits || !is_known {
+            bytes = state.encode();
+        }
+        let writer = place.writer.as_mut().expect("a checkpoint segment is open");
+        // Use a dedicated pool: all buffers are needed at once, however many there are.
+        let pool = self.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
+        let mut pieces = Vec::new();
+        for start in (0..len).step_by(MAX_BYTES) {
+            let piece_len = (len - start).min(MAX_BYTES);
+            let mut piece = pool.alloc(piece_len).await;
+            let some = &bytes[start.min(bytes.len())..(start + piece_len).min(bytes.len())];
+            piece[..some.len()].copy_from_slice(some);
+            piece[some.len()..].fill(0);
+            pieces.push(piece.freeze());
+            yield_now().await;
+        }
+        if has_twin {
+            pieces.extend_from_within(..);
+        }
+        let offset = writer.append(&pieces).await?;
+        Ok(((state.segment, offset), len))
+    }
+
+    /// Updates the in-memory state after the checkpoint has become durable.
+    fn thaw(&self, frozen: &Frozen) {
+        let mut core = self.core();
+        let cut = core.frozen.expect("a checkpoint is running");
+        let dead: Vec<_> = core.remove_dead_segments(frozen.position.segment);
+        core.dead.extend(dead);
+        core.settle(cut);
+        drop(core);
+        // An interim checkpoint, if there was one, has already subtracted these bytes.
+        if self.interim.borrow().since.is_empty() {
+            self.shared.logged_bytes.set(self.shared.logged_bytes.get() - frozen.logged_bytes);
+        }
+    }
+
+    /// Rolls back a failed checkpoint, so that the next one includes its changes.
+    fn abort(&self, frozen: &Frozen) {
+        let mut core = self.core();
+        core.frozen = None;
+        core.unsaved_bytes += frozen.unsaved_bytes;
+        core.settle_counts();
+        drop(core);
+        // Some pages of the last full checkpoint may already have been superseded.
+        self.forget_base();
+    }
+
+    /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
+    fn take_dead(&self) -> Vec<SegmentId> {
+        let mut core = self.core();
+        if core.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut core.dead) }
+    }
+}
+
+/// Returns the root of `tree`, which must have been saved.
+fn root_of(tree: &Tree) -> Root {
+    let page = tree.root().saved().expect("the map has been saved");
+    Root { level: tree.level() as u8, page }
+}
+
+fn at_barrier(space: Option<Space>) -> (i64, i64) {
+    space.map_or((0, 0), |space| (space.mapped.at_barrier(), space.stored.at_barrier()))
+}
+
+/// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
+/// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
+/// checkpoint is durable.
+pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentState {
+    let is_named = segment.saved > 0 || segment.live.now() > 0;
+    SegmentState {
+        id,
+        kind: segment.kind,
+        hosts: match &segment.place {
+            Location::Here => None,
+            Location::Relocated { parts, .. } if is_named => {
+                Some(parts.iter().map(|(target, _)| *target).collect())
+            }
+            Location::Relocated { .. } => Some(Vec::new()),
+        },
+        sealed: segment.sealed,
+        birth: segment.birth,
+        live: segment.saved,
+    }
+}
+
+/// Returns the relocation targets of all segments that had live data at the last full checkpoint's barrier.
+pub(crate) fn targets_of_live(core: &Core) -> BTreeSet<SegmentId> {
+    let live = core.table.all().filter(|(_, segment)| segment.saved > 0);
+    let relocated = live.filter_map(|(_, segment)| match &segment.place {
+        Location::Here => None,
+        Location::Relocated { parts, .. } => Some(parts.iter().map(|(target, _)| *target)),
+    });
+    relocated.flatten().collect()
+}

@@ -1,0 +1,216 @@
+//! Incremental checkpoints.
+//!
+//! A full checkpoint writes every dirty map page (up to 8 KiB for a single changed block) and the entire
+//! segment table. An incremental checkpoint repeats the map roots of the last full checkpoint, its *base*,
+//! and adds the changes to the segment table and a metadata delta of the operations logged since
+//! ([`crate::format::delta`]). The log before it is then no longer needed for replay, and its segments can be
+//! deleted or compacted like any other.
+//!
+//! While incremental checkpoints build on a base, the base's references are handled as follows:
+//!
+//! * *Blocks* overwritten since the base may be reclaimed: recovery applies the deltas before it serves
+//!   reads.
+//! * *Pages* are released only by a durable full checkpoint or by the reclamation of a snapshot or volume.
+//!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::forget_base`]). The base stays
+//!   valid while the next full checkpoint is in progress ([`crate::lane::checkpoint::interim`]).
+//! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
+//!   live data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_env::Env;
+
+use crate::chunks::Chunks;
+use crate::format::checkpoint::{Spot, State};
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::checkpoint::full::{CheckpointSegments, segment_state};
+use crate::lane::state::Core;
+use crate::lane::{Inner, LaneError};
+use crate::log::Position;
+use crate::map::{Changes, Entry};
+use crate::segment::ShardSet;
+
+/// Limit on the segments with incremental checkpoints, excluding the open one. They occupy slots until the
+/// next full checkpoint. The limit is `KEPT_MAX` or 1 per `SLOTS_PER_KEPT` slots, whichever is greater.
+const KEPT_MAX: usize = 2;
+const SLOTS_PER_KEPT: u32 = 256;
+
+/// Memory overhead of a dirty leaf, excluding its changes, in bytes.
+const CHANGED_LEAF_BYTES: usize = 320;
+
+/// Size of a single-block write in a metadata delta, in bytes.
+pub(crate) const DELTA_BYTES_PER_WRITE: usize = 28;
+
+/// Metadata deltas may grow to the size of the maps divided by this value.
+const MAP_PART: usize = 32;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
+    /// their limits, and nothing else requires a full checkpoint.
+    pub(crate) fn may_be_incremental(&self) -> bool {
+        let pending = self.shared.digest.borrow().len();
+        self.delta_bytes.get() + pending <= self.digest_bytes_max()
+            && self.incrementals_left(pending) > 0
+            && !self.renew.get()
+            && !self.is_readdressing.get()
+            && !self.is_leaf_cache_overfull()
+            && !self.snapshots_hold_maps()
+            && !self.needs_headroom()
+            && !self.is_base_under_replicated()
+    }
+
+    /// Returns true if snapshots may pin more map memory than the leaf cache budget. A snapshot pins the old
+    /// version of every node changed after it until a full checkpoint saves it, and recovery needs the same
+    /// amount of memory again.
+    fn snapshots_hold_maps(&self) -> bool {
+        let core = self.core();
+        let leaves_bytes = self.leaves_max.get() * core.shape.fanout() * size_of::<Entry>();
+        core.unsaved_bytes > leaves_bytes as u64
+            && core.snapshots.values().next_back().is_some_and(|latest| !latest.settled)
+    }
+
+    /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
+    /// each has a delta of `digest_bytes` bytes.
+    pub(crate) fn incrementals_left(&self, digest_bytes: usize) -> usize {
+        if self.base.borrow().is_none() || self.core().has_pending_deletions() {
+            return 0;
+        }
+        // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
+        // growth.
+        let twice = 1 + usize::from(!self.segments.is_replicated());
+        let room = self.segments.segment_bytes() as usize / 4 * 3 / twice;
+        let kept = self.checkpoints.borrow().as_ref().map_or(0, |place| place.old.len());
+        let kept_max = KEPT_MAX.max((self.segments.store(0).info().slots / SLOTS_PER_KEPT) as usize);
+        (kept_max + 1).saturating_sub(kept) * (room / (self.base_bytes.get() + digest_bytes).max(1))
+    }
+
+    /// Returns the limit on the total size of the metadata deltas, in bytes.
+    ///
+    /// The cost of a full checkpoint is proportional to the number of dirty leaves, and on a large volume
+    /// nearly every random write dirties another leaf. It then pays to wait until leaves have several changes
+    /// each, provided that the changes fit in half of the leaf cache and that recovery reads fewer bytes of
+    /// deltas than of maps.
+    pub(crate) fn digest_bytes_max(&self) -> usize {
+        let core = self.core();
+        let mapped: i64 = core.volumes.values().map(|volume| volume.space.mapped.now()).sum();
+        let (mapped, fanout) = (mapped.max(0) as usize, core.shape.fanout());
+        let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
+        let apart = memory / (CHANGED_LEAF_BYTES + Changes::EACH_BYTES);
+        let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::EACH_BYTES;
+        let held = apart.max(together) * DELTA_BYTES_PER_WRITE;
+        self.config.digest_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
+    }
+
+    /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
+    /// could be placed now, for example because a device was briefly slow.
+    fn is_base_under_replicated(&self) -> bool {
+        if !self.segments.is_replicated() {
+            return false;
+        }
+        let could = self.segments.placeable(ShardSet::EMPTY).len();
+        let place = self.checkpoints.borrow();
+        let mut needed = place.iter().flat_map(CheckpointSegments::needed);
+        needed.any(|segment| self.segments.shards(segment).len() < could)
+    }
+
+    /// Invalidates the base, which forces the next checkpoint to be a full one.
+    pub(crate) fn forget_base(&self) {
+        *self.base.borrow_mut() = None;
+        self.shared.digest.borrow_mut().end();
+    }
+
+    /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
+    /// are no longer needed. Returns once the checkpoint is durable.
+    pub(crate) async fn checkpoint_log(&self) -> Result<(), LaneError> {
+        let position = self.log().settled().await?;
+        // The state read below matches `position` until the next await.
+        if !self.may_be_incremental() {
+            return self.checkpoint().await;
+        }
+        let logged_bytes = self.shared.logged_bytes.get();
+        self.core().free_empty_chunks(position.segment);
+        let digest = self.shared.digest.borrow_mut().take();
+        self.write_incremental(position, digest, None).await?;
+        self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged_bytes);
+        self.activity.note(|activity| activity.amended += 1);
+        self.adjust_reservation(false).await;
+        self.settle_space(position.segment).await
+    }
+
+    /// Durably writes an incremental checkpoint whose delta `digest` leads to log position `position`, and
+    /// returns its address. `pages` is the map segment that a concurrent full checkpoint is writing, with its
+    /// durable length in bytes.
+    pub(crate) async fn write_incremental(
+        &self,
+        position: Position,
+        digest: Vec<u8>,
+        pages: Option<(SegmentId, u32)>,
+    ) -> Result<Spot, LaneError> {
+        let digest_bytes = digest.len();
+        let mut state = self.amended(position, digest);
+        state.open.extend(pages);
+        let (spot, bytes) = match self.write_state(&mut state).await {
+            Ok(written) => written,
+            Err(error) => {
+                // The delta is lost; its operations are now recorded only in the log.
+                self.forget_base();
+                return Err(error);
+            }
+        };
+        if digest_bytes > 0 {
+            self.checkpoints
+                .borrow_mut()
+                .as_mut()
+                .expect("no checkpoint write is in flight")
+                .incrementals
+                .push(spot);
+        }
+        self.base_bytes.set(bytes - digest_bytes);
+        self.delta_bytes.set(self.delta_bytes.get() + digest_bytes);
+        Ok(spot)
+    }
+
+    /// Builds the record of an incremental checkpoint: the base plus `digest`, which leads to `position`.
+    fn amended(&self, position: Position, digest: Vec<u8>) -> State {
+        let lost = self.lost_now();
+        let base = self.base.borrow();
+        let place = self.checkpoints.borrow();
+        let core = self.core();
+        let (mut segments, mut gone) = (Vec::new(), Vec::new());
+        for (id, segment) in core.table.changed() {
+            match segment {
+                // Record the base's live count: recovery accounts for the deltas when it applies them.
+                Some(segment) => segments.push(segment_state((id, segment))),
+                None => gone.push(id),
+            }
+        }
+        State {
+            lost,
+            epoch: self.epoch,
+            position,
+            next_segment: self.segments.next_number(),
+            segments,
+            gone,
+            open: self.open_streams(),
+            earlier: place.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
+            digest,
+            ..base.as_ref().expect("an incremental checkpoint has a base").clone()
+        }
+    }
+}
+
+impl Core {
+    /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
+    /// table. Log segments from `position` on, where replay starts, are retained.
+    fn free_empty_chunks(&mut self, position: SegmentId) {
+        let is_empty = |id: SegmentId, segment: &crate::lane::state::segment_table::Segment| {
+            let replayed = segment.kind == SegmentKind::Log && id >= position;
+            segment.sealed.is_some() && !replayed && self.table.is_here(id) && self.table.is_empty(id)
+        };
+        let empty = self.table.all().filter(|(id, segment)| is_empty(*id, segment));
+        let empty: BTreeSet<_> = empty.map(|(id, _)| id).collect();
+        for id in empty {
+            self.record_relocation(id, BTreeMap::new());
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Interim checkpoints: incremental checkpoints written while a full checkpoint is in progress.
+//!
+//! A full checkpoint of a large volume takes minutes, and recovery should not have to replay everything
+//! logged in that time. Incremental checkpoints therefore continue on top of the previous full checkpoint.
+//!
+//! The metadata delta is split at the new checkpoint's barrier. Operations before the barrier apply to the
+//! previous base only. Operations after it apply to both: to the previous base until the new checkpoint is
+//! durable, and to the new one from then on.
+
+use ashlar_env::Env;
+
+use crate::chunks::Chunks;
+use crate::format::checkpoint::Spot;
+use crate::ids::BLOCK_BYTES;
+use crate::lane::checkpoint::incremental::DELTA_BYTES_PER_WRITE;
+use crate::lane::io::batch_stream::Stream;
+use crate::lane::{Inner, LaneError};
+use crate::log::Position;
+
+/// Tracks the interim checkpoints written since the barrier of the running full checkpoint.
+#[derive(Default)]
+pub(crate) struct Interim {
+    /// The log position of the barrier, and the delta before it that no checkpoint contains yet.
+    cut: Position,
+    before: Vec<u8>,
+    /// The checkpoints with deltas after the barrier, the log position that they lead to, and the total size
+    /// of those deltas in bytes.
+    pub since: Vec<Spot>,
+    pub position: Position,
+    pub digest_bytes: usize,
+}
+
+impl Interim {
+    /// Starts tracking at the barrier `cut`. `before` is the delta up to it that has not been checkpointed.
+    pub const fn after(cut: Position, before: Vec<u8>) -> Self {
+        Self { cut, before, since: Vec::new(), position: cut, digest_bytes: 0 }
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns how many bytes may be logged during a full checkpoint, given `logged` bytes awaiting it.
+    pub(crate) fn log_budget_during_checkpoint(&self, logged: u64) -> u64 {
+        // Stay below the limit that stalls writers, so that they continue while the checkpoint finishes.
+        let unsaved = self.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
+        let digest_bytes = (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
+            .max(DELTA_BYTES_PER_WRITE);
+        // Use only half of the delta budget, so that the next full checkpoint is not due immediately.
+        let wanted = self.digest_bytes_max() / 2 / digest_bytes;
+        let incremental_count = self.incrementals_left(digest_bytes).min(wanted) as u64;
+        unsaved.max(incremental_count * self.config.checkpoint_bytes)
+    }
+
+    /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
+    /// running full checkpoint writes its map pages to.
+    pub(crate) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
+        let pending = self.shared.digest.borrow().len().max(self.interim.borrow().before.len());
+        let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
+        if !is_due || self.incrementals_left(pending) == 0 {
+            return Ok(());
+        }
+        self.finish_stream(pages).await?;
+        let pages = pages.durable();
+        let (cut, before) = {
+            let mut interim = self.interim.borrow_mut();
+            (interim.cut, std::mem::take(&mut interim.before))
+        };
+        if !before.is_empty() {
+            self.write_incremental(cut, before, Some(pages)).await?;
+        }
+        let position = self.log().settled().await?;
+        // The state read below matches `position` until the next await.
+        let logged = self.shared.logged_bytes.get();
+        let digest = self.shared.digest.borrow_mut().take();
+        let digest_bytes = digest.len();
+        let spot = self.write_incremental(position, digest, Some(pages)).await?;
+        self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged);
+        self.activity.note(|activity| activity.amended_meanwhile += 1);
+        let mut interim = self.interim.borrow_mut();
+        interim.since.push(spot);
+        interim.position = position;
+        interim.digest_bytes += digest_bytes;
+        Ok(())
+    }
+}

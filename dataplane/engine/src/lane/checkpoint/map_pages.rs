@@ -1,0 +1,178 @@
+//! Saves a map: writes its dirty pages, leaves first.
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::batch::{Item, ItemKind};
+use crate::format::translation::granules;
+use crate::ids::SegmentId;
+use crate::lane::io::batch_stream::Stream;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, LaneError};
+use crate::map::save::{Unsaved, encode, unsaved, unsaved_leaves};
+use crate::map::{Address, Entry, Tree, merge_with};
+
+/// Leaves merged per group; their pages are read concurrently.
+const TOGETHER: usize = 16;
+
+/// Leaves evicted between yields when the cache is over its limit: 1 MiB, which is still in the CPU cache.
+const EVICTED_PER_YIELD: usize = 128;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Saves `tree`, an immutable version of `volume`.
+    pub(crate) async fn save(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        stream: &mut Stream<C>,
+    ) -> Result<(), LaneError> {
+        let (mut bytes, mut saved) = (Vec::new(), Vec::new());
+        let levels = unsaved(tree);
+        for parent in levels.get(1).into_iter().flatten() {
+            let leaves = unsaved_leaves(tree.shape(), parent);
+            saved.extend(leaves.iter().map(|leaf| leaf.first));
+            self.save_nodes(volume, tree, (0, leaves), stream, &mut bytes).await?;
+            if saved.len() >= EVICTED_PER_YIELD.min(self.leaves_max.get()) {
+                self.evict_saved(tree, std::mem::take(&mut saved), stream).await?;
+            }
+            self.write_interim_if_due(stream).await?;
+            self.throttle.step();
+        }
+        for nodes in levels.into_iter().enumerate() {
+            self.save_nodes(volume, tree, nodes, stream, &mut bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Saves dirty nodes of one level. All of their descendants must have been saved.
+    async fn save_nodes(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        (level, nodes): (usize, Vec<Unsaved>),
+        stream: &mut Stream<C>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), LaneError> {
+        for (at, group) in nodes.chunks(TOGETHER).enumerate() {
+            if level == 0 {
+                self.merge(volume, tree, group).await?;
+                self.throttle.within_step(at * TOGETHER, nodes.len());
+            }
+            for unsaved in group {
+                self.save_node(volume, level as u8, unsaved, stream, bytes).await?;
+                // Saving a leaf takes as long as dozens of writes, and there may be 100k leaves.
+                yield_now().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Evicts leaves if the cache is over its limit, including those just `saved`: a merged leaf takes as
+    /// much memory as hundreds of changes.
+    async fn evict_saved(
+        &self,
+        tree: &Tree,
+        saved: Vec<u64>,
+        stream: &mut Stream<C>,
+    ) -> Result<(), LaneError> {
+        if self.core().leaves.len() <= self.leaves_max.get() {
+            return Ok(());
+        }
+        self.finish_stream(stream).await?;
+        self.core().volatile_from = Some(stream.end());
+        for some in saved.chunks(EVICTED_PER_YIELD) {
+            some.iter().for_each(|block| tree.let_go_of_leaf(*block));
+            self.core().shrink(self.leaves_max.get(), 2 * some.len());
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Evicts saved leaves until the cache is within its limit.
+    pub(crate) async fn evict_all_excess(&self) {
+        let tries = 2 * self.core().leaves.len();
+        for _ in 0..=tries / EVICTED_PER_YIELD {
+            self.core().shrink(self.leaves_max.get(), EVICTED_PER_YIELD);
+            if !self.core().is_crowded {
+                break;
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Merges the pending changes of `leaves` with their on-disk pages.
+    pub(crate) async fn merge(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        leaves: &[Unsaved],
+    ) -> Result<(), LaneError> {
+        loop {
+            let missing: Vec<_> = {
+                let mut core = self.core();
+                let mut accounting = core.accounting_for(volume);
+                let merge = |leaf: &Unsaved| {
+                    let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
+                    merged.err().map(|missing| (leaf.clone(), missing))
+                };
+                leaves.iter().filter_map(merge).collect()
+            };
+            if missing.is_empty() {
+                return Ok(());
+            }
+            let pages = join(missing.iter().map(|(_, missing)| self.page(missing.page))).await;
+            for ((leaf, missing), page) in missing.iter().zip(pages) {
+                let page = page?;
+                let merged = merge_with(
+                    &leaf.node,
+                    tree.shape(),
+                    missing.page,
+                    &page,
+                    &mut self.core().accounting_for(volume),
+                );
+                merged.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))?;
+                yield_now().await;
+            }
+        }
+    }
+
+    async fn save_node(
+        &self,
+        volume: VolumeNumber,
+        level: u8,
+        unsaved: &Unsaved,
+        stream: &mut Stream<C>,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), LaneError> {
+        let node = &unsaved.node;
+        bytes.clear();
+        let len = encode(node, bytes);
+        let mut page = Entry::EMPTY;
+        if len > 0 {
+            let crc = crc32c(bytes);
+            let item = Item {
+                kind: ItemKind::Page(level),
+                volume,
+                block: unsaved.first,
+                granules: granules(len) as u8,
+                crc,
+                birth: node.birth(),
+                address: Address { segment: SegmentId(0), position: 0 },
+                position: 0,
+            };
+            let address = self.push(stream, item, bytes).await?;
+            page = Entry::new(address, item.granules, crc, item.birth);
+        }
+        let old = node.set_saved(page);
+        let mut core = self.core();
+        if level == 0 && node.list() {
+            core.leaves.push_back((volume, unsaved.first));
+        }
+        core.table.take(page, true);
+        core.accounting_for(volume).release(old, node.birth(), node.generation());
+        Ok(())
+    }
+}

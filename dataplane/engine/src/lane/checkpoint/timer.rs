@@ -1,0 +1,63 @@
+//! Timed checkpoints. A checkpoint follows some time after any write, however small, to keep log replay
+//! short. If the writers have gone idle it is a full checkpoint, which makes the reported space usage exact.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Env;
+
+use crate::chunks::Chunks;
+use crate::ids::SegmentKind;
+use crate::lane::background::Request;
+use crate::lane::{Inner, Lane};
+
+/// Delay from the first write not covered by a full checkpoint to the start of the [`QUIET`] period.
+const AFTER: Duration = Duration::from_secs(9);
+
+/// Writers count as idle after this long without a write.
+const QUIET: Duration = Duration::from_secs(1);
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
+    /// new segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every
+    /// crash.
+    pub(crate) async fn release_empty_log_segments(&self) {
+        let is_due = {
+            let core = self.0.core();
+            let mut log = core.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
+            // A pending deletion ends with a checkpoint, and may take too long to wait for.
+            log.any(|(_, segment)| segment.sealed == Some(0)) && !core.has_pending_deletions()
+        };
+        if is_due && self.0.config.free_part > 0 {
+            // The lane records a failure itself.
+            let _ = self.0.request(Request::Checkpoint).await;
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Requests timed checkpoints until the lane is closed or has failed. Arms no timer while nothing is
+    /// written.
+    pub(crate) async fn run_timed_checkpoints(self: Rc<Self>) {
+        loop {
+            let is_behind = || self.shared.logged_bytes.get() > 0 || self.delta_bytes.get() > 0;
+            self.shared.grown.wait_until(|| is_behind() || self.check().is_err()).await;
+            self.rest(AFTER).await;
+            let position = self.log().position();
+            self.rest(QUIET).await;
+            if self.check().is_err() {
+                return;
+            }
+            if is_behind() {
+                let quiet = self.log().position() == position;
+                // The lane records a failure itself.
+                let _ = self.request(if quiet { Request::Checkpoint } else { Request::Log }).await;
+            }
+        }
+    }
+
+    /// Sleeps for `time`, or until the lane is closed or has failed.
+    async fn rest(&self, time: Duration) {
+        self.unless_ended(self.env.sleep_until(self.env.now().plus(time))).await;
+    }
+}

@@ -1,0 +1,158 @@
+//! Readdressing: rewrites map entries from a block's original address to its current one.
+//!
+//! Compaction does not change maps; the segment table translates old addresses. A relocated segment therefore
+//! stays in the table until its last block is overwritten, and with cold data the table grows with the total
+//! amount ever written. Before a full checkpoint, a number of leaves are scanned and their relocated blocks
+//! get their current addresses. Segments that are no longer referenced then drop out of the table.
+//!
+//! Readdressing is not logged. A crash before the checkpoint is durable restores the old addresses, which are
+//! equally valid provided that:
+//!
+//! * only blocks with a single reference, from one volume, are readdressed;
+//! * the last checkpoint records every relocation (`is_settled`);
+//! * nothing is relocated or reflinked until the next checkpoint is durable (`is_readdressing`).
+
+use std::ops::ControlFlow;
+
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::lane::io::range_lock::{Range, Ranges};
+use crate::lane::state::map_diff::Seen;
+use crate::lane::state::{Core, VolumeNumber, blocks_of};
+use crate::lane::{Inner, LaneError};
+use crate::map::{Entry, Missing, Tree};
+
+/// Leaves scanned before a checkpoint. They cover 4 GiB of a volume; checkpoints are rarer than that.
+const LEAVES: usize = 2048;
+
+/// Blocks readdressed between yields.
+const TOGETHER: usize = 64;
+
+/// The volume and block at which the scan resumes.
+pub(crate) type Cursor = (VolumeNumber, u64);
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Readdresses the relocated blocks in the next leaves, if the segment table has grown too large. The
+    /// caller must write a full checkpoint next.
+    pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
+        // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
+        let is_at_rest = self.shared.logged_bytes.get() == 0;
+        if is_at_rest || !self.is_settled.get() || !self.core().may_readdress(self.config.hosted_part) {
+            return Ok(());
+        }
+        let mut left = LEAVES.min(self.leaves_max.get() / 4).max(1);
+        let mut wraps = 0;
+        while left > 0 && wraps < 2 {
+            let (from, first) = self.readdressed.get();
+            let next = self
+                .core()
+                .volumes
+                .range(from..)
+                .next()
+                .map(|(number, volume)| (*number, volume.tree.clone()));
+            let Some((number, tree)) = next else {
+                self.readdressed.set((0, 0));
+                wraps += 1;
+                continue;
+            };
+            let first = if number == from { first } else { 0 };
+            let (moved, end) = self.moved_from(number, &tree, first, &mut left).await;
+            drop(tree);
+            self.readdressed.set(end.map_or((number + 1, 0), |end| (number, end)));
+            self.readdress_all(number, &moved).await?;
+        }
+        Ok(())
+    }
+
+    /// Scans from block `first` to the first leaf with relocated blocks, decrementing `left` per leaf.
+    /// Returns those blocks, and the block at which to resume (`None` at the end of the map).
+    async fn moved_from(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        first: u64,
+        left: &mut usize,
+    ) -> (Vec<(u64, Entry)>, Option<u64>) {
+        let mut moved = Vec::new();
+        let see = |seen: Seen<'_>| {
+            let Seen::Leaf { first, this, .. } = seen else { return ControlFlow::Continue(()) };
+            let core = self.core();
+            let is_moved = |(_, entry): &(u64, Entry)| core.present(volume, *entry).is_some();
+            moved.extend((first..).zip(this.iter().copied()).filter(is_moved));
+            *left -= 1;
+            if *left == 0 || !moved.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let nothing = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
+        let end = self.walk_from(first, volume, tree, &nothing, 0, see).await;
+        // Skip unreadable pages. The error is reported to the operation that needs them.
+        (moved, end.unwrap_or_else(|broken| Some(broken.end)))
+    }
+
+    async fn readdress_all(&self, volume: VolumeNumber, moved: &[(u64, Entry)]) -> Result<(), LaneError> {
+        for some in moved.chunks(TOGETHER) {
+            for (block, entry) in some {
+                loop {
+                    let done = self.core().readdress(volume, *block, *entry, &self.ranges);
+                    match done {
+                        Ok(false) => break,
+                        Ok(true) => {
+                            self.is_readdressing.set(true);
+                            self.activity.note(|activity| activity.readdressed += 1);
+                            break;
+                        }
+                        Err(missing) => self.load(volume, missing).await?,
+                    }
+                }
+            }
+            yield_now().await;
+        }
+        Ok(())
+    }
+}
+
+impl Core {
+    fn may_readdress(&self, hosted_part: usize) -> bool {
+        !self.has_pending_deletions() && self.table.is_long(hosted_part)
+    }
+
+    /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
+    fn present(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
+        if entry.is_empty() || entry.is_copy() {
+            return None;
+        }
+        let address = self.table.resolve(entry.address()).filter(|address| *address != entry.address())?;
+        let held = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
+        let floor = self.origins.get(&volume).copied().unwrap_or(0);
+        let is_own = entry.birth() > floor.max(held.map_or(0, |(number, _)| *number));
+        (is_own && !self.table.shared.contains(entry.address()))
+            .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
+    }
+
+    /// Gives `block` its current address if it still maps to `entry`. Returns true if the map changed.
+    ///
+    /// # Errors
+    /// [`Missing`] with the map page that must be loaded first.
+    fn readdress(
+        &mut self,
+        number: VolumeNumber,
+        block: u64,
+        entry: Entry,
+        ranges: &Ranges,
+    ) -> Result<bool, Missing> {
+        let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
+        if block >= blocks_of(volume.size_bytes)
+            || self.has_pending_deletions()
+            || volume.tree.find(block)? != entry
+        {
+            return Ok(false);
+        }
+        // A reflink in flight refers to the block by its old address.
+        let range = Range { volume: number, first: block, end: block + 1, exclusive: false };
+        let Some(present) = self.present(number, entry).filter(|_| ranges.may_change(range)) else {
+            return Ok(false);
+        };
+        self.write(number, block, &[present]).map(|()| true)
+    }
+}

@@ -1,0 +1,468 @@
+//! Compaction (garbage collection): relocates the live data of victim segments, so that their chunks can be
+//! freed.
+//!
+//! Maps do not change; the segment table records where a victim's data is now. Liveness is decided by one
+//! version of the block's volume. The versions that reference an address form a contiguous range starting
+//! with the first one after the block's birth, so if that version does not reference it, none does.
+//!
+//! Victims are chosen by reclaimable space and age, and relocated data is separated by its own age
+//! ([`Streams`]). Hot and cold data thus end up in different segments: hot segments empty on their own, and
+//! cold ones are rarely compacted again.
+//!
+//! A victim's chunks are deleted after the next checkpoint, which records the new locations.
+
+use std::collections::BTreeMap;
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::batch::{ITEM_BYTES, Item, ItemKind};
+use crate::format::translation::{Run, Runs};
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::io::batch_stream::Stream;
+use crate::lane::state::segment_table::Location;
+use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::{Inner, LaneError};
+use crate::map::{Address, Missing, Tree};
+
+/// Minimum reclaimable share of a victim, in units of 1/256 of a segment.
+const GAIN_MIN: i64 = 16;
+
+/// Lower bound on a round's victim limit when few slots are free.
+const VICTIMS_MIN: usize = 2;
+
+/// Segments scored between yields.
+const SCORED: usize = 1024;
+
+/// Number of runner-up segments cached for the following rounds.
+const CANDIDATES: usize = 256;
+
+/// Items processed between yields.
+const TOGETHER: usize = 32;
+
+/// Write throttle steps per victim, of about equal cost: read, check liveness, verify, relocate.
+const VICTIM_STEPS: usize = 4;
+
+/// Write throttle steps for the checkpoint that ends a round.
+const CHECKPOINT_STEPS: usize = 2;
+
+/// Maximum number of relocation streams.
+pub(crate) const STREAMS_MAX: usize = 3;
+
+/// Cache of the map versions consulted so far, so that their pages are read only once per victim.
+pub(crate) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize), Tree>;
+
+/// The relocation streams, one per age class, which keep hot data apart from cold data.
+pub(crate) type Streams<C> = [Option<Stream<C>>; STREAMS_MAX];
+
+/// The working state of a compaction round.
+struct Relocation<C: Chunks> {
+    streams: Streams<C>,
+    /// Buffer for the contents of one victim, reused for the next.
+    bytes: Vec<u8>,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Runs one compaction round and returns true if it emptied a victim. With `urgent`, chooses the victims
+    /// that free space soonest, regardless of long-term write amplification.
+    pub(crate) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
+        assert!(!self.core().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
+        let victims = self.victims(urgent).await;
+        if victims.is_empty() {
+            return Ok(false);
+        }
+        self.is_settled.set(false);
+        self.throttle.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
+        let streams = std::mem::take(&mut *self.moved.borrow_mut());
+        let mut moving = Relocation { streams, bytes: Vec::new() };
+        let moved = self.compact_all(&victims, &mut moving).await;
+        // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
+        let mut flushed = Ok(());
+        for stream in moving.streams.iter_mut().flatten() {
+            flushed = flushed.and(self.finish_stream(stream).await);
+        }
+        *self.moved.borrow_mut() = moving.streams;
+        flushed.and(moved)
+    }
+
+    async fn compact_all(
+        &self,
+        victims: &[SegmentId],
+        moving: &mut Relocation<C>,
+    ) -> Result<bool, LaneError> {
+        let mut moved = false;
+        for (at, victim) in victims.iter().enumerate() {
+            self.throttle.reach(at * VICTIM_STEPS);
+            let live = match self.read_live(*victim, &mut moving.bytes).await {
+                // Unreadable data stays in place and pins its segment. Continue with the other victims.
+                Err(error) if error.is_of_data() => {
+                    self.immovable.borrow_mut().insert(*victim);
+                    continue;
+                }
+                live => live?,
+            };
+            // On failure, the relocations completed so far remain valid.
+            self.relocate(*victim, &live, moving).await?;
+            moved = true;
+        }
+        Ok(moved)
+    }
+
+    /// Returns the number of free slots on the fullest store.
+    fn free_slots(&self) -> u32 {
+        self.segments.stores().iter().map(|store| store.info().free).min().unwrap_or(0)
+    }
+
+    /// Returns the free bytes on the fullest store, excluding the slot that the log preallocates.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        u64::from(self.free_slots().saturating_sub(1)) * u64::from(self.segments.segment_bytes())
+    }
+
+    /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
+    /// scores all segments, because a recent good candidate is still a good one.
+    async fn victims(&self, urgent: bool) -> Vec<SegmentId> {
+        let is_large = self.segments.store(0).info().slots as usize > SCORED;
+        let known = self.candidates.take();
+        if !urgent && known.len() >= 2 * self.config.victims_max {
+            let victims = self.best_of(known, urgent, is_large).await;
+            if !victims.is_empty() {
+                return victims;
+            }
+        }
+        let all = self.core().table.all().map(|(id, _)| id).collect();
+        self.best_of(all, urgent, is_large).await
+    }
+
+    /// Returns the best of `segments`, as many as one round compacts. With `keeps`, caches the runners-up.
+    async fn best_of(&self, segments: Vec<SegmentId>, urgent: bool, keeps: bool) -> Vec<SegmentId> {
+        let mut scored = Vec::new();
+        for some in segments.chunks(SCORED) {
+            self.score(some, urgent, &mut scored);
+            if segments.len() > SCORED {
+                yield_now().await;
+            }
+        }
+        scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
+        // Space is freed only at the end of a round, so keep rounds short when few slots are free.
+        let together = self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize));
+        let mut best = scored.into_iter().map(|(_, id)| id);
+        let victims = best.by_ref().take(together).collect();
+        if keeps {
+            self.candidates.replace(best.take(CANDIDATES).collect());
+        }
+        victims
+    }
+
+    /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. With
+    /// `urgent`, the score is the negated number of granules that the live data would occupy after
+    /// relocation.
+    pub(crate) fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
+        let core = self.core();
+        let position = self.log().position().segment;
+        let pages = self.pages.borrow().as_ref().map(Stream::segment);
+        let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let (batch, payload) = self.packing();
+        for id in segments.iter().copied() {
+            let Some(segment) = core.table.get(id) else { continue };
+            let replayed = segment.kind == SegmentKind::Log && id >= position;
+            if segment.sealed.is_none() || !core.table.is_here(id) || replayed || pages == Some(id) {
+                continue;
+            }
+            if self.immovable.borrow().contains(&id) {
+                continue;
+            }
+            // The size after relocation, including the overhead of batch headers and items.
+            let live = (core.table.live_in(id).max(0) * batch / payload).min(capacity);
+            if (capacity - live) * 256 < capacity * GAIN_MIN {
+                continue;
+            }
+            let age = self.segments.next_number() - id.0;
+            scored.push((if urgent { -(live as f64) } else { worth(live, capacity, age) }, id));
+        }
+    }
+
+    /// Returns the size of a relocation batch and the size of its block payload, both in bytes.
+    fn packing(&self) -> (i64, i64) {
+        let blocks = (self.config.batch_bytes - self.align_bytes) / (BLOCK_BYTES + ITEM_BYTES);
+        (self.config.batch_bytes as i64, (blocks.max(1) * BLOCK_BYTES) as i64)
+    }
+
+    /// Returns the index of the stream for `item`. The older the data, the longer it is likely to stay live.
+    fn stream_for(&self, item: &Item) -> usize {
+        let slots = self.segments.store(0).info().slots;
+        let streams = (slots / self.config.slots_per_stream.max(1)) as usize;
+        let age = self.segments.next_number() - item.address.segment.0;
+        let by_age = usize::from(age > slots / 2) + usize::from(age > slots * 2);
+        by_age.min(streams).min(STREAMS_MAX - 1)
+    }
+
+    /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
+    /// segment has no live data.
+    async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
+        if self.core().table.live_in(victim) == 0 {
+            return Ok(Vec::new());
+        }
+        self.segment_bytes(victim, bytes).await?;
+        self.throttle.step();
+        let items = self.items(victim, bytes)?;
+        let live = self.live_items(victim, &items).await?;
+        self.throttle.step();
+        self.verify(victim, &live, bytes).await?;
+        self.throttle.step();
+        Ok(live)
+    }
+
+    /// Relocates `live`, which must be all live items of `victim`, and queues the victim for deletion.
+    async fn relocate(
+        &self,
+        victim: SegmentId,
+        live: &[Item],
+        moving: &mut Relocation<C>,
+    ) -> Result<(), LaneError> {
+        let Relocation { streams, bytes } = moving;
+        let mut moves: BTreeMap<SegmentId, Vec<Run>> = BTreeMap::new();
+        for (at, item) in live.iter().enumerate() {
+            if at % TOGETHER == 0 {
+                self.throttle.within_step(at, live.len());
+                yield_now().await;
+            }
+            let start = item.position as usize * GRANULE_BYTES;
+            let stored = &bytes[start..start + usize::from(item.granules) * GRANULE_BYTES];
+            let stream = &mut streams[self.stream_for(item)];
+            if stream.is_none() {
+                *stream = Some(self.stream(SegmentKind::Moved).await?);
+            }
+            let to = self.push(stream.as_mut().expect("the stream is open"), *item, stored).await?;
+            let (from, granules) = (item.address.position, u32::from(item.granules));
+            let run = Run { from, granules, target: to.segment, to: to.position };
+            moves.entry(item.address.segment).or_default().push(run);
+        }
+        for stream in streams.iter_mut().flatten() {
+            self.finish_stream(stream).await?;
+        }
+        let relocated = !self.core().table.sources(victim).is_empty();
+        self.activity.note(|activity| {
+            activity.moved += live.len() as u64;
+            activity.victims += u64::from(!live.is_empty());
+            activity.empty_victims += u64::from(live.is_empty());
+            activity.moved_again += u64::from(relocated && !live.is_empty());
+        });
+        self.core().record_relocation(victim, moves);
+        if self.config.planted.delete_early {
+            self.core().dead.retain(|segment| *segment != victim);
+            self.segments.delete(victim, self.epoch).await?;
+        }
+        yield_now().await;
+        Ok(())
+    }
+
+    /// Verifies the checksums of the items `live` of `victim`. Runs before any of them is relocated.
+    async fn verify(&self, victim: SegmentId, live: &[Item], bytes: &[u8]) -> Result<(), LaneError> {
+        for (at, item) in live.iter().enumerate() {
+            if at % TOGETHER == 0 {
+                self.throttle.within_step(at, live.len());
+                yield_now().await;
+            }
+            let start = item.position as usize * GRANULE_BYTES;
+            let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
+            if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
+                return Err(LaneError::Damaged(format!(
+                    "segment {} at byte {start}, block {} of volume {}: wrong checksum",
+                    victim.0, item.block, item.volume
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the `items` of `victim` that some version still references.
+    async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
+        let mut live = Vec::new();
+        let mut versions = Versions::new();
+        for (at, some) in items.chunks(TOGETHER).enumerate() {
+            self.throttle.within_step(at * TOGETHER, items.len());
+            let unsure: Vec<_> = {
+                let core = self.core();
+                some.iter().filter(|item| !core.is_dead(victim, item)).collect()
+            };
+            for item in unsure {
+                live.extend(self.live_item(victim, item, &mut versions).await?);
+            }
+            yield_now().await;
+        }
+        Ok(live)
+    }
+
+    /// Returns `item`, which is stored in `segment`, with the address by which a version references it, or
+    /// `None` if it is dead.
+    pub(crate) async fn live_item(
+        &self,
+        segment: SegmentId,
+        item: &Item,
+        versions: &mut Versions,
+    ) -> Result<Option<Item>, LaneError> {
+        let here = Address { segment, position: item.position };
+        // An aborted relocation leaves stale duplicates of data that is stored elsewhere.
+        let is_here = self.core().table.resolve(item.address) == Some(here);
+        if is_here && self.is_live(item, versions).await? {
+            return Ok(Some(*item));
+        }
+        let is_named_here = self.core().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
+        if item.address == here || !is_named_here {
+            return Ok(None);
+        }
+        let readdressed = Item { address: here, ..*item };
+        Ok(self.is_live(&readdressed, versions).await?.then_some(readdressed))
+    }
+
+    /// Returns true if a version or a reflink still references `item`.
+    pub(crate) async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
+        loop {
+            let generation = self.core().generation;
+            if self.is_held(item, versions).await? {
+                return Ok(true);
+            }
+            if self.core().table.shared.has_copies(item.address) && !self.config.planted.forget_copies {
+                self.activity.note(|activity| activity.moved_for_copies += 1);
+                return Ok(true);
+            }
+            // Retry if, during a page read, a snapshot may have captured the item before the volume overwrote
+            // it.
+            if self.core().generation == generation {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Returns true if one of the versions that exist at the time of the call references `item`.
+    async fn is_held(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
+        let candidates = self.core().candidates(item, self.config.planted.forget_snapshots);
+        for candidate in candidates {
+            match candidate {
+                Candidate::Head => loop {
+                    let found = {
+                        let core = self.core();
+                        let Some(volume) = core.volumes.get(&item.volume) else { break };
+                        look(&volume.tree, item)
+                    };
+                    match found {
+                        Ok(true) => return Ok(true),
+                        Ok(false) => break,
+                        Err(missing) => self.load(item.volume, missing).await?,
+                    }
+                },
+                Candidate::Version(key, tree) => {
+                    let mut tree = versions.remove(&key).unwrap_or(tree);
+                    let found = loop {
+                        match look(&tree, item) {
+                            Ok(found) => break found,
+                            Err(missing) => self.load_version(item.volume, &mut tree, missing).await?,
+                        }
+                    };
+                    versions.insert(key, tree);
+                    if found {
+                        return Ok(true);
+                    }
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Returns the cost-benefit score of compacting a segment that is `age` segments old: space reclaimed per
+/// byte read and written, weighted towards cold data. The weight is the square root of the age; with the age
+/// itself (as in Rosenblum and Ousterhout's LFS), old segments with little garbage are compacted too early.
+fn worth(live: i64, capacity: i64, age: u32) -> f64 {
+    let used = live as f64 / capacity as f64;
+    (1.0 - used) / (1.0 + used) * f64::from(age).sqrt()
+}
+
+/// A version that could reference an item.
+pub(crate) enum Candidate {
+    /// The current version of the volume.
+    Head,
+    /// A version in a snapshot or awaiting reclamation, with its key in [`Versions`].
+    Version((VolumeNumber, Option<SnapshotNumber>, usize), Tree),
+}
+
+/// Returns true if `tree` references `item` at the item's address.
+fn look(tree: &Tree, item: &Item) -> Result<bool, Missing> {
+    let found = match item.kind {
+        ItemKind::Block => {
+            if item.block >= tree.shape().span(tree.level()) {
+                return Ok(false);
+            }
+            tree.find(item.block)?
+        }
+        ItemKind::Page(level) => tree.page_at(u32::from(level), item.block)?,
+    };
+    Ok(!found.is_empty() && found.address() == item.address)
+}
+
+impl Core {
+    /// Returns true if a single in-memory lookup proves that `item`, stored in `segment`, is dead. This fast
+    /// path covers most overwritten blocks.
+    fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
+        let here = Address { segment, position: item.position };
+        let is_head_only = matches!(item.kind, ItemKind::Block)
+            && self.leaving.is_empty()
+            && self.snapshots.range(item.birth..).next().is_none()
+            && ![item.address, here].into_iter().any(|address| self.table.shared.has_copies(address));
+        let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
+        if item.block >= volume.tree.shape().span(volume.tree.level()) {
+            return true;
+        }
+        volume.tree.find(item.block).is_ok_and(|found| {
+            found.is_empty() || (found.address() != item.address && found.address() != here)
+        })
+    }
+
+    /// Returns the versions that decide whether `item` is live: if none of them references it, no version
+    /// does. Versions discarded by a restore are always included, because they branch off the snapshot chain
+    /// and later snapshots say nothing about them.
+    fn candidates(&self, item: &Item, forget: bool) -> Vec<Candidate> {
+        let volume = item.volume;
+        let first_from = |birth: u32| {
+            let mut later = self.snapshots.range(birth..).filter(|_| !forget);
+            let held = later.find_map(|(number, held)| Some((*number, held.volumes.get(&volume)?)));
+            held.map_or(Candidate::Head, |(number, held)| {
+                Candidate::Version((volume, Some(number), 0), held.tree.clone())
+            })
+        };
+        let mut all = vec![first_from(item.birth)];
+        if matches!(item.kind, ItemKind::Page(_)) {
+            // After out-of-order snapshots (see `is_late`), earlier releases gave subsequent writes the birth
+            // of a snapshot that does not contain them. The log has the right birth for blocks; pages are
+            // few, so check the next version as well.
+            all.push(first_from(item.birth.saturating_add(1)));
+        }
+        let leaving = self.leaving.iter().enumerate().filter(|(_, version)| version.volume == volume);
+        let leaving =
+            leaving.map(|(at, version)| Candidate::Version((volume, None, at), version.tree.clone()));
+        all.extend(leaving);
+        all
+    }
+
+    /// Records that the live data of `victim` has been relocated, and queues its chunks for deletion. `moves`
+    /// has the new locations for each source segment whose data the victim stored.
+    pub(crate) fn record_relocation(&mut self, victim: SegmentId, mut moves: BTreeMap<SegmentId, Vec<Run>>) {
+        let mut sources = self.table.sources(victim).to_vec();
+        sources.push(victim);
+        self.table.release_unindexed(victim);
+        for source in sources {
+            let mut runs = moves.remove(&source).unwrap_or_default();
+            // Data that was not relocated is dead. Data in other relocation targets stays there.
+            if let Some(Location::Relocated { runs: before, .. }) =
+                self.table.get(source).map(|segment| &segment.place)
+            {
+                runs.extend(before.elsewhere(victim));
+            }
+            self.table.move_to(source, Runs::of(runs));
+        }
+        debug_assert!(moves.is_empty(), "all relocated data came from the victim");
+        self.dead.push(victim);
+    }
+}

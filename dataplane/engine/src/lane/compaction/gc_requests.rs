@@ -1,0 +1,50 @@
+//! Cross-lane GC requests between lanes that share stores: see [`Chunks::ask_others`].
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+
+use ashlar_env::Env;
+
+use crate::chunks::{Chunks, Help};
+use crate::lane::Inner;
+use crate::lane::background::Request;
+use crate::log::Position;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Reclaims space at the request of other lanes, until this lane is closed or has failed.
+    pub(crate) async fn serve_gc_requests(self: Rc<Self>) {
+        let store = self.segments.store(0);
+        let mut help = Help::None;
+        // The log position at which GC last made no progress. There is no new garbage until the log advances.
+        let mut no_progress_position: Option<Position> = None;
+        while self.unless_ended(store.asked(self.id, help)).await {
+            let position = self.log().position();
+            if no_progress_position != Some(position) {
+                help = if self.try_reclaim_space().await { Help::Gained } else { Help::None };
+                no_progress_position = (help == Help::None).then_some(position);
+            }
+        }
+        store.asked(self.id, Help::Over).await;
+    }
+
+    /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.
+    pub(crate) async fn try_reclaim_space(&self) -> bool {
+        let before = self.reclaimed_bytes.get();
+        self.request(Request::Space).await.is_ok() && self.reclaimed_bytes.get() > before
+    }
+
+    /// Waits for `event`. Returns false if the lane is closed or fails first.
+    pub(crate) async fn unless_ended(&self, event: impl Future<Output = ()>) -> bool {
+        let mut event = pin!(event);
+        let mut ended = pin!(self.progressed.wait_until(|| self.check().is_err()));
+        poll_fn(|cx| {
+            if ended.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(false);
+            }
+            event.as_mut().poll(cx).map(|()| true)
+        })
+        .await
+    }
+}

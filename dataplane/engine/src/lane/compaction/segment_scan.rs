@@ -1,0 +1,122 @@
+//! Lists a segment's items by parsing its own records and batches.
+
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
+use crate::format::control::Control;
+use crate::format::translation::granules;
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::{Inner, LaneError};
+use crate::log::record::{Extent, decode_header};
+use crate::map::Address;
+
+/// Bytes read between yields.
+const PIECE_BYTES: usize = 128 << 10;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
+    ///
+    /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
+    pub(crate) async fn segment_bytes(
+        &self,
+        segment: SegmentId,
+        bytes: &mut Vec<u8>,
+    ) -> Result<(), LaneError> {
+        let sealed = self.core().table.get(segment).and_then(|segment| segment.sealed);
+        let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
+        if let Some(whole) = self.read_from_any_replica(segment).await {
+            *bytes = whole;
+            return Ok(());
+        }
+        bytes.truncate(len);
+        bytes.reserve_exact(len - bytes.len());
+        for start in (0..len).step_by(PIECE_BYTES) {
+            let end = len.min(start + PIECE_BYTES);
+            // Grow piecewise: zeroing the whole buffer at once takes milliseconds.
+            bytes.resize(bytes.len().max(end), 0);
+            let out = &mut bytes[start..end];
+            if !self.segments.read_now(segment, start as u32, out) {
+                let piece = self.buffers.device.alloc(out.len()).await;
+                out.copy_from_slice(&self.segments.read(segment, start as u32, piece).await?);
+            }
+            self.throttle.within_step(end, len);
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Parses `bytes`, the contents of `segment`, into its items in storage order.
+    pub(crate) fn items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
+        let found = self.core().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
+        let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
+        let (items, end) = match kind {
+            SegmentKind::Log => self.log_items(segment, birth, bytes),
+            _ => self.batch_items(segment, bytes),
+        };
+        match sealed {
+            Some(len) if end < len as usize => Err(LaneError::Damaged(format!(
+                "segment {} has {len} bytes, and what begins at byte {end} is damaged",
+                segment.0
+            ))),
+            _ => Ok(items),
+        }
+    }
+
+    /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
+    fn log_items(&self, segment: SegmentId, mut birth: u32, bytes: &[u8]) -> (Vec<Item>, usize) {
+        let (mut items, mut sums, mut at) = (Vec::new(), Vec::new(), 0);
+        while let Ok(record) = decode_header(&bytes[at..]) {
+            let (total, own) = (record.total_bytes(), record.header.segment == segment);
+            if record.header.lane != self.id || !own || total > bytes.len() - at {
+                break;
+            }
+            record.for_each(&mut sums, |extent, place| match extent {
+                Extent::Data { volume, first, sums } => {
+                    let mut position = granules(at + place);
+                    for (block, sum) in (first..).zip(sums) {
+                        items.push(Item {
+                            kind: ItemKind::Block,
+                            volume,
+                            block,
+                            granules: sum.granules,
+                            crc: sum.crc,
+                            birth,
+                            address: Address { segment, position },
+                            position,
+                        });
+                        position += u32::from(sum.granules);
+                    }
+                }
+                Extent::Control { bytes: len, .. } => {
+                    let control = bytes.get(at + place..at + place + len as usize);
+                    if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
+                        // An out-of-order snapshot has a lower number than its predecessor in the log: see
+                        // `Core::is_late`.
+                        birth = birth.max(number + 1);
+                    }
+                }
+                _ => {}
+            });
+            at += total;
+        }
+        (items, at)
+    }
+
+    /// Returns the items of a batch segment, and the byte offset at which its valid batches end.
+    fn batch_items(&self, segment: SegmentId, bytes: &[u8]) -> (Vec<Item>, usize) {
+        let align = self.segments.align_bytes() as usize;
+        let (mut items, mut at) = (Vec::new(), 0);
+        while let Some(header) = batch::peek(&bytes[at.min(bytes.len())..]) {
+            let own = header.lane == self.id && header.segment == segment;
+            let descriptions = bytes.get(at + header.items_at()..);
+            let found = descriptions
+                .and_then(|descriptions| batch::decode(&bytes[at..at + HEADER_BYTES], descriptions));
+            let Some(found) = found.filter(|_| own) else { break };
+            items.extend(found);
+            at += header.bytes().next_multiple_of(align);
+        }
+        (items, at)
+    }
+}

@@ -1,0 +1,6 @@
+//! Detection and repair of corruption.
+
+pub(super) mod offline_check;
+pub(super) mod repair;
+pub(super) mod scrub;
+pub(super) mod verify;

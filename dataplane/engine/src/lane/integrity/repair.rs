@@ -1,0 +1,566 @@
+//! Replica repair: rebuilds corrupt replicas, and those lost with a device, from the remaining ones.
+//!
+//! Chunks are append-only, so a replica is rebuilt in full under its alternate chunk name. Each record or
+//! batch is taken from any replica in which its checksums verify. The new chunk replaces the old one once it
+//! is sealed; the old one is then deleted, if its device still works. A crash in between leaves either an
+//! open chunk that no table refers to, or two sealed chunks of which either is valid.
+//!
+//! Open segments (log, map pages, checkpoints) are not repaired in place. They are closed, writing continues
+//! in new segments on all available devices, and the closed segments are rebuilt like any other.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::format::batch::{self, HEADER_BYTES};
+use crate::format::relocation_index;
+use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::background::Request;
+use crate::lane::{Inner, Lane, LaneError};
+use crate::log::CheckpointMin;
+use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
+use crate::segment::{Replica, SegmentWriter, ShardSet, no_answer};
+use crate::signal::Signal;
+
+/// Size of each read and write during a rebuild, in bytes.
+const PIECE_BYTES: usize = 256 << 10;
+
+/// The replication status of a lane.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Copies {
+    /// The configured number of replicas.
+    pub wanted: usize,
+    /// The number of under-replicated segments.
+    pub segments_short: u64,
+    /// The size of the under-replicated segments, in bytes.
+    pub bytes_short: u64,
+    /// Under-replicated segments for which a device is available now.
+    pub segments_to_make: u64,
+    /// Replicas rebuilt since the lane was opened.
+    pub repaired: u64,
+    /// Rebuilds that failed because no replica had the corrupt part intact.
+    pub unrepaired: u64,
+}
+
+/// The repair state of a lane.
+#[derive(Default)]
+pub(crate) struct Repair {
+    /// Replicas that returned corrupt data or a read error, and await verification.
+    suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
+    pub wanted: Signal,
+    repaired: Cell<u64>,
+    unrepaired: Cell<u64>,
+}
+
+/// A replica to rebuild.
+#[derive(Clone, Copy, Debug)]
+struct MissingReplica {
+    segment: SegmentId,
+    kind: SegmentKind,
+    len: u32,
+    shard: u8,
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Returns the replication status, as far as it is known without device I/O.
+    #[must_use]
+    pub fn copies(&self) -> Copies {
+        let inner = &*self.0;
+        let wanted = inner.segments.stores().len();
+        let (repaired, unrepaired) = (inner.repair.repaired.get(), inner.repair.unrepaired.get());
+        let mut copies = Copies { wanted, repaired, unrepaired, ..Copies::default() };
+        if !inner.segments.is_replicated() {
+            return copies;
+        }
+        for (segment, _, len) in inner.segments_with_chunks() {
+            if inner.healthy(segment).len() < wanted {
+                copies.segments_short += 1;
+                copies.bytes_short += u64::from(len);
+            }
+        }
+        // Checkpoint segments are not in the segment table.
+        let is_short = |segment: &SegmentId| inner.healthy(*segment).len() < wanted;
+        copies.segments_short += u64::from(inner.with_checkpoints().iter().any(is_short));
+        let makes: BTreeSet<_> = inner.wanting().iter().map(|wanting| wanting.segment).collect();
+        copies.segments_to_make = makes.len() as u64 + u64::from(inner.has_under_replicated_stream());
+        copies
+    }
+
+    /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
+    /// includes the segments that only a recovery would read. A replica on a failed device does not count as
+    /// a substitute, because it may be unreadable.
+    pub async fn has_unreachable_data(&self) -> bool {
+        let inner = &*self.0;
+        for segment in inner.segments.ids().into_iter().filter(|segment| inner.healthy(*segment).is_empty()) {
+            for replica in inner.segments.replicas(segment) {
+                if replica.chunk.place().await.is_none() && inner.segments.contains(segment) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the number of segments with live data that have no replica on any device in the pool.
+    #[must_use]
+    pub fn lost_segments(&self) -> usize {
+        let (core, segments) = (self.0.core(), &self.0.segments);
+        let is_lost = |(id, segment): &(SegmentId, &crate::lane::state::segment_table::Segment)| {
+            let is_present =
+                |shard| segments.store(shard).stat(segments.find(*id, segment.kind, shard)).is_some();
+            core.table.is_here(*id)
+                && self.0.healthy(*id).is_empty()
+                && !segments.shards(*id).iter().any(is_present)
+                && !core.table.is_empty(*id)
+        };
+        core.table.all().filter(is_lost).count()
+    }
+
+    /// Rebuilds every missing or failed replica for which a device is available, and returns the number
+    /// rebuilt. Calls `progress` with the completed and total bytes.
+    ///
+    /// # Errors
+    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
+    /// continues.
+    pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
+        let inner = &*self.0;
+        if !inner.segments.is_replicated() {
+            return Ok(0);
+        }
+        inner.roll_degraded_streams().await?;
+        let wanting = inner.wanting();
+        let total = wanting.iter().map(|wanting| u64::from(wanting.len)).sum();
+        let (mut done, mut made, mut failed) = (0, 0, Ok(()));
+        for one in wanting {
+            // Check again: the intended device may have become unresponsive.
+            let rebuilt = match inner.missing(one.segment).contains(one.shard) {
+                true => inner.rebuild_replica(one).await,
+                false => Ok(false),
+            };
+            match rebuilt {
+                Ok(is_made) => made += u64::from(is_made),
+                // Continue: the remaining replicas may go to other devices.
+                Err(LaneError::Store(error)) if error.is_of_device() => failed = failed.and(Err(error)),
+                Err(error) => return Err(error),
+            }
+            done += u64::from(one.len);
+            progress(done, total);
+            inner.check()?;
+            yield_now().await;
+        }
+        failed?;
+        Ok(made)
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Commits the last checkpoint as the oldest that recovery may use. `begins` is the log segment in which
+    /// replay starts. Returns false if the commit failed; the segments of older checkpoints must then be
+    /// retained.
+    pub(crate) async fn commit_checkpoint(&self, begins: SegmentId) -> bool {
+        let sequence = self.checkpoints.borrow().as_ref().map_or(0, |place| place.sequence);
+        self.commit_checkpoint_of(sequence, begins).await
+    }
+
+    pub(crate) async fn commit_checkpoint_of(&self, sequence: u64, begins: SegmentId) -> bool {
+        let Some(coordinator) = self.coordinator.get().filter(|_| self.segments.is_replicated()) else {
+            return true;
+        };
+        let (lane, epoch) = (self.id, self.epoch);
+        let checkpoint = CheckpointMin { lane, epoch, sequence, segment: begins };
+        coordinator.commit_checkpoint(checkpoint).await.is_ok()
+    }
+
+    /// Queues for verification and repair the replica that [`crate::segment::Segments::read_from`] reads as
+    /// `nth`, after a failed or corrupt read.
+    pub(crate) fn suspect(&self, segment: SegmentId, nth: usize) {
+        if self.segments.is_replicated()
+            && let Some(shard) = self.segments.shard_of(segment, nth)
+        {
+            self.repair.suspects.borrow_mut().insert((segment, shard));
+            self.repair.wanted.notify();
+        }
+    }
+
+    /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
+    pub(crate) async fn run_repairs(self: Rc<Self>) {
+        loop {
+            let any = || !self.repair.suspects.borrow().is_empty();
+            self.repair.wanted.wait_until(|| any() || self.check().is_err()).await;
+            if self.check().is_err() {
+                return;
+            }
+            let next = self.repair.suspects.borrow_mut().pop_first();
+            if let Some((segment, shard)) = next {
+                self.verify_and_repair(segment, shard).await;
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Verifies a replica and rebuilds it if it is corrupt. If that fails, the next read or scrub finds it
+    /// again.
+    async fn verify_and_repair(&self, segment: SegmentId, shard: u8) {
+        let Some((kind, len)) = self.sealed_at(segment) else { return };
+        if !self.segments.shards(segment).contains(shard)
+            || self.verified_end(segment, kind, shard, len).await == len
+            // The device is unresponsive: its contents are unknown, and it would not accept a new chunk.
+            || self.segments.is_late(segment, shard)
+        {
+            return;
+        }
+        let _ = self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await;
+    }
+
+    /// Rebuilds the corrupt replica of `segment` on `shard`. Returns true on success.
+    pub(crate) async fn repair_replica(&self, segment: SegmentId, shard: u8) -> bool {
+        let Some((kind, len)) = self.sealed_at(segment) else { return false };
+        let healthy = self.healthy(segment);
+        let has_device = healthy.contains(shard) || self.segments.placeable(healthy).contains(shard);
+        self.segments.is_replicated()
+            && has_device
+            && self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await.is_ok_and(|made| made)
+    }
+
+    fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
+        let core = self.core();
+        let found = core.table.get(segment).filter(|_| core.table.is_here(segment))?;
+        Some((found.kind, found.sealed?))
+    }
+
+    /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
+    fn sealed_here(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
+        let core = self.core();
+        let sealed = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
+            let len = segment.sealed.filter(|_| core.table.is_here(id) && self.segments.contains(id))?;
+            Some((id, segment.kind, len))
+        };
+        core.table.sorted().into_iter().filter_map(sealed).collect()
+    }
+
+    /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
+    /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
+    /// need.
+    fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
+        let core = self.core();
+        let kept = core.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
+        kept.map(|(id, segment)| (id, core.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
+    }
+
+    /// Returns the stores that have a replica of `segment` on a healthy device.
+    fn healthy(&self, segment: SegmentId) -> ShardSet {
+        let replicas = self.segments.replicas(segment);
+        replicas.iter().filter(|replica| !replica.chunk.is_failing()).map(|replica| replica.shard).collect()
+    }
+
+    /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
+    /// recovery no longer needs the degraded ones.
+    async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
+        self.widen_log().await;
+        if self.has_under_replicated_stream() {
+            // The second checkpoint deletes the segments that the first one left behind.
+            for _ in 0..2 {
+                self.renew.set(true);
+                self.request(Request::Checkpoint).await?;
+            }
+        }
+        if self.wanting().iter().any(|wanting| wanting.kind == SegmentKind::Log) {
+            // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
+            // past it.
+            self.request(Request::Log).await?;
+        }
+        let wanted = self.segments.stores().len();
+        let emptied =
+            |(id, is_here, _): &(SegmentId, bool, u32)| !is_here && self.healthy(*id).len() < wanted;
+        if self.segments_with_chunks().iter().any(emptied) {
+            // Deleting emptied segments with a checkpoint is faster than rebuilding them.
+            self.request(Request::Checkpoint).await?;
+        }
+        Ok(())
+    }
+
+    /// Tries to continue the log with as many replicas as the devices allow.
+    async fn widen_log(&self) {
+        let log = self.log();
+        let healthy = self.healthy(log.segment());
+        if !healthy.is_empty() && !log.shards().without(healthy).is_empty() {
+            // A device failed while the log was idle, which the log only notices when it writes. The next
+            // call retries a failure here.
+            let _ = log.roll().await;
+        }
+        if log.widen().await {
+            // Once this completes, the log has left the degraded segment.
+            let _ = log.roll().await;
+        }
+    }
+
+    /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
+    /// segments.
+    fn unfinished(&self) -> Vec<SegmentId> {
+        let mut all = self.with_checkpoints();
+        all.push(self.log().segment());
+        all.extend(self.pages.borrow().as_ref().map(crate::lane::io::batch_stream::Stream::segment));
+        all.extend(self.moved.borrow().iter().flatten().map(crate::lane::io::batch_stream::Stream::segment));
+        all
+    }
+
+    /// Returns the checkpoint segments. From recovery until the next checkpoint, these are all that were
+    /// found.
+    fn with_checkpoints(&self) -> Vec<SegmentId> {
+        let checkpoints = self.checkpoints.borrow();
+        let Some(place) = &*checkpoints else { return Vec::new() };
+        let written = place.writer.as_ref().map(SegmentWriter::segment);
+        place.old.iter().copied().chain(written).collect()
+    }
+
+    /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
+    fn has_under_replicated_stream(&self) -> bool {
+        let could = self.segments.placeable(ShardSet::EMPTY).len();
+        self.unfinished().into_iter().any(|segment| self.healthy(segment).len() < could)
+    }
+
+    /// Returns the missing or failed replicas for which a device is available.
+    fn wanting(&self) -> Vec<MissingReplica> {
+        let mut wanting = Vec::new();
+        for (segment, kind, len) in self.sealed_here() {
+            let missing = self.missing(segment);
+            wanting.extend(missing.iter().map(|shard| MissingReplica { segment, kind, len, shard }));
+        }
+        wanting
+    }
+
+    /// Returns the stores on which a missing or failed replica of `segment` could be rebuilt.
+    fn missing(&self, segment: SegmentId) -> ShardSet {
+        if self.segments.shards(segment).is_empty() {
+            return ShardSet::EMPTY;
+        }
+        let healthy = self.healthy(segment);
+        self.segments.placeable(healthy).without(healthy)
+    }
+
+    /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
+    async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
+        let MissingReplica { segment, kind, len, shard } = what;
+        let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
+        let Some(bytes) = self.whole(segment, kind, len, false).await else {
+            if self.segments.shards(segment).iter().any(|shard| self.segments.is_late(segment, shard)) {
+                return Err(no_answer().into());
+            }
+            if self.sealed_at(segment).is_some() {
+                count(&self.repair.unrepaired);
+            }
+            return Ok(false);
+        };
+        let Some(seal) = self.seal_of(segment, kind) else { return Ok(false) };
+        let (first, copy) =
+            (self.segments.chunk_id(segment, kind, shard), self.segments.copy_id(segment, kind, shard));
+        let store = self.segments.store(shard);
+        let old = self.segments.find(segment, kind, shard);
+        let name = if store.stat(old).is_none() || old == copy { first } else { copy };
+        let chunk = match self.write_replica(shard, name, &bytes, seal).await {
+            Ok(chunk) => chunk,
+            // Another task is rebuilding the replica, or it was deleted concurrently.
+            Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
+            Err(StoreError::Full) => return Err(LaneError::Full),
+            Err(StoreError::NoDevice) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        };
+        if self.sealed_at(segment).is_none() || !self.segments.contains(segment) {
+            let _ = self.segments.in_patience(store.delete(name, self.epoch)).await;
+            return Ok(false);
+        }
+        self.segments.replace(segment, Replica { shard, chunk });
+        self.immovable.borrow_mut().remove(&segment);
+        count(&self.repair.repaired);
+        if old != name {
+            // On a failed device the old chunk remains, and is recognised as stale when the device returns.
+            let _ = self.segments.in_patience(store.delete(old, self.epoch)).await;
+        }
+        Ok(true)
+    }
+
+    /// Returns the seal of the segment's valid replicas.
+    fn seal_of(&self, segment: SegmentId, kind: SegmentKind) -> Option<Seal> {
+        let shards = self.segments.shards(segment);
+        shards.iter().find_map(|shard| {
+            let store = self.segments.store(shard);
+            store.stat(self.segments.find(segment, kind, shard))?.sealed
+        })
+    }
+
+    async fn write_replica(
+        &self,
+        shard: u8,
+        name: ChunkId,
+        bytes: &[u8],
+        seal: Seal,
+    ) -> Result<C::Chunk, StoreError> {
+        let store = self.segments.store(shard);
+        if store.stat(name).is_some() && !self.segments.is_replica(shard, name) {
+            // Left by an earlier attempt, or on a failed device, where it can remain without causing a
+            // conflict.
+            match self.segments.in_patience(store.delete(name, self.epoch)).await {
+                Err(error) if error.is_of_device() => {}
+                deleted => deleted?,
+            }
+        }
+        let chunk = self.segments.in_patience(store.create(name, self.epoch)).await?;
+        let align = self.segments.align_bytes() as usize;
+        let mut offset = 0;
+        for part in bytes.chunks(PIECE_BYTES) {
+            let mut buf = self.buffers.device.alloc(part.len().next_multiple_of(align)).await;
+            buf[..part.len()].copy_from_slice(part);
+            buf[part.len()..].fill(0);
+            self.segments.in_patience(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
+            offset += part.len() as u32;
+            yield_now().await;
+        }
+        self.segments.in_patience(chunk.seal(self.epoch, seal)).await?;
+        Ok(chunk)
+    }
+
+    /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
+    /// Replicas with corrupt parts are marked as suspect. Returns `None` if the segment cannot be assembled.
+    pub(crate) async fn read_from_any_replica(&self, segment: SegmentId) -> Option<Vec<u8>> {
+        if !self.segments.is_replicated() {
+            return None;
+        }
+        let (kind, len) = self.sealed_at(segment).filter(|(kind, _)| *kind != SegmentKind::Checkpoint)?;
+        self.whole(segment, kind, len, true).await
+    }
+
+    /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
+    /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
+    /// device that has the only intact copy.
+    async fn whole(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        len: u32,
+        suspects: bool,
+    ) -> Option<Vec<u8>> {
+        let mut bytes = Vec::with_capacity(len as usize);
+        while bytes.len() < len as usize {
+            let mut found = None;
+            for (nth, shard) in self.segments.shards_in_order(segment).into_iter().enumerate() {
+                let unit = self.unit(segment, kind, shard, bytes.len() as u32, len);
+                found = match suspects {
+                    true => unit.await,
+                    false => self.segments.read_if_it_answers(segment, shard, unit).await.flatten(),
+                };
+                if found.is_some() {
+                    break;
+                }
+                if suspects {
+                    self.suspect(segment, nth);
+                }
+            }
+            bytes.extend_from_slice(&found?);
+            yield_now().await;
+        }
+        Some(bytes)
+    }
+
+    /// Returns the length in bytes of a replica's intact prefix, up to `limit`.
+    pub(crate) async fn verified_end(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        shard: u8,
+        limit: u32,
+    ) -> u32 {
+        let mut at = 0;
+        while at < limit {
+            let Some(unit) = self.unit(segment, kind, shard, at, limit).await else { break };
+            at += unit.len() as u32;
+        }
+        at
+    }
+
+    /// Reads the record or batch at byte `at` of a replica. Returns `None` unless it is intact and ends
+    /// within `limit`.
+    async fn unit(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        shard: u8,
+        at: u32,
+        limit: u32,
+    ) -> Option<Vec<u8>> {
+        let align = self.segments.align_bytes() as usize;
+        let mut bytes = Vec::new();
+        let mut need = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
+        loop {
+            if need > (limit - at) as usize {
+                return None;
+            }
+            self.fill(segment, shard, at, need, limit, &mut bytes).await?;
+            let total = match kind {
+                SegmentKind::Log => match decode_header(&bytes) {
+                    Ok(record) => record.total_bytes(),
+                    Err(RecordError::Short { need }) => need,
+                    Err(_) => return None,
+                },
+                _ => batch::peek(&bytes)?.bytes().next_multiple_of(align),
+            };
+            if total <= bytes.len() {
+                bytes.truncate(total);
+                break;
+            }
+            need = total;
+        }
+        let is_sound = match kind {
+            SegmentKind::Log => decode_header(&bytes).is_ok_and(|record| {
+                let own = record.header.segment == segment && record.header.lane == self.id;
+                own && verify_payload(&record, &bytes).is_ok()
+            }),
+            _ => self.is_sound_batch(segment, at, &bytes),
+        };
+        is_sound.then_some(bytes)
+    }
+
+    fn is_sound_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {
+        let Some(header) = batch::peek(bytes) else { return false };
+        let own = header.segment == segment && header.lane == self.id;
+        let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
+        own && items.is_some_and(|items| {
+            // A batch without items is the relocation index, whose payload has its own checksum.
+            let is_told = !items.is_empty() || relocation_index::sources(bytes, segment).is_some();
+            is_told
+                && items.iter().all(|item| {
+                    let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
+                    let end = start.map(|start| start + usize::from(item.granules) * GRANULE_BYTES);
+                    let stored = start.zip(end).and_then(|(start, end)| bytes.get(start..end));
+                    stored.is_some_and(|stored| crc32c(stored) == item.crc)
+                })
+        })
+    }
+
+    /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
+    async fn fill(
+        &self,
+        segment: SegmentId,
+        shard: u8,
+        at: u32,
+        need: usize,
+        limit: u32,
+        bytes: &mut Vec<u8>,
+    ) -> Option<()> {
+        let align = self.segments.align_bytes() as usize;
+        while bytes.len() < need {
+            let from = at as usize + bytes.len();
+            let left = (limit as usize - from).next_multiple_of(align);
+            let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
+            let buf = self.buffers.device.alloc(len).await;
+            let read = self.segments.read_shard_in_time(segment, shard, from as u32, buf).await;
+            bytes.extend_from_slice(&read.ok()?);
+            yield_now().await;
+        }
+        Some(())
+    }
+}

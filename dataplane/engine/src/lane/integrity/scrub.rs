@@ -1,0 +1,414 @@
+//! Scrubbing: reads segments at a limited rate and verifies their checksums, to find latent corruption before
+//! a host needs the block and while other replicas may still be intact. The last writes of an idle volume
+//! stay in segments that never fill up, so open segments are scrubbed too, up to their durable length at the
+//! start of the pass.
+//!
+//! All data in a segment is verified, live or dead, because its records and batches contain every checksum:
+//! no map page is read and no cached leaf is evicted. The maps are consulted only to check whether corrupt
+//! data is still referenced. A pass handles one record or batch at a time, in reads of [`PIECE_BYTES`] that
+//! interleave with host I/O. Segments that are compacted during the pass are skipped, because relocation
+//! verifies their blocks.
+//!
+//! Every replica of a segment is verified, and a corrupt one is rebuilt from the others. An open segment is
+//! closed first.
+//!
+//! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_codec::crc32c;
+use ashlar_env::spawn::yield_now;
+use ashlar_env::units::VolumeId;
+use ashlar_env::{Env, Instant};
+
+use crate::chunks::{Chunks, StoreError};
+use crate::debug::scan::{Flaw, scan};
+use crate::format::batch::{self, HEADER_BYTES};
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::background::Request;
+use crate::lane::io::batch_stream::Stream;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, Lane};
+use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
+use crate::segment::no_answer;
+
+/// Maximum size of one read, in bytes.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// Maximum number of corruption records retained per lane.
+const DAMAGES_MAX: usize = 1000;
+
+/// A corruption that scrubbing found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScrubDamage {
+    /// The volume's UUID, if the volume is known and still exists.
+    pub volume: Option<VolumeId>,
+    /// The volume's number in the lane, if known.
+    pub number: Option<VolumeNumber>,
+    /// The affected 4 KiB block of the volume, if the corrupt item is a data block.
+    pub block: Option<u64>,
+    /// The segment.
+    pub segment: SegmentId,
+    /// The replica index, starting at 0.
+    pub replica: u8,
+    /// The offset in the segment, in bytes.
+    pub byte: u32,
+    /// A description of the corruption.
+    pub what: String,
+}
+
+/// The progress and findings of scrubbing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScrubReport {
+    /// Passes that were completed since the lane was opened.
+    pub passes: u64,
+    /// The number of segments in the current or last pass.
+    pub segments: u64,
+    /// The number of segments completed in that pass.
+    pub segments_done: u64,
+    /// Bytes read since the lane was opened.
+    pub bytes: u64,
+    /// Known corruption: found in the current or last pass, and still present.
+    pub damages: Vec<ScrubDamage>,
+}
+
+/// The progress of a lane's scrubbing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScrubProgress {
+    /// True while a pass is running.
+    pub running: bool,
+    /// Bytes completed in the current pass; 0 if none is running. Segments compacted during the pass count as
+    /// completed.
+    pub done_bytes: u64,
+    /// Total bytes of the current pass, over all replicas; 0 if none is running.
+    pub total_bytes: u64,
+    /// When the last pass ended, if one has since the lane was opened.
+    pub ended: Option<Instant>,
+    /// The number of known corruptions.
+    pub damaged: u64,
+}
+
+/// The scrub state of a lane.
+#[derive(Default)]
+pub(crate) struct Scrub {
+    progress: ScrubProgress,
+    passes: u64,
+    segments: u64,
+    segments_done: u64,
+    bytes: u64,
+    damages: BTreeMap<DamageKey, ScrubDamage>,
+}
+
+impl Scrub {
+    /// Records a completed segment whose replicas totalled `bytes` bytes at the start of the pass.
+    fn segment_done(&mut self, bytes: u64) {
+        self.segments_done += 1;
+        self.progress.done_bytes += bytes;
+    }
+}
+
+/// Segment, replica index and byte offset.
+pub(crate) type DamageKey = (SegmentId, u8, u32);
+
+/// Why the verification of a segment stopped early.
+enum Stop {
+    /// The segment is gone, its device is unresponsive, or the lane is closed or has failed.
+    Gone,
+    /// The segment is corrupt.
+    Flawed,
+}
+
+type Step<T> = Result<T, Stop>;
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Verifies every segment once, reading at most `bytes_per_second`. Stops early if the lane is closed.
+    /// [`Self::report`] has the findings.
+    pub async fn scrub(&self, bytes_per_second: u64) {
+        let inner = &*self.0;
+        let segments = inner.to_scrub();
+        {
+            let mut scrub = inner.scrub.borrow_mut();
+            (scrub.segments, scrub.segments_done) = (segments.len() as u64, 0);
+            let total_bytes = segments.iter().map(|(.., bytes)| bytes).sum();
+            let ended = scrub.progress.ended;
+            scrub.progress = ScrubProgress { running: true, total_bytes, ended, ..ScrubProgress::default() };
+        }
+        for (segment, kind, len, bytes) in segments {
+            for shard in inner.segments.shards(segment).iter() {
+                let pass = Pass { inner, segment, kind, len, shard, bytes_per_second };
+                pass.run().await;
+            }
+            if inner.check().is_err() {
+                let progress = &mut inner.scrub.borrow_mut().progress;
+                *progress = ScrubProgress { ended: progress.ended, ..ScrubProgress::default() };
+                return;
+            }
+            inner.scrub.borrow_mut().segment_done(bytes);
+            yield_now().await;
+        }
+        inner.close_checkpoint_segment();
+        // A failure means that the lane has failed or is out of space. The next pass retries.
+        let _ = inner.request(Request::Checkpoint).await;
+        let mut scrub = inner.scrub.borrow_mut();
+        scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
+        scrub.damages.retain(|(segment, ..), _| inner.core().table.is_here(*segment));
+        scrub.passes += 1;
+    }
+
+    /// Returns the progress of scrubbing.
+    #[must_use]
+    pub fn scrub_progress(&self) -> ScrubProgress {
+        let scrub = self.0.scrub.borrow();
+        ScrubProgress { damaged: scrub.damages.len() as u64, ..scrub.progress }
+    }
+
+    /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
+    #[must_use]
+    pub fn scrub_totals(&self) -> (u64, u64) {
+        let scrub = self.0.scrub.borrow();
+        (scrub.bytes, scrub.damages.len() as u64)
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
+    fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
+        let open = self.durable();
+        let core = self.core();
+        let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
+            let len = segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| core.table.is_here(id))?;
+            let copies = self.segments.shards(id).len() as u64;
+            Some((id, segment.kind, len as usize, copies * u64::from(len)))
+        };
+        core.table.sorted().into_iter().filter_map(durable).collect()
+    }
+
+    /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
+    /// writer is using right now, are left to the next pass.
+    fn durable(&self) -> BTreeMap<SegmentId, u32> {
+        let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
+        let streams = pages.iter().chain(moved.iter().flatten()).filter(|stream| stream.is_idle());
+        let log = self.log().position();
+        streams.map(Stream::durable).chain([(log.segment, log.offset)]).collect()
+    }
+
+    /// Records corruption that was found outside a scrub pass.
+    pub(crate) fn note_damage(&self, damage: ScrubDamage) {
+        let damages = &mut self.scrub.borrow_mut().damages;
+        if damages.len() < DAMAGES_MAX {
+            damages.insert((damage.segment, damage.replica, damage.byte), damage);
+        }
+    }
+
+    /// Returns the locations of the known corrupt data blocks.
+    pub(crate) fn known_damages(&self) -> BTreeSet<DamageKey> {
+        let scrub = self.scrub.borrow();
+        scrub.damages.iter().filter(|(_, damage)| damage.block.is_some()).map(|(key, _)| *key).collect()
+    }
+
+    /// Removes the corruption records in `known` that are not in `found`.
+    pub(crate) fn forget_damages(&self, known: &BTreeSet<DamageKey>, found: &BTreeSet<DamageKey>) {
+        self.scrub.borrow_mut().damages.retain(|key, _| !known.contains(key) || found.contains(key));
+    }
+
+    pub(crate) fn scrub_report(&self) -> ScrubReport {
+        let scrub = self.scrub.borrow();
+        ScrubReport {
+            passes: scrub.passes,
+            segments: scrub.segments,
+            segments_done: scrub.segments_done,
+            bytes: scrub.bytes,
+            damages: scrub.damages.values().cloned().collect(),
+        }
+    }
+}
+
+/// The verification of one replica of a segment.
+struct Pass<'a, E: Env, C: Chunks> {
+    inner: &'a Inner<E, C>,
+    segment: SegmentId,
+    kind: SegmentKind,
+    len: usize,
+    shard: u8,
+    bytes_per_second: u64,
+}
+
+impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    async fn run(&self) {
+        let sound = match self.kind {
+            SegmentKind::Log => self.records().await,
+            SegmentKind::Map | SegmentKind::Moved => self.batches().await,
+            // Checkpoint segments are not in the segment table.
+            SegmentKind::Checkpoint => Ok(()),
+        };
+        let flaws = match sound {
+            Ok(()) => Vec::new(),
+            Err(Stop::Gone) => return,
+            Err(Stop::Flawed) => match self.damages().await {
+                Ok(damages) => damages,
+                Err(_) => return,
+            },
+        };
+        // Repair from other replicas immediately; repaired corruption is not reported.
+        let mended = !flaws.is_empty() && self.repair_replica().await;
+        let flaws = if mended { Vec::new() } else { flaws };
+        let mut scrub = self.inner.scrub.borrow_mut();
+        let replica = self.shard;
+        scrub.damages.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
+        for damage in flaws {
+            if scrub.damages.len() < DAMAGES_MAX {
+                scrub.damages.insert((damage.segment, replica, damage.byte), damage);
+            }
+        }
+    }
+
+    /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
+    async fn repair_replica(&self) -> bool {
+        let inner = self.inner;
+        let is_open = || inner.core().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
+        if inner.segments.is_replicated() && is_open() && inner.roll().await.is_err() {
+            return false;
+        }
+        inner.repair_replica(self.segment, self.shard).await
+    }
+
+    fn align(&self) -> usize {
+        self.inner.segments.align_bytes() as usize
+    }
+
+    /// Verifies a log segment, record by record.
+    async fn records(&self) -> Step<()> {
+        let (mut at, mut bytes) = (0, Vec::new());
+        while at < self.len {
+            bytes.clear();
+            let mut need = FIXED_BYTES;
+            let total = loop {
+                self.fill(at, need, &mut bytes).await?;
+                match decode_header(&bytes) {
+                    Ok(record) if record.header.segment != self.segment => return Err(Stop::Flawed),
+                    Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
+                    Ok(record) => match verify_payload(&record, &bytes) {
+                        Ok(()) => break record.total_bytes(),
+                        Err(_) => return Err(Stop::Flawed),
+                    },
+                    Err(RecordError::Short { need: more }) => need = more,
+                    Err(_) => return Err(Stop::Flawed),
+                }
+            };
+            at += total;
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Verifies a batch segment, batch by batch.
+    async fn batches(&self) -> Step<()> {
+        let (mut at, mut bytes) = (0, Vec::new());
+        while at < self.len {
+            bytes.clear();
+            self.fill(at, HEADER_BYTES, &mut bytes).await?;
+            let header = batch::peek(&bytes).filter(|header| header.segment == self.segment);
+            let header = header.ok_or(Stop::Flawed)?;
+            self.fill(at, header.bytes(), &mut bytes).await?;
+            let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
+            for item in items.ok_or(Stop::Flawed)? {
+                let start = (item.position as usize * GRANULE_BYTES).checked_sub(at).ok_or(Stop::Flawed)?;
+                let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
+                if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
+                    return Err(Stop::Flawed);
+                }
+            }
+            at += header.bytes().next_multiple_of(self.align());
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Extends `bytes`, which starts at byte `at` of the segment, to at least `need` bytes.
+    async fn fill(&self, at: usize, need: usize, bytes: &mut Vec<u8>) -> Step<()> {
+        while bytes.len() < need {
+            let from = at + bytes.len();
+            if at + need > self.len {
+                return Err(Stop::Flawed);
+            }
+            let len =
+                (self.len - from).min(PIECE_BYTES.min((need - bytes.len()).next_multiple_of(self.align())));
+            if !self.piece(from, len, bytes).await? {
+                return Err(Stop::Flawed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends `len` bytes from offset `from` to `bytes`, within the rate limit. Returns false on a read
+    /// error.
+    async fn piece(&self, from: usize, len: usize, bytes: &mut Vec<u8>) -> Step<bool> {
+        let inner = self.inner;
+        let began = inner.env.now();
+        let buf = inner.buffers.device.alloc(len).await;
+        let read = inner.segments.read_shard_in_time(self.segment, self.shard, from as u32, buf).await;
+        inner.scrub.borrow_mut().bytes += len as u64;
+        let nanos = (len as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1))) as u64;
+        inner.env.sleep_until(began.plus(Duration::from_nanos(nanos))).await;
+        if inner.check().is_err() || !inner.core().table.is_here(self.segment) {
+            return Err(Stop::Gone);
+        }
+        match read {
+            Ok(piece) => bytes.extend_from_slice(&piece),
+            Err(StoreError::NotFound) => return Err(Stop::Gone),
+            // The next pass verifies the unresponsive device.
+            Err(error) if error == no_answer() => return Err(Stop::Gone),
+            Err(_) => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// Reads the entire segment and returns the corruption in data that a version still references.
+    async fn damages(&self) -> Step<Vec<ScrubDamage>> {
+        let mut bytes = Vec::with_capacity(self.len);
+        while bytes.len() < self.len {
+            let len = (self.len - bytes.len()).min(PIECE_BYTES);
+            if self.piece(bytes.len(), len, &mut bytes).await? {
+                continue;
+            }
+            let end = bytes.len() + len;
+            while bytes.len() < end {
+                let len = (end - bytes.len()).min(self.align());
+                if !self.piece(bytes.len(), len, &mut bytes).await? {
+                    // Zero-fill the unreadable sector; the checksums then identify the affected items.
+                    bytes.resize(bytes.len() + len, 0);
+                }
+            }
+        }
+        let id = self.inner.segments.chunk_id(self.segment, self.kind, 0);
+        let found = scan(id, true, self.align(), &bytes);
+        let items = self.inner.items(self.segment, &bytes).unwrap_or_default();
+        let mut versions = BTreeMap::new();
+        let mut damages = Vec::new();
+        for flaw in found.flaws {
+            let item = items.iter().find(|item| item.position as usize * GRANULE_BYTES == flaw.byte as usize);
+            if let Some(item) = item
+                && let Ok(None) = self.inner.live_item(self.segment, item, &mut versions).await
+            {
+                continue;
+            }
+            damages.push(self.damage(flaw));
+        }
+        if self.inner.core().table.is_here(self.segment) { Ok(damages) } else { Err(Stop::Gone) }
+    }
+
+    fn damage(&self, flaw: Flaw) -> ScrubDamage {
+        let core = self.inner.core();
+        let volume = flaw.volume.and_then(|number| core.volumes.get(&number)).map(|volume| volume.id);
+        ScrubDamage {
+            volume,
+            number: flaw.volume,
+            block: flaw.block,
+            segment: self.segment,
+            replica: self.shard,
+            byte: flaw.byte,
+            what: flaw.what,
+        }
+    }
+}

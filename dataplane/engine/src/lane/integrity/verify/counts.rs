@@ -1,0 +1,124 @@
+//! Online check of the segments' live counts.
+//!
+//! The live data of a sealed segment only decreases. If its count is the same before and after the traversal,
+//! nothing in it was released in between, and the references found must match the count. This does not hold
+//! if versions are created or deleted during the traversal, because a block may pass from an unvisited
+//! version to a visited one, nor if blocks are reflinked. No count is checked in those cases.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_env::Env;
+use rustc_hash::FxHashMap;
+
+use crate::chunks::Chunks;
+use crate::ids::SegmentId;
+use crate::lane::background::Request;
+use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::{Inner, Lane, LaneError};
+use crate::map::Entry;
+
+use super::{Held, Pass};
+
+/// The live counts at the start of a verification, and the references found since.
+pub(super) struct Counted {
+    /// The live granules of each sealed segment, and the versions that existed; `None` if counts cannot be
+    /// checked.
+    before: Option<(BTreeMap<SegmentId, i64>, Versions)>,
+    met: FxHashMap<SegmentId, i64>,
+    /// Segments whose expected count is uncertain.
+    unsure: BTreeSet<SegmentId>,
+}
+
+/// The existing volumes and snapshots.
+type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
+
+impl Core {
+    /// Returns the existing versions, or `None` if a deletion is pending or a block is reflinked.
+    fn steady_versions(&self) -> Option<Versions> {
+        let is_steady = !self.has_pending_deletions() && self.table.shared.len() == 0;
+        is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Records the current live counts.
+    pub(super) async fn begin_to_count(&self) -> Result<Counted, LaneError> {
+        let complete: Vec<_> = {
+            let core = self.core();
+            let sorted = core.table.sorted().into_iter();
+            sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
+        };
+        // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
+        self.request(Request::Checkpoint).await?;
+        let core = self.core();
+        let live = |id: SegmentId| Some((id, core.table.get(id)?.live.now()));
+        let before = core
+            .steady_versions()
+            .map(|versions| (complete.into_iter().filter_map(live).collect(), versions));
+        Ok(Counted { before, met: FxHashMap::default(), unsure: BTreeSet::new() })
+    }
+}
+
+impl Counted {
+    /// Adds the references of one stretch.
+    pub fn take(&mut self, held: &[Held]) {
+        // A reflink created and released during the pass leaves the count unchanged, but its block is found
+        // twice.
+        if held.iter().any(|held| held.entry.is_copy()) {
+            self.abort();
+        }
+        if self.before.is_some() {
+            for held in held.iter().filter(|held| held.saved) {
+                *self.met.entry(held.entry.address().segment).or_default() +=
+                    i64::from(held.entry.granules());
+            }
+        }
+    }
+
+    /// Excludes the segment of a dirty node's page, which is released on the next save unless a snapshot
+    /// references it.
+    pub fn leave_out(&mut self, page: Entry) {
+        self.unsure.insert(page.address().segment);
+    }
+
+    /// Abandons the count check, because the traversal will not find every reference exactly once.
+    pub fn abort(&mut self) {
+        self.before = None;
+    }
+}
+
+impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    /// Compares the references found with the recorded live counts.
+    pub(super) fn judge_counts(&mut self) {
+        let core = self.inner.core();
+        let Some((before, versions)) = self.counted.before.take() else { return };
+        if core.steady_versions() != Some(versions) {
+            return;
+        }
+        let mut report = self.report.borrow_mut();
+        for (id, counted) in before {
+            let now = core.table.get(id).map(|segment| segment.live.now());
+            if now != Some(counted) || self.counted.unsure.contains(&id) {
+                continue;
+            }
+            report.counted += 1;
+            let met = self.counted.met.get(&id).copied().unwrap_or(0);
+            if met != counted {
+                report.miscounted.push((id, counted, met));
+            }
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Plants a bug: adds `granules` to the live count of a sealed segment. Returns that segment, or `None`
+    /// if no segment is sealed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn miscount(&self, granules: i64) -> Option<SegmentId> {
+        let mut core = self.0.core();
+        let complete = core.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
+        core.table.get_mut(complete)?.live.add(granules, true);
+        Some(complete)
+    }
+}

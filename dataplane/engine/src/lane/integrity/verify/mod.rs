@@ -1,0 +1,339 @@
+//! Online verification: while writers continue, reads every block and page that a volume or snapshot
+//! references from every replica, and compares it with the checksum in the referencing entry.
+//!
+//! Volumes are verified one at a time: first their snapshots in creation order, then the current version.
+//! Blocks shared with the previous version are read once. Maps are walked one *stretch* at a time, each from
+//! the then-current version, so that verification pins neither memory nor overwritten space. Unreadable data
+//! may have been overwritten, relocated or reclaimed since its stretch was collected, so the map is consulted
+//! again before corruption is reported (`read`). Live counts are checked for the segments in which they did
+//! not change (`counts`).
+//!
+//! [`Lane::check`] verifies an idle lane and checks all counts.
+
+mod counts;
+mod read;
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::{ControlFlow, RangeInclusive};
+use std::time::Duration;
+
+use ashlar_env::Env;
+use ashlar_env::units::VolumeId;
+use uuid::Uuid;
+
+use crate::chunks::Chunks;
+use crate::ids::SegmentId;
+use crate::map::{Entry, Tree};
+
+use self::counts::Counted;
+use crate::lane::background::Request;
+use crate::lane::state::map_diff::Seen;
+use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::{Inner, Lane, LaneError};
+
+/// Blocks and pages collected before they are read.
+const STRETCH: usize = 4096;
+
+/// Maximum attempts on an item that keeps changing, after which the last result is accepted.
+const TRIES: usize = 8;
+
+/// Delay before a changing item is read again.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// Maximum number of corruptions reported individually.
+const DAMAGES_MAX: usize = 1000;
+
+/// A corruption that verification found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Damage {
+    /// The volume's UUID; `None` if the volume exists only in snapshots.
+    pub volume: Option<VolumeId>,
+    /// The volume's number in the lane.
+    pub number: VolumeNumber,
+    /// The earliest snapshot that references the data; `None` if only the current volume does.
+    pub snapshot: Option<SnapshotNumber>,
+    /// True if the current volume references the data.
+    pub in_volume: bool,
+    /// The affected 4 KiB blocks: a single block, or all blocks under a map page.
+    pub blocks: RangeInclusive<u64>,
+    /// True if the corrupt item is a map page.
+    pub is_page: bool,
+    /// The physical location, if there is one.
+    pub place: Option<DamagedPlace>,
+    /// True if the replica was rebuilt from another one.
+    pub mended: bool,
+    /// A description of the corruption.
+    pub what: String,
+}
+
+/// The physical location of corrupt data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DamagedPlace {
+    /// The device and slot, if the store has them.
+    pub slot: Option<(Uuid, u32)>,
+    /// The segment.
+    pub segment: SegmentId,
+    /// The replica index, starting at 0.
+    pub replica: u8,
+    /// The offset in the segment, in bytes.
+    pub byte: u32,
+}
+
+/// The progress and findings of a verification.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verified {
+    /// Blocks read, each counted once however many versions and replicas have it.
+    pub blocks: u64,
+    /// Map pages read.
+    pub pages: u64,
+    /// Bytes read, over all replicas.
+    pub bytes: u64,
+    /// The corruptions reported individually.
+    pub damages: Vec<Damage>,
+    /// The number of further unrepaired corruptions.
+    pub more_damages: u64,
+    /// The number of segments whose live count could be checked.
+    pub counted: u64,
+    /// Segments with a wrong live count: (segment, granules recorded, granules found).
+    pub miscounted: Vec<(SegmentId, i64, i64)>,
+}
+
+impl Verified {
+    /// Returns true if all counts are correct and every corruption found has been repaired.
+    #[must_use]
+    pub fn is_sound(&self) -> bool {
+        self.damages.iter().all(|damage| damage.mended)
+            && self.more_damages == 0
+            && self.miscounted.is_empty()
+    }
+}
+
+/// A version of a volume: the current one, or the one in a snapshot.
+#[derive(Clone, Copy)]
+struct Version {
+    volume: VolumeNumber,
+    snapshot: Option<SnapshotNumber>,
+}
+
+/// A block or map page that a version references.
+#[derive(Clone, Copy)]
+struct Held {
+    entry: Entry,
+    first: u64,
+    /// The level of a map page; `None` for a block.
+    level: Option<u32>,
+    /// `false` for a page whose node has changed since.
+    saved: bool,
+}
+
+/// A verification in progress.
+struct Pass<'a, E: Env, C: Chunks> {
+    inner: &'a Inner<E, C>,
+    report: &'a RefCell<Verified>,
+    bytes_per_second: u64,
+    /// Accumulated rate-limit delay that has not been slept yet.
+    owed: Duration,
+    /// Versions that have been fully verified.
+    done: BTreeSet<(VolumeNumber, SnapshotNumber)>,
+    counted: Counted,
+    /// The locations of the corruption found: (segment, replica, byte offset).
+    places: BTreeSet<(SegmentId, u8, u32)>,
+    /// Replicas whose repair failed, so that it is not retried for each of their blocks.
+    unrepairable: BTreeSet<(SegmentId, u8)>,
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Verifies the data of all volumes and snapshots while they are in use, and repairs corruption from
+    /// other replicas where possible.
+    ///
+    /// Runs at a low duty cycle and reads at most `bytes_per_second`. `report` is updated continuously. The
+    /// future can safely be dropped.
+    ///
+    /// # Errors
+    /// [`LaneError::Closed`], or the error with which the lane failed. Corruption is listed in the report.
+    pub async fn verify(&self, bytes_per_second: u64, report: &RefCell<Verified>) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        let known = inner.known_damages();
+        let counted = inner.begin_to_count().await?;
+        let mut pass = Pass {
+            inner,
+            report,
+            bytes_per_second: bytes_per_second.max(1),
+            owed: Duration::ZERO,
+            done: BTreeSet::new(),
+            counted,
+            places: BTreeSet::new(),
+            unrepairable: BTreeSet::new(),
+        };
+        // Ignore volumes and snapshots created from now on, so that the pass terminates.
+        let (volumes, newest) = {
+            let core = inner.core();
+            (core.all_volumes(), core.snapshots.last_key_value().map_or(0, |(number, _)| *number))
+        };
+        for volume in volumes {
+            pass.volume(volume, newest).await?;
+        }
+        pass.judge_counts();
+        inner.forget_damages(&known, &pass.places);
+        Ok(())
+    }
+}
+
+impl Core {
+    /// Returns all volumes, including those that exist only in snapshots.
+    fn all_volumes(&self) -> BTreeSet<VolumeNumber> {
+        let held = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
+        held.chain(self.volumes.keys()).copied().collect()
+    }
+
+    /// Returns the map of `version`, or `None` if it has been deleted.
+    fn tree_of(&self, version: Version) -> Option<&Tree> {
+        match version.snapshot {
+            Some(number) => {
+                let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted())?;
+                Some(&snapshot.volumes.get(&version.volume)?.tree)
+            }
+            None => Some(&self.volumes.get(&version.volume)?.tree),
+        }
+    }
+
+    /// Returns the map of the latest predecessor of `version` that is in `done`.
+    fn tree_before(
+        &self,
+        version: Version,
+        done: &BTreeSet<(VolumeNumber, SnapshotNumber)>,
+    ) -> Option<&Tree> {
+        let Version { volume, snapshot } = version;
+        let earlier = done.range((volume, 0)..(volume, snapshot.unwrap_or(SnapshotNumber::MAX))).rev();
+        let mut trees = earlier
+            .filter_map(|&(volume, snapshot)| self.tree_of(Version { volume, snapshot: Some(snapshot) }));
+        trees.next().or_else(|| {
+            let origin = match snapshot {
+                Some(number) => self.snapshots.get(&number)?.volumes.get(&volume)?.origin,
+                None => self.volumes.get(&volume)?.origin,
+            };
+            let (snapshot, volume) = origin.filter(|(snapshot, of)| done.contains(&(*of, *snapshot)))?;
+            self.tree_of(Version { volume, snapshot: Some(snapshot) })
+        })
+    }
+}
+
+impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    /// Verifies `volume` in its snapshots up to `newest`, then its current version.
+    async fn volume(&mut self, volume: VolumeNumber, newest: SnapshotNumber) -> Result<(), LaneError> {
+        let mut last = 0;
+        loop {
+            let next = {
+                let core = self.inner.core();
+                let has = |number: &SnapshotNumber| {
+                    core.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
+                };
+                core.snapshots.range(last + 1..newest.max(last) + 1).map(|(number, _)| *number).find(has)
+            };
+            let Some(number) = next else { break };
+            if self.version(Version { volume, snapshot: Some(number) }).await? {
+                self.done.insert((volume, number));
+            }
+            last = number;
+        }
+        self.version(Version { volume, snapshot: None }).await.map(drop)
+    }
+
+    /// Verifies one version. Returns false if it was deleted during the verification.
+    async fn version(&mut self, version: Version) -> Result<bool, LaneError> {
+        let (mut from, mut tries, mut alone) = (0, 0, false);
+        loop {
+            self.inner.check()?;
+            let trees = {
+                let core = self.inner.core();
+                let before = core.tree_before(version, &self.done).filter(|_| !alone).cloned();
+                let nothing = || Tree::at_level(core.shape, 0, Entry::EMPTY);
+                core.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(nothing)))
+            };
+            let Some((this, before)) = trees else { return Ok(false) };
+            let mut held = Vec::new();
+            let see = |seen: Seen<'_>| self.counted.see(seen, from, &mut held);
+            let walked = self.inner.walk_from(from, version.volume, &this, &before, 0, see).await;
+            // Drop the references, so that writers need not preserve these versions.
+            drop((this, before));
+            let next = match walked {
+                Ok(next) => next,
+                // The page may have been rewritten or reclaimed.
+                Err(_) if tries < TRIES => {
+                    tries += 1;
+                    if tries > TRIES / 2 {
+                        // The corruption may be in the predecessor, and already reported. Walk without it,
+                        // which visits the shared blocks again.
+                        alone = true;
+                        self.counted.abort();
+                    }
+                    self.wait_before_retry().await?;
+                    continue;
+                }
+                Err(broken) => {
+                    self.counted.abort();
+                    let told = self.places.len();
+                    self.verify_held(version, &held).await?;
+                    held.clear();
+                    if self.places.len() == told {
+                        self.report_unreadable(
+                            version,
+                            broken.first.max(from)..=broken.end - 1,
+                            &broken.error,
+                        );
+                    }
+                    Some(broken.end)
+                }
+            };
+            self.verify_held(version, &held).await?;
+            self.counted.take(&held);
+            match next {
+                Some(next) if next < u64::MAX => (from, tries, alone) = (next, 0, false),
+                _ => return Ok(true),
+            }
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    /// Waits before a retry, to let an unreadable item be relocated or become readable.
+    async fn wait_before_retry(&self) -> Result<(), LaneError> {
+        if self.inner.core().volatile_from.is_some() {
+            // A checkpoint is writing pages, which are not readable until it completes.
+            return self.inner.request(Request::Checkpoint).await;
+        }
+        self.inner.env.sleep_until(self.inner.env.now().plus(PAUSE)).await;
+        Ok(())
+    }
+}
+
+impl Counted {
+    /// Collects in `held` the items to read for the stretch that starts at block `from`.
+    fn see(&mut self, seen: Seen<'_>, from: u64, held: &mut Vec<Held>) -> ControlFlow<()> {
+        match seen {
+            // Earlier stretches have already visited these ancestors.
+            Seen::Page { first, .. } if first < from => {}
+            Seen::Page { level, first, page, saved } => {
+                if !saved {
+                    self.leave_out(page);
+                }
+                held.push(Held { entry: page, first, level: Some(level), saved });
+            }
+            Seen::Leaf { first, this, other } => {
+                let differing = (first..).zip(this.iter().zip(other));
+                let differing = differing.filter(|(_, (this, other))| this != other && !this.is_empty());
+                held.extend(differing.map(|(first, (&entry, _))| Held {
+                    entry,
+                    first,
+                    level: None,
+                    saved: true,
+                }));
+                if held.len() >= STRETCH {
+                    return ControlFlow::Break(());
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+}

@@ -1,0 +1,340 @@
+//! Reads a version's data from every replica, and distinguishes corruption from concurrent changes.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+use smallvec::SmallVec;
+
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::ids::{GRANULE_BYTES, SegmentId};
+use crate::lane::integrity::scrub::ScrubDamage;
+use crate::lane::{Inner, LaneError};
+use crate::map::{Address, Entry};
+use crate::segment::ShardSet;
+
+use super::{DAMAGES_MAX, Damage, DamagedPlace, Held, Pass, TRIES, Version};
+
+/// Maximum size of one read from a replica, in bytes.
+const PIECE_BYTES: usize = 128 << 10;
+
+/// Pieces read concurrently. Randomly written blocks are scattered, so each is a piece of its own.
+const TOGETHER: usize = 8;
+
+/// Ratio of sleep time to read time, which leaves the devices and the reactor mostly to hosts.
+const REST: u32 = 3;
+
+/// Shorter delays are accumulated instead of slept.
+const REST_MIN: Duration = Duration::from_micros(200);
+
+/// Failed reads at an unchanged location that confirm corruption.
+const CONFIRMATIONS: usize = 2;
+
+/// Items that are contiguous in a segment.
+struct Piece {
+    segment: SegmentId,
+    /// The start and end offsets in the segment, in bytes.
+    start: usize,
+    end: usize,
+    /// For each item, its index in the stretch and its byte offset in the segment.
+    held: SmallVec<[(usize, usize); 8]>,
+}
+
+/// The result of reading an item from one replica.
+enum ReadOutcome {
+    Sound,
+    Wrong,
+    Unreadable(StoreError),
+}
+
+const fn bytes_of(entry: Entry) -> usize {
+    entry.granules() as usize * GRANULE_BYTES
+}
+
+impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    /// Verifies `held`, the items of one stretch of `version`.
+    pub(super) async fn verify_held(&mut self, version: Version, held: &[Held]) -> Result<(), LaneError> {
+        let (pieces, lost) = self.pieces(version, held);
+        let mut suspects: Vec<(usize, u8)> = lost.into_iter().map(|at| (at, 0)).collect();
+        for together in pieces.chunks(TOGETHER) {
+            let began = self.inner.env.now();
+            let inner = self.inner;
+            let reads = together.iter().flat_map(|piece| {
+                let shards = inner.segments.shards_in_order(piece.segment);
+                shards
+                    .into_iter()
+                    .map(move |shard| async move { (shard, inner.read_piece(piece, shard, held).await) })
+            });
+            for (shard, wrong) in join(reads).await {
+                suspects.extend(wrong.into_iter().map(|at| (at, shard)));
+            }
+            let bytes = together.iter().map(|piece| {
+                (piece.end - piece.start) as u64 * inner.segments.shards(piece.segment).len() as u64
+            });
+            self.rest(began, bytes.sum()).await;
+            self.inner.check()?;
+        }
+        for (at, shard) in suspects {
+            self.recheck(version, held[at], shard).await?;
+        }
+        let mut report = self.report.borrow_mut();
+        let pages = held.iter().filter(|held| held.level.is_some()).count() as u64;
+        report.pages += pages;
+        report.blocks += held.len() as u64 - pages;
+        Ok(())
+    }
+
+    /// Groups `held` into contiguous pieces, sorted by address. Also returns the items whose address does not
+    /// resolve.
+    fn pieces(&self, version: Version, held: &[Held]) -> (Vec<Piece>, Vec<usize>) {
+        let core = self.inner.core();
+        let (mut places, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
+        for (at, held) in held.iter().enumerate() {
+            // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
+            // save.
+            let is_coming = core.volatile_from.is_some_and(|from| held.entry.address() >= from);
+            if held.level.is_some() && (is_coming || !(held.saved || version.snapshot.is_none())) {
+                continue;
+            }
+            match core.table.resolve(held.entry.address()) {
+                Some(place) => places.push((place, at)),
+                None => lost.push(at),
+            }
+        }
+        places.sort_unstable();
+        let mut pieces: Vec<Piece> = Vec::new();
+        for (Address { segment, position }, at) in places {
+            let start = position as usize * GRANULE_BYTES;
+            let end = start + bytes_of(held[at].entry);
+            match pieces.last_mut() {
+                Some(piece)
+                    if piece.segment == segment && piece.end == start && end - piece.start <= PIECE_BYTES =>
+                {
+                    piece.end = end;
+                    piece.held.push((at, start));
+                }
+                _ => pieces.push(Piece { segment, start, end, held: SmallVec::from_slice(&[(at, start)]) }),
+            }
+        }
+        (pieces, lost)
+    }
+
+    /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
+    async fn rest(&mut self, began: ashlar_env::Instant, bytes: u64) {
+        self.report.borrow_mut().bytes += bytes;
+        let env = &self.inner.env;
+        let took = env.now().since(began);
+        let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
+        let least = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).saturating_sub(took);
+        self.owed += least.max(took * REST);
+        if self.owed >= REST_MIN {
+            env.sleep_until(env.now().plus(std::mem::take(&mut self.owed))).await;
+        } else {
+            yield_now().await;
+        }
+    }
+
+    /// Rechecks an item that failed verification on one replica. It may have been released or relocated
+    /// since.
+    async fn recheck(&mut self, version: Version, held: Held, shard: u8) -> Result<(), LaneError> {
+        let mut sure = 0;
+        let mut last = (None, ReadOutcome::Wrong);
+        for _ in 0..TRIES {
+            self.inner.check()?;
+            let place = self.inner.core().table.resolve(held.entry.address());
+            let outcome = match place {
+                Some(place) => self.inner.look(held.entry, place, shard).await,
+                None => ReadOutcome::Unreadable(StoreError::NotFound),
+            };
+            if matches!(outcome, ReadOutcome::Sound) || !self.inner.still_holds(version, held).await? {
+                return Ok(());
+            }
+            let stayed = place.is_some() && self.inner.core().table.resolve(held.entry.address()) == place;
+            // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
+            let is_there = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
+            last = (place, outcome);
+            if stayed && is_there {
+                sure += 1;
+                if sure == CONFIRMATIONS {
+                    break;
+                }
+            } else {
+                self.wait_before_retry().await?;
+            }
+        }
+        let (place, outcome) = last;
+        if let Some(place) = place
+            && !self.inner.segments.shards(place.segment).contains(shard)
+            && !self.inner.segments.shards(place.segment).is_empty()
+        {
+            return Ok(());
+        }
+        self.found(version, held, shard, place, &outcome).await;
+        Ok(())
+    }
+
+    /// Repairs confirmed corruption if possible, and reports it.
+    async fn found(
+        &mut self,
+        version: Version,
+        held: Held,
+        shard: u8,
+        place: Option<Address>,
+        outcome: &ReadOutcome,
+    ) {
+        let inner = self.inner;
+        let replica = place.map(|place| (place.segment, shard));
+        let was_tried = replica.is_some_and(|replica| self.unrepairable.contains(&replica));
+        let place = match place {
+            Some(place) => {
+                let replicas = inner.segments.replicas(place.segment);
+                let replica = replicas.iter().find(|replica| replica.shard == shard);
+                if was_tried && replica.is_some_and(|replica| replica.chunk.is_failing()) {
+                    // The whole replica is lost with its device, which is reported only once.
+                    return;
+                }
+                let slot = match replica {
+                    Some(replica) => replica.chunk.place().await,
+                    None => None,
+                };
+                let byte = place.position * GRANULE_BYTES as u32;
+                Some(DamagedPlace { slot, segment: place.segment, replica: shard, byte })
+            }
+            None => None,
+        };
+        if place.is_some_and(|place| !self.places.insert((place.segment, shard, place.byte))) {
+            return;
+        }
+        let mended = match replica {
+            Some((segment, shard)) if !was_tried => inner.repair_replica(segment, shard).await,
+            _ => false,
+        };
+        if !mended {
+            self.unrepairable.extend(replica);
+        }
+        let others = inner.segments.all().without(ShardSet::of(shard));
+        let mut elsewhere = false;
+        if let Some(place) = place.filter(|_| !mended) {
+            let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
+            for other in others.iter() {
+                elsewhere |= matches!(inner.look(held.entry, at, other).await, ReadOutcome::Sound);
+            }
+        }
+        let mut what = match outcome {
+            ReadOutcome::Unreadable(StoreError::NotFound) => "it is on no device".to_owned(),
+            ReadOutcome::Unreadable(error) => format!("it cannot be read: {error}"),
+            ReadOutcome::Wrong | ReadOutcome::Sound => "it has a wrong checksum".to_owned(),
+        };
+        if elsewhere {
+            what += ", and another copy serves it,";
+        }
+        let span = held.level.map_or(1, |level| inner.core().shape.span(level));
+        let in_volume = version.snapshot.is_none()
+            || matches!(inner.still_holds(Version { snapshot: None, ..version }, held).await, Ok(true));
+        let blocks = held.first..=held.first.saturating_add(span - 1);
+        let is_page = held.level.is_some();
+        self.tell(Damage { in_volume, blocks, is_page, place, mended, what, ..inner.damage_of(version) });
+    }
+
+    /// Reports `blocks` as unreachable because a map page above them is unreadable.
+    pub(super) fn report_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
+        let is_told = self.report.borrow().damages.iter().any(|damage| {
+            damage.is_page
+                && damage.number == version.volume
+                && damage.blocks.end() >= blocks.start()
+                && damage.blocks.start() <= blocks.end()
+        });
+        if !is_told {
+            let what = format!("it cannot be read: {error}");
+            self.tell(Damage { blocks, is_page: true, what, ..self.inner.damage_of(version) });
+        }
+    }
+
+    fn tell(&self, damage: Damage) {
+        if let Some(place) = damage.place.filter(|_| !damage.mended) {
+            self.inner.note_damage(ScrubDamage {
+                volume: damage.volume,
+                number: Some(damage.number),
+                block: (!damage.is_page).then_some(*damage.blocks.start()),
+                segment: place.segment,
+                replica: place.replica,
+                byte: place.byte,
+                what: damage.what.clone(),
+            });
+        }
+        let mut report = self.report.borrow_mut();
+        if report.damages.len() < DAMAGES_MAX {
+            report.damages.push(damage);
+        } else {
+            report.more_damages += u64::from(!damage.mended);
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
+    async fn read_piece(&self, piece: &Piece, shard: u8, held: &[Held]) -> Vec<usize> {
+        let (from, to) = self.cover(piece.start, piece.end);
+        let buf = self.buffers.device.alloc(to - from).await;
+        let Ok(bytes) = self.segments.read_shard(piece.segment, shard, from as u32, buf).await else {
+            return piece.held.iter().map(|(at, _)| *at).collect();
+        };
+        let is_wrong = |(at, start): &&(usize, usize)| {
+            let entry = held[*at].entry;
+            crc32c(&bytes[start - from..][..bytes_of(entry)]) != entry.crc()
+        };
+        piece.held.iter().filter(is_wrong).map(|(at, _)| *at).collect()
+    }
+
+    /// Reads and verifies `entry` at `place` on one replica.
+    async fn look(&self, entry: Entry, place: Address, shard: u8) -> ReadOutcome {
+        let start = place.position as usize * GRANULE_BYTES;
+        let (from, to) = self.cover(start, start + bytes_of(entry));
+        let buf = self.buffers.device.alloc(to - from).await;
+        match self.segments.read_shard(place.segment, shard, from as u32, buf).await {
+            Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
+                ReadOutcome::Sound
+            }
+            Ok(_) => ReadOutcome::Wrong,
+            Err(error) => ReadOutcome::Unreadable(error),
+        }
+    }
+
+    /// Returns true if `version` still references `held`. An existing snapshot always does.
+    async fn still_holds(&self, version: Version, held: Held) -> Result<bool, LaneError> {
+        let Version { volume, snapshot } = version;
+        let page = {
+            let core = self.core();
+            let Some(tree) = core.tree_of(version) else { return Ok(false) };
+            held.level.map(|level| tree.page_at(level, held.first))
+        };
+        match page {
+            _ if snapshot.is_some() => Ok(true),
+            Some(page) => Ok(page == Ok(held.entry)),
+            None => match self.find(volume, held.first, 1).await {
+                Ok(entries) => Ok(entries[0] == held.entry),
+                Err(LaneError::NoVolume | LaneError::OutOfRange) => Ok(false),
+                // The lookup is inconclusive, so assume that it does, unless the lane has failed.
+                Err(_) => self.check().map(|()| true),
+            },
+        }
+    }
+
+    /// Returns a corruption record for `version`, with the details left at their defaults.
+    fn damage_of(&self, Version { volume, snapshot }: Version) -> Damage {
+        Damage {
+            volume: self.core().volumes.get(&volume).map(|volume| volume.id),
+            number: volume,
+            snapshot,
+            in_volume: snapshot.is_none(),
+            blocks: 0..=0,
+            is_page: false,
+            place: None,
+            mended: false,
+            what: String::new(),
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Batch streams, which write map pages for checkpoints and relocated data for compaction.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::Poll;
+
+use ashlar_env::Env;
+use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
+
+use crate::chunks::Chunks;
+use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
+use crate::format::relocation_index::Arrivals;
+use crate::format::translation::granules;
+use crate::ids::SegmentKind;
+use crate::lane::{Inner, LaneError};
+use crate::map::Address;
+use crate::segment::{SegmentWriter, ShardError, own_memory};
+
+/// An append in flight.
+type Append = Pin<Box<dyn Future<Output = Result<u32, ShardError>>>>;
+
+/// An open segment to which batches are appended sequentially.
+pub struct Stream<C: Chunks> {
+    kind: SegmentKind,
+    writer: SegmentWriter<C>,
+    /// The batch being filled, with space for the header before the payload and for the descriptors after it.
+    batch: Option<BufMut>,
+    items: Vec<Item>,
+    payload_bytes: usize,
+    lead: usize,
+    /// The relocation index to write at the end of the segment, and the bytes reserved for it there.
+    arrivals: Arrivals,
+    index_reserve_bytes: usize,
+    /// The append of the previous batch.
+    in_flight: Option<Append>,
+}
+
+/// Creates the batch buffer pool for `streams` streams, each of which fills one batch while the previous one
+/// is in flight. The pool is separate because writers that wait for space may hold all other buffers.
+pub(crate) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> BufPool {
+    let class = CLASS_BYTES.iter().position(|bytes| batch_bytes <= *bytes);
+    let mut limits = [0; CLASS_BYTES.len()];
+    limits[class.expect("a batch fits in a buffer")] = streams * 2;
+    env.pool(PoolPlan { limits })
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Creates a segment of the given `kind`, and a stream that writes to it.
+    pub(crate) async fn stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
+        let writer = SegmentWriter::create(&self.segments, kind, self.epoch).await?;
+        let mut core = self.core();
+        let birth = core.birth;
+        core.table.add(writer.segment(), kind, birth);
+        let lead = match kind {
+            // Align the payload, so that blocks can be read directly into host buffers.
+            SegmentKind::Moved => self.segments.align_bytes() as usize,
+            _ => batch::HEADER_BYTES,
+        };
+        let index_reserve_bytes = match kind {
+            SegmentKind::Moved => self.index_bytes_max(),
+            _ => 0,
+        };
+        Ok(Stream {
+            kind,
+            writer,
+            batch: None,
+            items: Vec::new(),
+            payload_bytes: 0,
+            lead,
+            arrivals: Arrivals::default(),
+            index_reserve_bytes,
+            in_flight: None,
+        })
+    }
+
+    /// Returns a batch buffer. Allocates outside the pool if a hung device holds all pooled buffers.
+    async fn batch_memory(&self) -> BufMut {
+        match self.batches.try_alloc(self.config.batch_bytes) {
+            Some(batch) => batch,
+            None => own_memory(self.config.batch_bytes).await,
+        }
+    }
+
+    /// Appends an item and returns its physical address, which for a newly saved page is also its logical
+    /// address. The item is durable after [`Self::finish_stream`].
+    pub(crate) async fn push(
+        &self,
+        stream: &mut Stream<C>,
+        mut item: Item,
+        bytes: &[u8],
+    ) -> Result<Address, LaneError> {
+        let with = stream.bytes_with(bytes.len(), self.align_bytes);
+        if with > self.config.batch_bytes || stream.items.len() >= ITEMS_MAX {
+            self.close_batch(stream).await?;
+        }
+        if stream.bytes_with(bytes.len(), self.align_bytes) + stream.index_reserve_bytes
+            > stream.writer.room() as usize
+        {
+            self.roll_stream(stream).await?;
+        }
+        if stream.batch.is_none() {
+            stream.batch = Some(self.batch_memory().await);
+        }
+        let batch = stream.batch.as_mut().expect("a batch is open");
+        let start = stream.lead + stream.payload_bytes;
+        batch[start..start + bytes.len()].copy_from_slice(bytes);
+        item.position = granules(stream.writer.len() as usize + start);
+        let address = Address { segment: stream.writer.segment(), position: item.position };
+        if stream.kind == SegmentKind::Map {
+            item.address = address;
+        } else {
+            stream.arrivals.note(address.segment, &item);
+        }
+        stream.payload_bytes += bytes.len();
+        stream.items.push(item);
+        Ok(address)
+    }
+
+    /// Submits the current batch, if there is one.
+    async fn close_batch(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
+        let Some(mut batch) = stream.batch.take() else { return Ok(()) };
+        let header = Header {
+            lane: self.id,
+            segment: stream.writer.segment(),
+            items: stream.items.len() as u32,
+            lead_bytes: stream.lead as u32,
+            payload_bytes: stream.payload_bytes as u32,
+        };
+        let (fixed, descriptions) = batch::encode(&header, &stream.items);
+        batch[..fixed.len()].copy_from_slice(&fixed);
+        batch[fixed.len()..stream.lead].fill(0);
+        batch[header.items_at()..header.bytes()].copy_from_slice(&descriptions);
+        let len = header.bytes().next_multiple_of(self.align_bytes);
+        batch[header.bytes()..len].fill(0);
+        batch.truncate(len);
+        self.note_reclaimed(-(len as i64));
+        stream.wait_in_flight().await?;
+        stream.items.clear();
+        stream.payload_bytes = 0;
+        // Poll once to start the append; its completion is awaited later.
+        let mut append: Append = Box::pin(stream.writer.append(&[batch.freeze()]));
+        match poll_fn(|cx| Poll::Ready(append.as_mut().poll(cx))).await {
+            Poll::Ready(appended) => appended.map(drop)?,
+            Poll::Pending => stream.in_flight = Some(append),
+        }
+        Ok(())
+    }
+
+    /// Seals the stream's segment and continues in a new one.
+    pub(crate) async fn roll_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
+        self.finish_stream(stream).await?;
+        let next = self.stream(stream.kind).await?;
+        let full = std::mem::replace(stream, next);
+        self.note_reclaimed(-i64::from(full.writer.room()));
+        self.seal_stream(full).await
+    }
+
+    /// Flushes the stream: waits until all pushed items are durable.
+    pub(crate) async fn finish_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
+        self.close_batch(stream).await?;
+        stream.wait_in_flight().await
+    }
+
+    /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
+    pub(crate) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
+        let arrivals = std::mem::take(&mut stream.arrivals);
+        if let Some(said) =
+            arrivals.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
+        {
+            let mut batch = self.batch_memory().await;
+            batch[..said.len()].copy_from_slice(&said);
+            batch.truncate(said.len());
+            stream.writer.append(&[batch.freeze()]).await?;
+        }
+        let (segment, len) = stream.writer.seal().await?;
+        if let Some(segment) = self.core().table.get_mut(segment) {
+            segment.sealed = Some(len);
+        }
+        Ok(())
+    }
+}
+
+impl<C: Chunks> Stream<C> {
+    /// Returns the segment being written.
+    pub fn segment(&self) -> crate::ids::SegmentId {
+        self.writer.segment()
+    }
+
+    /// Returns a lower bound on the address of the next item.
+    pub fn end(&self) -> Address {
+        Address { segment: self.writer.segment(), position: granules(self.writer.len() as usize) }
+    }
+
+    /// Returns the segment and its length in bytes, all of which is durable once the stream has been flushed.
+    pub fn durable(&self) -> (crate::ids::SegmentId, u32) {
+        (self.writer.segment(), self.writer.len())
+    }
+
+    /// Returns the size of the current batch with one more item of `bytes` bytes, including padding.
+    fn bytes_with(&self, bytes: usize, align: usize) -> usize {
+        let len = self.lead + self.payload_bytes + bytes + (self.items.len() + 1) * ITEM_BYTES;
+        len.next_multiple_of(align)
+    }
+
+    /// Returns true if no append is in flight.
+    pub fn is_idle(&self) -> bool {
+        self.in_flight.is_none()
+    }
+
+    async fn wait_in_flight(&mut self) -> Result<(), LaneError> {
+        if let Some(append) = self.in_flight.take() {
+            append.await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,60 @@
+//! The buffer pools of a lane, ordered to prevent deadlock.
+//!
+//! A task that holds a buffer may wait only for a pool later in the order, never for the same or an earlier
+//! one. Compaction, which writers wait for, uses only the last pool. Some task can therefore always make
+//! progress.
+
+use ashlar_env::Env;
+use ashlar_env::buf::{BufPool, PoolPlan};
+
+/// Size divisor for the rarely used pools.
+const RARE_POOL_DIVISOR: usize = 4;
+
+/// The pools, in acquisition order.
+pub(crate) struct Buffers {
+    /// For data copies: held across the read and the write, including while a snapshot blocks writers.
+    pub copies: BufPool,
+    /// For data copies of whole blocks by an admitted operation, which a snapshot waits for.
+    pub blocks: BufPool,
+    /// For read-modify-write of partial blocks: held until the log append completes, which may wait for
+    /// space.
+    pub parts: BufPool,
+    /// For compressed blocks: held until the log append completes.
+    pub packed: BufPool,
+    /// For reads of partial blocks: held during the read.
+    pub covers: BufPool,
+    /// For device I/O. The holder waits for nothing else.
+    pub device: BufPool,
+    /// The total number of buffers in all pools but the last, which only host operations use.
+    hosts: usize,
+}
+
+impl Buffers {
+    /// Creates pools of at most `bytes` bytes each. Their memory is allocated on demand.
+    pub fn new(env: &impl Env, bytes: usize) -> Self {
+        let pool = |bytes| env.pool(PoolPlan::for_bytes(bytes));
+        let mut buffers = Self {
+            copies: pool(bytes / RARE_POOL_DIVISOR),
+            blocks: pool(bytes / RARE_POOL_DIVISOR),
+            parts: pool(bytes / RARE_POOL_DIVISOR),
+            packed: pool(bytes),
+            covers: pool(bytes / RARE_POOL_DIVISOR),
+            device: pool(bytes),
+            hosts: 0,
+        };
+        buffers.hosts = buffers.free_for_hosts();
+        buffers
+    }
+
+    fn free_for_hosts(&self) -> usize {
+        [&self.copies, &self.blocks, &self.parts, &self.packed, &self.covers]
+            .map(BufPool::free_count)
+            .iter()
+            .sum()
+    }
+
+    /// Returns the number of buffers that host operations hold.
+    pub fn held_by_hosts(&self) -> usize {
+        self.hosts - self.free_for_hosts()
+    }
+}

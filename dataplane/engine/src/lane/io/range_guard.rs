@@ -1,0 +1,84 @@
+//! A range lock guard that stays locked until the operation's log records are applied, even if its future is
+//! dropped.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::buf::Buf;
+use smallvec::{SmallVec, smallvec};
+
+use crate::chunks::Chunks;
+use crate::format::control::Control;
+use crate::lane::Inner;
+use crate::lane::io::range_lock::{Range, Ticket};
+use crate::lane::state::VolumeNumber;
+use crate::log::{Append, Op};
+
+/// The locks of operations dropped in flight, each with a log append that completes once all earlier ones are
+/// applied.
+pub(crate) type Orphans = Vec<(Ticket, Append)>;
+
+/// A range lock guard. An operation that runs to completion must call [`Self::end`].
+#[must_use = "the range lock is released when this is dropped"]
+pub(crate) struct RangeGuard<E: Env, C: Chunks> {
+    inner: Rc<Inner<E, C>>,
+    ticket: Ticket,
+    ended: bool,
+}
+
+impl<E: Env, C: Chunks> RangeGuard<E, C> {
+    /// Locks the blocks `first..end` of `volume`; see [`Range::exclusive`].
+    pub async fn of(
+        inner: &Rc<Inner<E, C>>,
+        volume: VolumeNumber,
+        (first, end): (u64, u64),
+        exclusive: bool,
+    ) -> Self {
+        Self::of_all(inner, smallvec![Range { volume, first, end, exclusive }]).await
+    }
+
+    /// Locks several ranges at once.
+    pub async fn of_all(inner: &Rc<Inner<E, C>>, ranges: SmallVec<[Range; 2]>) -> Self {
+        let ticket = inner.ranges.enter(ranges).await.keep();
+        Self { inner: Rc::clone(inner), ticket, ended: false }
+    }
+
+    /// Releases the lock of an operation that has nothing left in flight, and passes `result` through.
+    pub fn end<T>(mut self, result: T) -> T {
+        self.ended = true;
+        result
+    }
+}
+
+impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
+    fn drop(&mut self) {
+        let inner = &self.inner;
+        if self.ended || inner.check().is_err() || inner.config.planted.leave_early {
+            return inner.ranges.leave(self.ticket);
+        }
+        // The operation's log records may still be applied, and a later read-modify-write must see them.
+        let after = inner.log().append(Op::Control(Buf::from_heap(Control::Nothing.encode().into())));
+        inner.orphans.borrow_mut().push((self.ticket, after));
+        inner.orphaned.notify();
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Releases the range locks of dropped operations, until the lane is closed or has failed.
+    pub(crate) async fn release_orphaned_locks(self: Rc<Self>) {
+        loop {
+            let is_one = || !self.orphans.borrow().is_empty() || self.check().is_err();
+            self.orphaned.wait_until(is_one).await;
+            let next = self.orphans.borrow_mut().pop();
+            match next {
+                // Either the records are applied or the log has failed; in both cases nothing is left in
+                // flight.
+                Some((ticket, after)) => {
+                    let _ = after.await;
+                    self.ranges.leave(ticket);
+                }
+                None => return,
+            }
+        }
+    }
+}

@@ -1,0 +1,355 @@
+//! The read path of a volume.
+
+use ashlar_codec::crc32c;
+use ashlar_env::Env;
+use ashlar_env::buf::BufMut;
+use ashlar_env::join::join;
+use ashlar_env::memcpy::{self, CopyPath};
+
+use crate::chunks::{Chunks, StoreError};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
+use crate::lane::io::compression::decompress;
+use crate::lane::io::object_pools::List;
+use crate::lane::io::zstd::Zstd;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, LaneError};
+use crate::map::{Entry, Missing, Tree};
+
+/// Leaves examined for eviction each time a page is loaded.
+const EVICTION_TRIES: usize = 64;
+
+/// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
+/// old location during a read.
+const TRIES: usize = 8;
+
+/// Map pages loaded concurrently.
+const TOGETHER: usize = 16;
+
+/// Blocks that are contiguous within one segment.
+pub(crate) struct Run {
+    /// The index of the first block within the read.
+    first: usize,
+    count: usize,
+    segment: SegmentId,
+    /// The start and end offsets in the segment, in bytes.
+    start: usize,
+    end: usize,
+}
+
+/// Why a block's stored bytes could not be read.
+enum Fault {
+    Store(StoreError),
+    Checksum,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Fills `buf`, whose length is a multiple of the block size, from `volume` starting at block `first`.
+    pub(crate) async fn read_blocks(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        mut buf: BufMut,
+    ) -> Result<BufMut, LaneError> {
+        let mut tries = 0;
+        loop {
+            let entries = self.find(volume, first, buf.len() / BLOCK_BYTES).await?;
+            let replica = tries % self.segments.all().len().max(1);
+            let (back, fault) = self.fetch(&entries, buf, replica).await;
+            buf = back;
+            let Some(fault) = fault else { return Ok(buf) };
+            self.suspect_all(&entries, replica);
+            tries += 1;
+            let replicas_tried = tries >= self.tries_enough(&fault);
+            let again = self.find(volume, first, entries.len()).await?;
+            if (*again == *entries && replicas_tried && !self.was_moved(&entries)) || tries >= TRIES {
+                return Err(self.describe(&fault, volume, first));
+            }
+        }
+    }
+
+    /// Returns the number of failed attempts that establishes corruption. The replica order may change
+    /// between attempts, and a replica that is being rebuilt may disappear during a read.
+    fn tries_enough(&self, fault: &Fault) -> usize {
+        match fault {
+            _ if !self.segments.is_replicated() => 1,
+            Fault::Store(StoreError::NotFound) => TRIES,
+            _ => 2 * self.segments.all().len(),
+        }
+    }
+
+    /// Marks replica `nth` of the segments that store `entries` as suspect, after a failed or corrupt read.
+    fn suspect_all(&self, entries: &[Entry], nth: usize) {
+        if self.segments.is_replicated() {
+            let runs = self.runs(entries);
+            runs.iter().flat_map(|runs| runs.iter()).for_each(|run| self.suspect(run.segment, nth));
+        }
+    }
+
+    fn was_moved(&self, entries: &[Entry]) -> bool {
+        let core = self.core();
+        let here =
+            |entry: &&Entry| entry.is_empty() || core.table.resolve(entry.address()) == Some(entry.address());
+        entries.iter().filter(here).count() != entries.len()
+    }
+
+    fn describe(&self, fault: &Fault, volume: VolumeNumber, first: u64) -> LaneError {
+        match fault {
+            Fault::Store(error) => LaneError::Store(error.clone()),
+            Fault::Checksum => {
+                LaneError::Damaged(format!("volume {volume}, near block {first}: wrong checksum"))
+            }
+        }
+    }
+
+    /// Looks up the map entries of `count` blocks starting at `first`, loading pages as needed.
+    pub(crate) async fn find(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        count: usize,
+    ) -> Result<List<Entry>, LaneError> {
+        let mut entries = self.entries.take();
+        while entries.len() < count {
+            let block = first + entries.len() as u64;
+            let found = {
+                let core = self.core();
+                let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                if block >= crate::lane::state::blocks_of(found.size_bytes) {
+                    return Err(LaneError::OutOfRange);
+                }
+                found.tree.find(block)
+            };
+            match found {
+                Ok(entry) => entries.push(entry),
+                Err(missing) => self.load(volume, missing).await?,
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Loads a missing page into the map of `volume`.
+    pub(crate) async fn load(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
+        let page = match self.page(missing.page).await {
+            Ok(page) => page,
+            Err(error) => {
+                // A checkpoint may have rewritten the page and freed its old location.
+                let still = {
+                    let core = self.core();
+                    core.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
+                };
+                return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
+            }
+        };
+        let mut core = self.core();
+        // Evict first: the new page must stay cached until the caller has repeated its lookup.
+        core.shrink(self.leaves_max.get(), EVICTION_TRIES);
+        if core.install(volume, missing, &page) {
+            return Ok(());
+        }
+        Err(LaneError::Damaged(format!("a page of the map of volume {volume}")))
+    }
+
+    /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
+    pub(crate) async fn load_inner(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        loop {
+            let missing = {
+                let core = self.core();
+                core.volumes.get(&volume).map_or(Vec::new(), |volume| volume.tree.missing_inner(TOGETHER))
+            };
+            if missing.is_empty() {
+                return Ok(());
+            }
+            for loaded in join(missing.into_iter().map(|missing| self.load(volume, missing))).await {
+                loaded?;
+            }
+        }
+    }
+
+    /// Reads all inner pages of `tree`, a saved version of `volume`, to check that a volume can be based on
+    /// it.
+    pub(crate) async fn try_inner(&self, volume: VolumeNumber, mut tree: Tree) -> Result<(), LaneError> {
+        loop {
+            let missing = tree.missing_inner(TOGETHER);
+            if missing.is_empty() {
+                return Ok(());
+            }
+            for missing in missing {
+                self.load_version(volume, &mut tree, missing).await?;
+            }
+        }
+    }
+
+    /// Loads a missing page into `tree`, an immutable version of `volume`.
+    pub(crate) async fn load_version(
+        &self,
+        volume: VolumeNumber,
+        tree: &mut Tree,
+        missing: Missing,
+    ) -> Result<(), LaneError> {
+        let page = self.page(missing.page).await?;
+        let mut core = self.core();
+        let installed = tree.install(missing, &page, &mut core.accounting_for(volume));
+        installed.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))
+    }
+
+    /// Reads and verifies a map page, retrying across replicas.
+    pub(crate) async fn page(&self, page: Entry) -> Result<BufMut, LaneError> {
+        let mut last = Fault::Checksum;
+        for tries in 0..TRIES {
+            let replica = tries % self.segments.all().len().max(1);
+            match self.stored(page, replica).await {
+                Ok(bytes) => return Ok(bytes),
+                Err(fault) => {
+                    self.suspect_all(&[page], replica);
+                    last = fault;
+                }
+            }
+        }
+        Err(match last {
+            Fault::Store(error) => LaneError::Store(error),
+            Fault::Checksum => LaneError::Damaged("a page of the map has a wrong checksum".into()),
+        })
+    }
+
+    /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
+    async fn stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
+        let place = self.core().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
+        let start = place.position as usize * GRANULE_BYTES;
+        let len = usize::from(entry.granules()) * GRANULE_BYTES;
+        let (from, to) = self.cover(start, start + len);
+        let cover = self.buffers.device.alloc(to - from).await;
+        let read = self.segments.read_from(place.segment, replica, from as u32, cover).await;
+        let mut bytes = read.map_err(Fault::Store)?;
+        // law: allows copy_within, because a page of a map is no payload
+        bytes.copy_within(start - from..start - from + len, 0);
+        bytes.truncate(len);
+        if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }
+    }
+
+    /// Returns the smallest aligned byte range that contains `start..end`.
+    pub(crate) fn cover(&self, start: usize, end: usize) -> (usize, usize) {
+        let align = self.align_bytes;
+        (start / align * align, end.next_multiple_of(align))
+    }
+
+    /// Fills `buf` with the blocks of `entries`.
+    async fn fetch(&self, entries: &[Entry], mut buf: BufMut, replica: usize) -> (BufMut, Option<Fault>) {
+        let Some(runs) = self.runs(entries) else { return (buf, Some(Fault::Store(StoreError::NotFound))) };
+        if let [run] = &runs[..]
+            && run.count == entries.len()
+            && run.end - run.start == buf.len()
+            && self.cover(run.start, run.end) == (run.start, run.end)
+        {
+            return self.fetch_into(entries, run, buf, replica).await;
+        }
+        for (entry, block) in entries.iter().zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
+            if entry.is_empty() {
+                block.fill(0);
+            }
+        }
+        for run in runs.iter() {
+            let out = &mut buf[run.first * BLOCK_BYTES..(run.first + run.count) * BLOCK_BYTES];
+            let entries = &entries[run.first..run.first + run.count];
+            let mut fetched = self.fetch_run(entries, run, out, replica).await;
+            // The intact replica may differ from run to run.
+            for nth in 1..self.segments.all().len() {
+                if fetched.is_ok() {
+                    break;
+                }
+                self.suspect(run.segment, replica + nth - 1);
+                fetched = self.fetch_run(entries, run, out, replica + nth).await;
+            }
+            if let Err(fault) = fetched {
+                return (buf, Some(fault));
+            }
+        }
+        (buf, None)
+    }
+
+    /// Fills `out` with the blocks of one run, from one replica.
+    async fn fetch_run(
+        &self,
+        entries: &[Entry],
+        run: &Run,
+        out: &mut [u8],
+        replica: usize,
+    ) -> Result<(), Fault> {
+        let (from, to) = self.cover(run.start, run.end);
+        let cover = self.buffers.device.alloc(to - from).await;
+        let read = self.segments.read_from(run.segment, replica, from as u32, cover).await;
+        let stored = read.map_err(Fault::Store)?;
+        let stored = &stored[run.start - from..run.end - from];
+        unpack(entries, stored, out, &mut self.zstd.borrow_mut(), self.skips()).ok_or(Fault::Checksum)
+    }
+
+    /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).
+    async fn fetch_into(
+        &self,
+        entries: &[Entry],
+        run: &Run,
+        buf: BufMut,
+        replica: usize,
+    ) -> (BufMut, Option<Fault>) {
+        let len = buf.len();
+        match self.segments.read_from(run.segment, replica, run.start as u32, buf).await {
+            Ok(buf) => {
+                let good = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+                let all = self.skips() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(good);
+                (buf, (!all).then_some(Fault::Checksum))
+            }
+            Err(error) => (self.env.buffers().alloc(len).await, Some(Fault::Store(error))),
+        }
+    }
+
+    fn skips(&self) -> bool {
+        self.config.planted.skip_checksums
+    }
+
+    /// Groups the mapped `entries` into physically contiguous runs. Returns `None` if an address does not
+    /// resolve.
+    fn runs(&self, entries: &[Entry]) -> Option<List<Run>> {
+        let core = self.core();
+        let mut runs = self.runs.take();
+        for (at, entry) in entries.iter().enumerate() {
+            if entry.is_empty() {
+                continue;
+            }
+            let place = core.table.resolve(entry.address())?;
+            let start = place.position as usize * GRANULE_BYTES;
+            let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
+            match runs.last_mut() {
+                Some(run)
+                    if run.segment == place.segment && run.end == start && run.first + run.count == at =>
+                {
+                    run.count += 1;
+                    run.end = end;
+                }
+                _ => runs.push(Run { first: at, count: 1, segment: place.segment, start, end }),
+            }
+        }
+        Some(runs)
+    }
+}
+
+/// Verifies and decompresses the consecutive blocks in `stored` into `out`. Returns `None` on corruption.
+fn unpack(
+    entries: &[Entry],
+    mut stored: &[u8],
+    out: &mut [u8],
+    zstd: &mut Zstd,
+    trusting: bool,
+) -> Option<()> {
+    for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
+        let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
+        stored = rest;
+        if crc32c(bytes) != entry.crc() && !trusting {
+            return None;
+        }
+        if entry.granules() == BLOCK_GRANULES {
+            memcpy::copy(CopyPath::LogRead, block, bytes);
+        } else if decompress(bytes, block, zstd).is_none() && !trusting {
+            return None;
+        }
+    }
+    Some(())
+}

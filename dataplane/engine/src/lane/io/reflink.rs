@@ -1,0 +1,182 @@
+//! Reflink copies within a lane: the destination references the source's blocks, and no data moves.
+//!
+//! The source's map entries are logged, so the log alone determines what a copy references. Until the record
+//! is applied the source must not release those blocks, so the copy holds an exclusive range lock on them
+//! ([`crate::lane::io::range_lock`]) and the gate that excludes restores. Only blocks visible in a volume are
+//! copied, never those that only a snapshot references, so blocks under reclamation gain no new references.
+//! [`crate::lane::state::reflink_counts`] has the reference counts.
+//!
+//! Partial blocks, and ranges whose source and destination are aligned differently within a block, are copied
+//! as data. So is everything once the limit on reflinked blocks is reached.
+
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::units::ByteRange;
+use smallvec::smallvec;
+
+use crate::chunks::Chunks;
+use crate::format::control::Control;
+use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
+use crate::lane::io::range_guard::RangeGuard;
+use crate::lane::io::range_lock::Range;
+use crate::lane::io::write::Clear;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, Lane, LaneError};
+use crate::map::Entry;
+
+/// Maximum number of blocks reflinked by one log operation.
+const TOGETHER: u64 = 256;
+
+/// Maximum size of one data copy, in bytes.
+const DATA_BYTES_MAX: u64 = 256 << 10;
+
+/// A contiguous part of a copy. Offsets and length are in bytes.
+#[derive(Clone, Copy)]
+struct Piece {
+    from: VolumeNumber,
+    start: u64,
+    to: VolumeNumber,
+    at: u64,
+    len: u64,
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Copies the byte ranges `sources` of volume `from`, concatenated, to volume `to` starting at byte `at`.
+    ///
+    /// Ranges must be multiples of 512 bytes, and the destination must not overlap a source. The copy is
+    /// atomic per block only: a concurrent write to a source block may or may not be included, and after a
+    /// crash each destination block is either old or new.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], [`LaneError::OutOfRange`] (also if the destination overlaps a source), or any
+    /// error from the log.
+    pub async fn copy(
+        &self,
+        from: VolumeNumber,
+        sources: &[ByteRange],
+        to: VolumeNumber,
+        at: u64,
+    ) -> Result<(), LaneError> {
+        let len = sources.iter().try_fold(0_u64, |sum, source| sum.checked_add(source.len));
+        let target = len.filter(|len| at.checked_add(*len).is_some()).ok_or(LaneError::OutOfRange)?;
+        let overlaps = |source: &&ByteRange| source.start < at + target && at < source.end();
+        if from == to && sources.iter().any(|source| overlaps(&source)) {
+            return Err(LaneError::OutOfRange);
+        }
+        let mut at = at;
+        for source in sources {
+            let piece = Piece { from, start: source.start, to, at, len: source.len };
+            Inner::copy_range(&self.0, piece).await?;
+            at += source.len;
+        }
+        Ok(())
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Reflinks the aligned whole blocks of `piece`, and copies the rest as data.
+    async fn copy_range(this: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
+        let block = BLOCK_BYTES as u64;
+        if piece.start % block != piece.at % block {
+            return this.copy_data(piece).await;
+        }
+        let head = (piece.start.next_multiple_of(block) - piece.start).min(piece.len);
+        this.copy_data(Piece { len: head, ..piece }).await?;
+        piece.advance(head);
+        while piece.len >= block {
+            let blocks = (piece.len / block).min(TOGETHER);
+            Self::copy_blocks(this, piece, blocks).await?;
+            piece.advance(blocks * block);
+        }
+        this.copy_data(piece).await
+    }
+
+    /// Copies `blocks` whole blocks.
+    async fn copy_blocks(this: &Rc<Self>, piece: Piece, blocks: u64) -> Result<(), LaneError> {
+        let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
+        let ranges = smallvec![
+            Range { volume: piece.from, first: source, end: source + blocks, exclusive: true },
+            Range { volume: piece.to, first: target, end: target + blocks, exclusive: false },
+        ];
+        let guard = RangeGuard::of_all(this, ranges).await;
+        let copied = this.copy_inside(piece, source, target, blocks).await;
+        guard.end(copied)
+    }
+
+    async fn copy_inside(
+        &self,
+        piece: Piece,
+        source: u64,
+        target: u64,
+        blocks: u64,
+    ) -> Result<(), LaneError> {
+        let _admitted = self.admitted().await?;
+        let len = blocks << BLOCK_SHIFT;
+        self.check_inside(piece.from, piece.start, len)?;
+        self.check_inside(piece.to, piece.at, len)?;
+        let entries = self.find(piece.from, source, blocks as usize).await?;
+        if entries.iter().all(|entry| entry.is_empty()) {
+            return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
+        }
+        let thick = self.core().is_thick(piece.from) || self.core().is_thick(piece.to);
+        // A readdressed block's new address is not yet durable, so the log must not refer to it.
+        if thick
+            || self.is_readdressing.get()
+            || self.core().table.shared.len() + entries.len() > self.config.shared_blocks_max
+        {
+            self.activity.note(|activity| activity.unreferenced += 1);
+            return self.copy_blocks_as_data(piece, source, target, blocks).await;
+        }
+        self.activity.note(|activity| activity.references += 1);
+        let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.copied(0)).collect();
+        self.log_control_inside(Control::Copy { volume: piece.to, first: target, entries }).await
+    }
+
+    async fn copy_blocks_as_data(
+        &self,
+        piece: Piece,
+        source: u64,
+        target: u64,
+        blocks: u64,
+    ) -> Result<(), LaneError> {
+        let mut done = 0;
+        while done < blocks {
+            let some = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
+            let buf = self.buffers.blocks.alloc((some << BLOCK_SHIFT) as usize).await;
+            let data = self.read_blocks(piece.from, source + done, buf).await?;
+            self.write_blocks(piece.to, target + done, data.freeze()).await?;
+            done += some;
+        }
+        Ok(())
+    }
+
+    /// Returns the size of one data copy in bytes, which fits in a log record even with a partial block at
+    /// each end.
+    fn data_bytes(&self) -> u64 {
+        let half = (self.config.log.record_bytes_max / 2) as u64;
+        (half.min(DATA_BYTES_MAX) & !(BLOCK_BYTES as u64 - 1)).max(BLOCK_BYTES as u64)
+    }
+
+    /// Copies by reading and writing.
+    async fn copy_data(self: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
+        while piece.len > 0 {
+            let len = piece.len.min(self.data_bytes());
+            self.check_inside(piece.from, piece.start, len)?;
+            let buf = self.buffers.copies.alloc(len as usize).await;
+            let data = self.read_bytes(piece.from, piece.start, buf).await?;
+            Self::write_bytes(self, piece.to, piece.at, data.freeze()).await?;
+            piece.advance(len);
+        }
+        Ok(())
+    }
+}
+
+impl Piece {
+    /// Skips the first `bytes` bytes.
+    const fn advance(&mut self, bytes: u64) {
+        self.start += bytes;
+        self.at += bytes;
+        self.len -= bytes;
+    }
+}

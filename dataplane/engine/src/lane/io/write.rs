@@ -1,0 +1,182 @@
+//! The write path of a volume.
+
+use ashlar_env::Env;
+use ashlar_env::buf::Buf;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::format::compression::Compression;
+use crate::format::control::Control;
+use crate::ids::BLOCK_BYTES;
+use crate::lane::io::compression::{Packing, sums_of, zeros_in};
+use crate::lane::io::rw_lock::SharedGuard;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, LaneError, OPERATION_BYTES};
+use crate::log::{LogError, Op};
+
+/// Maximum number of blocks cleared by one log operation, which bounds the time to apply it.
+const CLEAR_BLOCKS_MAX: u64 = 1 << 16;
+
+/// Consecutive GC rounds without progress after which a write asks other lanes for space. The write fails if
+/// they reclaim none either.
+const STALLED_ROUNDS_MAX: u32 = 2;
+
+/// The limit on GC rounds without progress for a lane that has a space reservation.
+const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
+
+/// Bytes compressed between yields.
+const PACKED_TOGETHER: usize = 64 << 10;
+
+/// Minimum run of zero blocks for which an uncompressed write is split into data and holes. Splitting copies
+/// the data once, and reading the range back takes several device reads; in return the holes are never
+/// written, stored or compacted.
+const HOLE_BLOCKS_MIN: usize = 4;
+
+/// How blocks are cleared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Clear {
+    /// The host wrote zeros.
+    Zero,
+    /// The host unmapped the blocks.
+    Unmap,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
+    /// hold the guard from [`Self::admitted`].
+    pub(crate) async fn write_blocks(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        data: Buf,
+    ) -> Result<(), LaneError> {
+        let count = data.len() / BLOCK_BYTES;
+        let (zeros, in_a_row) = zeros_in(&data);
+        if zeros == count {
+            return self.append_inside(|| Op::Zero { volume, first, count: count as u32 }).await;
+        }
+        let compression = self.core().compression;
+        let is_packed = compression != Compression::None || in_a_row >= HOLE_BLOCKS_MIN;
+        let data_bytes = if is_packed { (count - zeros) * BLOCK_BYTES } else { data.len() };
+        self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
+        let _thin = self.admit_bytes(volume, data_bytes as u64).await?;
+        let packed = if !is_packed {
+            None
+        } else {
+            let mut packing = Packing::new(self.buffers.packed.alloc(data_bytes).await);
+            for (nth, piece) in data.chunks(PACKED_TOGETHER).enumerate() {
+                if nth > 0 {
+                    // Compressing 1 MiB takes milliseconds, so let other tasks run.
+                    yield_now().await;
+                }
+                packing.add(compression, piece, &mut self.zstd.borrow_mut());
+            }
+            packing.finish()
+        };
+        let (payload, sums) = packed.unwrap_or_else(|| {
+            let sums = sums_of(&data);
+            (data, sums)
+        });
+        self.append_inside(|| Op::Data { volume, first, payload: payload.clone(), sums: sums.clone() }).await
+    }
+
+    /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
+    /// [`Self::admitted`].
+    pub(crate) async fn clear_blocks(
+        &self,
+        volume: VolumeNumber,
+        mut first: u64,
+        end: u64,
+        how: Clear,
+    ) -> Result<(), LaneError> {
+        loop {
+            // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
+            first = self.core().volumes.get(&volume).map_or(end, |found| found.tree.behind_nothing(first));
+            if first >= end {
+                return Ok(());
+            }
+            let count = (end - first).min(CLEAR_BLOCKS_MAX) as u32;
+            self.append_inside(|| match how {
+                Clear::Zero => Op::Zero { volume, first, count },
+                Clear::Unmap => Op::Unmap { volume, first, count },
+            })
+            .await?;
+            first += u64::from(count);
+        }
+    }
+
+    /// Logs a control operation on volumes or snapshots. Returns once it is durable and applied.
+    pub(crate) async fn log_control(&self, control: Control) -> Result<(), LaneError> {
+        let bytes: std::sync::Arc<[u8]> = control.encode().into();
+        self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    }
+
+    /// Logs a control operation without entering the gate, for a caller that has closed it.
+    pub(crate) async fn log_control_inside(&self, control: Control) -> Result<(), LaneError> {
+        let bytes: std::sync::Arc<[u8]> = control.encode().into();
+        self.append_inside(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+    }
+
+    async fn append(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
+        let _admitted = self.admitted().await?;
+        self.append_inside(op).await
+    }
+
+    /// Waits until a write is admitted. No restore can run while the returned guard is held.
+    pub(crate) async fn admitted(&self) -> Result<SharedGuard<'_>, LaneError> {
+        self.admit().await?;
+        let inside = self.gate.enter().await;
+        // The lane may have been closed during the wait at the gate.
+        self.check()?;
+        Ok(inside)
+    }
+
+    /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
+    async fn append_inside(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
+        let mut stalled_rounds = 0;
+        loop {
+            match self.log().append(op()).await {
+                Ok(()) => {
+                    if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
+                        || self.may_need_headroom()
+                    {
+                        self.shared.work.notify();
+                    }
+                    return self.check();
+                }
+                Err(LogError::Full) if stalled_rounds < self.stalled_rounds_max() => {
+                    // While GC makes progress, delay the write instead of failing it.
+                    stalled_rounds =
+                        if Box::pin(self.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
+                    self.check()?;
+                }
+                Err(LogError::Full) if Box::pin(self.segments.store(0).ask_others(self.id)).await => {
+                    stalled_rounds = 0
+                }
+                Err(LogError::Full) => return Err(LaneError::Full),
+                Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Refused(_))) => {
+                    return Err(self.fail(error.into()));
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
+    /// more rounds to reclaim.
+    fn stalled_rounds_max(&self) -> u32 {
+        if self.reserved_segments.get() > 0 { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
+    }
+
+    /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
+    async fn admit(&self) -> Result<(), LaneError> {
+        let may =
+            || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
+        if !may() {
+            self.shared.work.notify();
+            self.progressed.wait_until(may).await;
+        }
+        self.wait_for_headroom().await;
+        self.check()
+    }
+}

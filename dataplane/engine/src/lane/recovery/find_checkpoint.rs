@@ -1,0 +1,386 @@
+//! Locates the newest valid checkpoint during recovery.
+//!
+//! A lane with 1 replica writes each checkpoint twice, back to back. Otherwise corruption of the newest
+//! record would look like the end of the list, and recovery would choose an older checkpoint whose segments
+//! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate (*twin*). A
+//! record larger than half a segment has no duplicate.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ashlar_env::Env;
+use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
+
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::format::checkpoint::{Spot, State};
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::checkpoint::full::targets_of_live;
+use crate::lane::state::Core;
+use crate::lane::{Inner, LaneError};
+use crate::log::CheckpointMin;
+use crate::salvage::read_around;
+use crate::segment::{Replica, Segments, ShardSet};
+
+/// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
+/// this once per lane, after the last checkpoint.
+const SEARCHED_BYTES: usize = 1 << 20;
+
+/// Why the search for a checkpoint failed.
+enum FindError {
+    Store(StoreError),
+    Newer,
+}
+
+impl From<StoreError> for FindError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
+}
+
+impl From<FindError> for LaneError {
+    fn from(find_error: FindError) -> Self {
+        match find_error {
+            FindError::Store(error) => error.into(),
+            FindError::Newer => {
+                Self::Damaged("a newer version of Ashlar has written its checkpoint; run that one".into())
+            }
+        }
+    }
+}
+
+/// The result of scanning the checkpoint segments.
+pub(crate) struct Found {
+    /// The newest valid checkpoint.
+    pub state: State,
+    /// True if a newer checkpoint was started but is torn by a crash or corrupt.
+    pub is_torn: bool,
+    /// All checkpoint segments.
+    pub places: Vec<SegmentId>,
+    /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
+    /// crash.
+    pub behind: ShardSet,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
+    /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
+    /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
+    pub(crate) fn reject_superseded(
+        &self,
+        found: &Found,
+        applied: Result<(), LaneError>,
+    ) -> Result<(), LaneError> {
+        if !found.is_torn || self.segments.is_replicated() {
+            return applied;
+        }
+        // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
+        // targets.
+        let live_sources = found.state.segments.iter().filter(|segment| segment.live > 0);
+        let hosts = live_sources.flat_map(|segment| segment.hosts.iter().flatten().copied());
+        let is_whole = || {
+            self.lost(|_| hosts.collect()) <= found.state.lost
+                && self.has_log_from(found.state.position.segment)
+        };
+        match applied {
+            Ok(()) if is_whole() => return Ok(()),
+            Ok(()) | Err(LaneError::Store(StoreError::NotFound)) => {}
+            failed => return failed,
+        }
+        Err(LaneError::Damaged(format!(
+            "a checkpoint after number {} cannot be read, and what that one needs is gone. Nothing was changed",
+            found.state.sequence
+        )))
+    }
+
+    /// Returns true if the chain of log segments that starts at `segment` has no missing link.
+    fn has_log_from(&self, mut segment: SegmentId) -> bool {
+        let all = self.segments.list();
+        let log = all.iter().filter(|(_, stat)| stat.id.kind == SegmentKind::Log);
+        let seals: BTreeMap<_, _> = log.map(|(_, stat)| (stat.id.segment, stat.sealed)).collect();
+        while let Some(seal) = seals.get(&segment) {
+            match seal.and_then(|seal| seal.next).filter(|next| *next > segment) {
+                Some(next) => segment = next,
+                None => return true,
+            }
+        }
+        false
+    }
+
+    /// Counts the segments without a chunk that have live data or are among `hosts`, capped at [`u16::MAX`].
+    /// Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
+    fn lost(&self, hosts: impl FnOnce(&Core) -> BTreeSet<SegmentId>) -> u16 {
+        if self.segments.is_replicated() { 0 } else { self.needed(&self.without_chunk(), hosts) }
+    }
+
+    /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
+    /// lane.
+    pub(crate) fn lost_now(&self) -> u16 {
+        if self.segments.is_replicated() {
+            return 0;
+        }
+        let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
+        lost.retain(|id| self.core().table.is_here(*id));
+        let needed = self.needed(&lost, targets_of_live);
+        self.lost.replace(Some(lost));
+        needed
+    }
+
+    fn without_chunk(&self) -> Vec<SegmentId> {
+        let core = self.core();
+        let is_there =
+            |id: SegmentId, kind| self.segments.store(0).stat(self.segments.find(id, kind, 0)).is_some();
+        let gone =
+            core.table.all().filter(|(id, segment)| core.table.is_here(*id) && !is_there(*id, segment.kind));
+        gone.map(|(id, _)| id).collect()
+    }
+
+    fn needed(&self, lost: &[SegmentId], hosts: impl FnOnce(&Core) -> BTreeSet<SegmentId>) -> u16 {
+        if lost.is_empty() {
+            return 0;
+        }
+        let core = self.core();
+        let hosts = hosts(&core);
+        let is_needed = |id: &&SegmentId| !core.table.is_empty(**id) || hosts.contains(id);
+        lost.iter().filter(is_needed).count().try_into().unwrap_or(u16::MAX)
+    }
+}
+
+/// The last valid checkpoint in a segment, and the highest sequence number whose write was started there.
+#[derive(Default)]
+struct Last {
+    state: Option<State>,
+    begun: u64,
+}
+
+/// Returns true if `state` was never committed and a later epoch has since recovered from an older
+/// checkpoint. That recovery may have deleted segments that `state` refers to.
+fn is_abandoned(state: &State, committed: Option<CheckpointMin>) -> bool {
+    committed.is_some_and(|committed| state.sequence > committed.sequence && state.epoch < committed.epoch)
+}
+
+/// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane.
+///
+/// # Errors
+/// [`LaneError::Damaged`] if there is none, or the error of a store that might hold the newest one.
+pub(crate) async fn newest<C: Chunks>(
+    segments: &Segments<C>,
+    committed: Option<CheckpointMin>,
+) -> Result<Found, LaneError> {
+    let mut found = Last::default();
+    let (mut places, mut ends) = (BTreeSet::new(), Vec::new());
+    for (shard, stat) in segments.list() {
+        if stat.id.kind != SegmentKind::Checkpoint {
+            continue;
+        }
+        places.insert(stat.id.segment);
+        let Some(chunk) = segments.store(shard).open(stat.id) else { continue };
+        let list = List { segments, segment: stat.id.segment, chunk: &chunk };
+        let last = match list.last(committed).await {
+            Ok(last) => last,
+            // Rely on the other replicas.
+            Err(FindError::Store(_)) if segments.is_replicated() => Last::default(),
+            // This segment might hold the newest checkpoint, and the segments that only older ones need are
+            // gone.
+            Err(error) => return Err(error.into()),
+        };
+        let sequence = |last: &Last| last.state.as_ref().map(|state| state.sequence);
+        ends.push((stat.id.segment, shard, sequence(&last)));
+        let begun = found.begun.max(last.begun);
+        if sequence(&last) > sequence(&found) {
+            found = last;
+        }
+        found.begun = begun;
+    }
+    for &place in &places {
+        segments.open(place, SegmentKind::Checkpoint, segments.all());
+    }
+    let Last { state: Some(mut state), begun } = found else {
+        return Err(LaneError::Damaged("there is no whole checkpoint of the group on this node".into()));
+    };
+    let mut parts = Vec::new();
+    for spot in &state.parts {
+        parts.push(state_at(segments, *spot).await?);
+    }
+    state.join(parts);
+    let is_behind = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
+        *segment == state.segment && *last != Some(state.sequence)
+    };
+    let behind = ends.iter().filter(is_behind).map(|(_, shard, _)| *shard).collect();
+    Ok(Found { is_torn: begun > state.sequence, state, places: places.into_iter().collect(), behind })
+}
+
+/// Reads the metadata deltas that `state` depends on, followed by its own, oldest first.
+pub(crate) async fn read_deltas<C: Chunks>(
+    segments: &Segments<C>,
+    state: &State,
+) -> Result<Vec<Vec<u8>>, LaneError> {
+    let mut all = Vec::new();
+    for spot in &state.earlier {
+        all.push(state_at(segments, *spot).await?.digest);
+    }
+    all.push(state.digest.clone());
+    Ok(all)
+}
+
+/// Reads the record at `spot`, which another checkpoint depends on, from any replica that has it.
+async fn state_at<C: Chunks>(segments: &Segments<C>, spot: Spot) -> Result<State, LaneError> {
+    let (segment, at) = spot;
+    for Replica { chunk, .. } in segments.replicas(segment) {
+        let list = List { segments, segment, chunk: &chunk };
+        if let Ok(Seen::Whole(state, _)) = list.one_of_two(at as usize, 0).await {
+            return Ok(*state);
+        }
+    }
+    Err(part_lost(spot))
+}
+
+fn part_lost((segment, at): Spot) -> LaneError {
+    LaneError::Damaged(format!("a part of the checkpoint, in segment {} at byte {at}", segment.0))
+}
+
+/// The contents of an offset at which a checkpoint may start.
+enum Seen {
+    /// A valid checkpoint, and the offset at which the next one may start.
+    Whole(Box<State>, usize),
+    /// An invalid checkpoint with this sequence number, without a valid duplicate.
+    Begun(u64),
+    Nothing,
+}
+
+/// The list of checkpoints in one replica of a segment.
+struct List<'a, C: Chunks> {
+    segments: &'a Segments<C>,
+    segment: SegmentId,
+    chunk: &'a C::Chunk,
+}
+
+impl<C: Chunks> List<'_, C> {
+    async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, FindError> {
+        let mut last = Last::default();
+        let (mut at, mut len) = (0, 0);
+        loop {
+            match self.one_of_two(at, len).await? {
+                Seen::Whole(state, end) => {
+                    last.begun = last.begun.max(state.sequence);
+                    if !state.is_part && !is_abandoned(&state, committed) {
+                        last.state = Some(*state);
+                    }
+                    (at, len) = (end, end - at);
+                }
+                Seen::Begun(sequence) => {
+                    last.begun = last.begun.max(sequence);
+                    return Ok(last);
+                }
+                Seen::Nothing => return Ok(last),
+            }
+        }
+    }
+
+    /// Reads the checkpoint at byte `at`, falling back to its duplicate. `len` is the size of the preceding
+    /// checkpoint in bytes, which extends the search distance.
+    async fn one_of_two(&self, at: usize, len: usize) -> Result<Seen, FindError> {
+        let mut first = self.checkpoint_at(at).await;
+        if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(FindError::Store(_))) {
+            // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
+            first = self.checkpoint_at(at).await;
+        }
+        if let Ok(Some((state, len))) = first {
+            let end = at + len * (1 + usize::from(state.has_twin));
+            return Ok(Seen::Whole(Box::new(state), end));
+        }
+        if matches!(first, Err(FindError::Newer)) {
+            return Err(FindError::Newer);
+        }
+        if self.segments.is_replicated() {
+            return first.map(|_| Seen::Nothing);
+        }
+        if let Some(twin) = self.twin_behind(at).await {
+            return Ok(twin);
+        }
+        match self.twin_of(at, len).await? {
+            whole @ Seen::Whole(..) => Ok(whole),
+            // Keep the read error: the data after an unreadable record does not show what that record was.
+            seen => first.map(|_| seen),
+        }
+    }
+
+    /// Reads the duplicate of the record at byte `at`, if that record's header still gives its length.
+    async fn twin_behind(&self, at: usize) -> Option<Seen> {
+        let align = self.segments.align_bytes() as usize;
+        if at + align > self.segments.segment_bytes() as usize {
+            return None;
+        }
+        let page = read(self.chunk, at, align).await.ok()?;
+        let start = at + State::length(&page)?.next_multiple_of(align);
+        let (state, len) = self.checkpoint_at(start).await.ok()??;
+        (state.has_twin && start == at + len).then(|| Seen::Whole(Box::new(state), start + len))
+    }
+
+    /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
+    /// from `at`.
+    async fn twin_of(&self, at: usize, len: usize) -> Result<Seen, FindError> {
+        let align = self.segments.align_bytes() as usize;
+        let end = (at + SEARCHED_BYTES + 2 * len).min(self.segments.segment_bytes() as usize) / align * align;
+        let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
+        let (mut from, mut seen) = (at, Seen::Nothing);
+        while from < end {
+            let len = (end - from).min(MAX_BYTES);
+            // Skip unreadable sectors.
+            let mut bytes = Vec::with_capacity(len);
+            read_around(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes).await?;
+            for (page, nth) in bytes.chunks_exact(align).zip(0..) {
+                let Some(own_len) = State::length(page).filter(|_| self.is_own(page)) else { continue };
+                let start = from + nth * align;
+                if start > at && start - at == own_len.next_multiple_of(align) {
+                    match self.checkpoint_at(start).await {
+                        Ok(Some((state, len))) => return Ok(Seen::Whole(Box::new(state), start + len)),
+                        // The record is intact, so an older checkpoint must not be used in its place.
+                        Err(FindError::Newer) => return Err(FindError::Newer),
+                        _ => {}
+                    }
+                }
+                seen = State::sequence(page).map_or(seen, Seen::Begun);
+            }
+            from += len;
+        }
+        Ok(seen)
+    }
+
+    /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no
+    /// valid one.
+    async fn checkpoint_at(&self, at: usize) -> Result<Option<(State, usize)>, FindError> {
+        let (align, limit) = (self.segments.align_bytes() as usize, self.segments.segment_bytes() as usize);
+        if at + align > limit {
+            return Ok(None);
+        }
+        let Some(len) = State::length(&read(self.chunk, at, align).await?) else { return Ok(None) };
+        let len = len.next_multiple_of(align);
+        if at + len > limit {
+            return Ok(None);
+        }
+        let bytes = read(self.chunk, at, len).await?;
+        if !self.is_own(&bytes) {
+            return Ok(None);
+        }
+        if State::is_newer(&bytes) {
+            return Err(FindError::Newer);
+        }
+        Ok(State::decode(&bytes).map(|state| (state, len)))
+    }
+
+    /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale
+    /// data from an earlier use of the slot.
+    fn is_own(&self, bytes: &[u8]) -> bool {
+        State::place(bytes) == Some((self.segments.lane(), self.segment))
+    }
+}
+
+/// Reads `len` bytes of `chunk` starting at byte `at`.
+async fn read<K: Chunk>(chunk: &K, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
+    let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
+    let mut bytes = Vec::with_capacity(len);
+    while bytes.len() < len {
+        let piece = pool.alloc((len - bytes.len()).min(MAX_BYTES)).await;
+        bytes.extend_from_slice(&chunk.read((at + bytes.len()) as u32, piece).await?);
+    }
+    Ok(bytes)
+}

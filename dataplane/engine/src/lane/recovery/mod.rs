@@ -1,0 +1,801 @@
+//! Lane creation and crash recovery.
+//!
+//! 1. Find the newest valid checkpoint in the lane's checkpoint segments. For a replicated lane the
+//!    coordinator holds the lowest acceptable checkpoint number; an older one is a returning device's.
+//! 2. Load its segment table, and read the relocation indexes from the segments that compaction wrote.
+//! 3. Commit the choice of checkpoint under the new epoch, before anything is changed on a device.
+//! 4. Apply the deltas of incremental checkpoints. Recover the log from the checkpoint's position: fence
+//!    older writers, determine the log's end, and replay it.
+//! 5. Delete chunks that neither the table nor the log refers to (left by an interrupted checkpoint or
+//!    compaction), and stale replicas. A replica of a sealed segment is valid only if it is sealed at the
+//!    length in the table.
+//!
+//! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
+//! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
+
+mod find_checkpoint;
+mod replay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::disk::DiskError;
+use ashlar_env::join::join;
+
+use crate::awake::awake;
+use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, Seal, StoreError};
+use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
+use crate::format::checkpoint::{SegmentState, State};
+use crate::format::control::Control;
+use crate::format::delta::{Told, decode};
+use crate::format::relocation_index;
+use crate::format::translation::Runs;
+use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::lane::background::Request;
+use crate::lane::checkpoint::full::CheckpointSegments;
+use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
+use crate::lane::space::reservation::Thick;
+use crate::lane::state::barrier_counter::Counter;
+use crate::lane::state::segment_table::{Location, Segment};
+use crate::lane::state::{Core, DiscardedVersion, Volume, snapshot_of, tree_of};
+use crate::lane::{Inner, Lane, LaneConfig, LaneError};
+use crate::log::recover::{Event, RecoverError, recover};
+use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
+use crate::map::Shape;
+use crate::segment::{Segments, ShardSet};
+
+/// Relocation targets whose indexes are read concurrently.
+const TOGETHER: usize = 16;
+
+/// Segment numbers set aside for each epoch since the last checkpoint, when a lane opens while devices are
+/// missing. A writer creates far fewer segments between two checkpoints.
+const SEGMENTS_PER_EPOCH: u32 = 4096;
+
+/// Bounds the segment numbers that one recovery skips after a long series of failed ones.
+const SKIPPED_EPOCHS_MAX: u64 = 1024;
+
+/// Statistics of a lane's recovery.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Recovery {
+    /// The sequence number of the checkpoint that was loaded.
+    pub checkpoint: u64,
+    /// The number of log operations replayed.
+    pub replayed: u64,
+    /// The number of unreferenced chunks deleted.
+    pub orphans: u64,
+}
+
+fn unreachable_segments(count: usize) -> LaneError {
+    LaneError::Absent(format!(
+        "live data in {count} of its segments has no replica on the devices that are present"
+    ))
+}
+
+impl From<RecoverError> for LaneError {
+    fn from(error: RecoverError) -> Self {
+        match error {
+            RecoverError::Full => Self::Full,
+            RecoverError::Store(failed) => failed.into(),
+            // A record that was readable before could not be read again. The next attempt does without that
+            // device.
+            error @ RecoverError::Interrupted { .. } => {
+                Self::Store(StoreError::Disk(DiskError::Medium(error.to_string())))
+            }
+            error => Self::Damaged(error.to_string()),
+        }
+    }
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Creates an empty lane with a replica on each of `stores`.
+    ///
+    /// # Errors
+    /// Any error from the stores. Call [`Self::discard`] to delete the partially created lane.
+    pub async fn create(env: E, stores: Vec<C>, id: LaneId, config: LaneConfig) -> Result<Self, LaneError> {
+        Self::create_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
+    }
+
+    /// Creates an empty lane on `stores` with the given coordinator, which a replicated lane requires.
+    ///
+    /// # Errors
+    /// As for [`Self::create`].
+    pub async fn create_with(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<Self, LaneError> {
+        let segments = segments_of(&env, stores, id, &config);
+        let epoch = Epoch(1);
+        for store in segments.stores() {
+            store.fence(id.group, epoch).await?;
+        }
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), Core::new(config.shape));
+        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(0, Vec::new()));
+        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
+        let log =
+            Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&inner.shared)).await?;
+        assert!(inner.log.set(log).is_ok(), "the log is set once");
+        inner.checkpoint().await?;
+        Ok(Self::start(inner))
+    }
+
+    /// Opens and recovers the lane on `stores`.
+    ///
+    /// # Errors
+    /// [`LaneError::Damaged`] if there is no valid checkpoint, or if the log or a map page is unreadable;
+    /// otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
+    pub async fn open(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        config: LaneConfig,
+    ) -> Result<(Self, Recovery), LaneError> {
+        Self::open_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
+    }
+
+    /// Opens a lane that is on `stores`, with the coordinator that holds its earlier decisions.
+    ///
+    /// # Errors
+    /// [`LaneError::Absent`] if a missing device may hold data that no present device has, or if the
+    /// coordinator cannot commit. Otherwise the errors of [`Self::open`]. No data is lost in either case.
+    pub async fn open_with(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<(Self, Recovery), LaneError> {
+        let inventory = coordinator.inventory();
+        if inventory == Inventory::Partial && stores.len() == 1 {
+            // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
+            return Err(LaneError::Absent("the group has 1 replica and a device is missing".into()));
+        }
+        match Self::recover(env, stores, id, coordinator, config, inventory).await {
+            // An intact replica may be on a missing device, so this must not be reported as corruption.
+            Err(LaneError::Damaged(what)) if inventory == Inventory::Partial => Err(LaneError::Absent(
+                format!("the devices that are present cannot supply the group ({what})"),
+            )),
+            Err(LaneError::Store(StoreError::NotFound)) if inventory == Inventory::Partial => {
+                Err(unreachable_segments(1))
+            }
+            recovered => recovered,
+        }
+    }
+
+    async fn recover(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+        inventory: Inventory,
+    ) -> Result<(Self, Recovery), LaneError> {
+        let segments = segments_of(&env, stores, id, &config);
+        let known = coordinator.checkpoint(id);
+        let found = newest(&segments, known).await?;
+        let state = &found.state;
+        if let Some(known) = known.filter(|known| state.sequence < known.sequence) {
+            let (found, wanted) = (state.sequence, known.sequence);
+            return Err(LaneError::Absent(format!(
+                "checkpoint {found} was found, and {wanted} is the newest"
+            )));
+        }
+        let shape = Shape::new(u32::from(state.fanout_bits))
+            .ok_or_else(|| LaneError::Damaged("the checkpoint has an impossible shape of maps".into()))?;
+        let config = LaneConfig { shape, ..config };
+        let newest = segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(state.epoch);
+        let committed = known.map_or(Epoch(0), |known| known.epoch);
+        let before = newest.max(state.epoch).max(committed);
+        replay::check_numbers(state, before)?;
+        replay::check_maps(state, shape)?;
+        let epoch = Epoch(before.0 + 1);
+        let core = core_of(state, shape);
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), core);
+        let digests = read_deltas(&segments, state).await?;
+        // Recovery has finished reading this segment, so its lagging replicas can be dropped.
+        segments.leave(state.segment, found.behind);
+        // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
+        // device.
+        let sequence = state.sequence.max(epoch.0 << 32);
+        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.places.clone()));
+        if inventory != Inventory::Complete {
+            // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
+            // number would let such a segment pass for one of ours when its device returns.
+            let epochs = (epoch.0 - state.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
+            segments.skip_to(state.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
+        }
+        inner.load_segment_table(state, inventory).await?;
+
+        // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
+        // device.
+        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
+        if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
+            return Err(LaneError::Absent("the control state cannot be written".into()));
+        }
+        if segments.is_replicated() {
+            // Must come first: it determines which replicas are read from now on.
+            inner.seal_open(state, inventory).await?;
+        }
+        let applied = inner.apply(digests).await;
+        inner.reject_superseded(&found, applied)?;
+        // The deltas have made log segments live that the last full checkpoint did not count.
+        inner.check_reachable(state, inventory)?;
+        if !segments.is_replicated() {
+            inner.seal_open(state, inventory).await?;
+        }
+        // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
+        inner.shared.logged_bytes.set(0);
+
+        let unfinished = inner.delete_unfinished().await?;
+        let mut events = Vec::new();
+        let each = |event: Event<'_>| events.push(Told::of(event));
+        let from = state.position;
+        let recovered = recover(&env, &segments, &*coordinator, epoch, from, &config.log, each).await?;
+        let mut recovery = Recovery { checkpoint: state.sequence, ..Recovery::default() };
+        for event in events {
+            // Open and seal events are reported even for empty segments, so they do not count as operations.
+            recovery.replayed += u64::from(!matches!(event, Told::Opened(_) | Told::Sealed(..)));
+            inner.replay(event).await?;
+        }
+        inner.core().count_unshared();
+        inner.adjust_reservation(true).await;
+        recovery.orphans = unfinished + inner.delete_orphans(recovered.position.segment).await?;
+        let shared = Rc::clone(&inner.shared);
+        let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
+        assert!(inner.log.set(log).is_ok(), "the log is set once");
+        Ok((Self::start(inner), recovery))
+    }
+
+    fn start(inner: Rc<Inner<E, C>>) -> Self {
+        inner.running.set(true);
+        inner.env.spawn(Rc::clone(&inner).run());
+        inner.env.spawn(Rc::clone(&inner).run_timed_checkpoints());
+        inner.env.spawn(Rc::clone(&inner).release_orphaned_locks());
+        inner.env.spawn(Rc::clone(&inner).serve_gc_requests());
+        if inner.segments.is_replicated() {
+            inner.env.spawn(Rc::clone(&inner).run_repairs());
+            inner.env.spawn(Rc::clone(&inner).watch_reads());
+        }
+        Self(inner)
+    }
+
+    /// Deletes all chunks of a lane that is not open.
+    ///
+    /// # Errors
+    /// Any error from the stores. Calling it again deletes the remaining chunks.
+    pub async fn discard(stores: Vec<C>, id: LaneId) -> Result<(), LaneError> {
+        for store in &stores {
+            for stat in store.list(Some(id.group)).into_iter().filter(|stat| stat.id.lane == id) {
+                delete_chunk(store, &stat).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes all open segments and continues in new ones, so that a device can be removed.
+    ///
+    /// # Errors
+    /// Any error from the log or from a checkpoint.
+    pub async fn roll(&self) -> Result<(), LaneError> {
+        self.0.roll().await
+    }
+
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted.
+    pub async fn abandon(&self) {
+        self.0.closed.set(true);
+        self.0.shared.work.notify();
+        self.0.progressed.notify();
+        self.0.shared.grown.notify();
+        self.0.orphaned.notify();
+        self.0.repair.wanted.notify();
+        self.0.progressed.wait_until(|| !self.0.running.get()).await;
+        // Let blocked writers see that the lane is closed.
+        self.0.gate.reopen();
+        // Releasing a space reservation is never refused.
+        let _ = self.0.segments.store(0).promise(self.0.id, Promise::default(), false).await;
+    }
+
+    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
+    ///
+    /// # Errors
+    /// The checkpoint's error. No acknowledged write is lost.
+    pub async fn close(&self) -> Result<(), LaneError> {
+        let saved = self.0.request(Request::Checkpoint).await;
+        self.abandon().await;
+        saved
+    }
+}
+
+/// Deletes a chunk of a lane that is not open, regardless of the epoch that last wrote it.
+pub(crate) async fn delete_chunk<C: Chunks>(store: &C, stat: &ChunkStat) -> Result<(), StoreError> {
+    let epoch = Epoch(stat.epoch.0.max(1));
+    let mut deleted = store.delete(stat.id, epoch).await;
+    if let Err(StoreError::Fenced { fence }) = deleted {
+        deleted = store.delete(stat.id, Epoch(fence)).await;
+    }
+    // The lane's preallocated segment may be deleting itself concurrently.
+    if deleted == Err(StoreError::NotFound) { Ok(()) } else { deleted }
+}
+
+/// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
+fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &LaneConfig) -> Segments<C> {
+    let segments = Segments::new(id, stores);
+    let (env, time) = (env.clone(), config.log.answer_max);
+    segments.be_patient(move || awake(env.clone(), time));
+    segments
+}
+
+/// Builds the in-memory state from a checkpoint.
+fn core_of(state: &State, shape: Shape) -> Core {
+    let mut core = Core::new(shape);
+    // The last snapshot taken may not have the highest number (see `Core::is_late`). New writes must be born
+    // after all of them.
+    core.birth = state.snapshots.iter().fold(state.birth, |birth, snapshot| birth.max(snapshot.number + 1));
+    core.next_snapshot = core.birth;
+    core.next_volume = state.next_volume;
+    core.compression = state.compression;
+    core.restoring = state.restoring;
+    core.generation = 1;
+    for volume in &state.volumes {
+        let tree = tree_of(shape, volume.root);
+        let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
+        let thick = state.thick.contains(&volume.number).then_some(Thick::UNKNOWN);
+        let space = volume.into();
+        core.volumes.insert(volume.number, Volume { id, size_bytes, tree, origin, space, thick });
+    }
+    for snapshot in &state.snapshots {
+        core.snapshots.insert(snapshot.number, snapshot_of(shape, snapshot));
+    }
+    let volumes = state.volumes.iter().map(|volume| (volume.number, volume.origin));
+    let held = state.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    for (volume, origin) in volumes.chain(held.map(|held| (held.volume, held.origin))) {
+        core.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
+    }
+    state.shared.iter().for_each(|block| core.table.shared.restore(*block));
+    for version in &state.leaving {
+        let (volume, floor, tree) = (version.volume, version.floor, tree_of(shape, version.root));
+        core.leaving.push(DiscardedVersion { volume, floor, birth: version.birth, tree, saved: true });
+    }
+    core
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// See [`Lane::roll`].
+    pub(crate) async fn roll(&self) -> Result<(), LaneError> {
+        // Roll twice: the preallocated next segment is on the old device too.
+        self.log().roll().await?;
+        self.log().roll().await?;
+        self.renew.set(true);
+        self.request(Request::Checkpoint).await?;
+        // The second checkpoint deletes the previous checkpoint segment.
+        self.request(Request::Checkpoint).await
+    }
+
+    /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
+    async fn load_segment_table(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+        self.segments.skip_to(state.next_segment.saturating_sub(1));
+        let mut all_targets = BTreeSet::new();
+        for SegmentState { id, kind, hosts, sealed, birth, live } in state.segments.iter().cloned() {
+            let place = match hosts {
+                None => {
+                    let shards = self.complete(id, kind, sealed);
+                    if self.segments.open(id, kind, shards) == 0 {
+                        // The segment's live data is unreadable, but the rest of the group stays available.
+                        self.segments.leave(id, ShardSet::first(crate::segment::SHARDS_MAX));
+                    }
+                    Location::Here
+                }
+                Some(hosts) => {
+                    all_targets.extend(hosts.iter().copied());
+                    // Placeholder sizes; the real ones are read from the targets below.
+                    let parts = hosts.into_iter().map(|target| (target, 1)).collect();
+                    Location::Relocated { parts, runs: Rc::default() }
+                }
+            };
+            // A segment with the checkpoint's birth was written after the last snapshot: see `core_of`.
+            let birth = if birth == state.birth { self.core().birth } else { birth };
+            let segment = Segment { kind, sealed, birth, live: Counter::of(live), saved: live, place };
+            self.core().table.restore(id, segment);
+        }
+        self.check_reachable(state, inventory)?;
+        let mut moves = BTreeMap::<_, Vec<_>>::new();
+        // Anything beyond the durable length at the checkpoint belongs to an unfinished later compaction.
+        let durable =
+            |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+        let all_targets: Vec<_> = all_targets.into_iter().collect();
+        for hosts in all_targets.chunks(TOGETHER) {
+            // Pack the runs in small groups: unpacked they take 5x the memory per block, and a large lane has
+            // hundreds of millions of blocks.
+            for moved in
+                join(hosts.iter().map(|target| self.read_relocations(*target, durable(*target), inventory)))
+                    .await
+            {
+                moved?.into_iter().for_each(|(source, runs)| moves.entry(source).or_default().push(runs));
+            }
+        }
+        for (source, moves) in moves {
+            self.core().table.move_to(source, Runs::joined(moves));
+        }
+        Ok(())
+    }
+
+    /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
+    /// the segments from the checkpoint's position on.
+    fn check_reachable(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+        if inventory != Inventory::Partial {
+            return Ok(());
+        }
+        let core = self.core();
+        let is_unreachable = |(id, segment): &(SegmentId, &Segment)| {
+            let is_replayed = segment.kind == SegmentKind::Log && *id >= state.position.segment;
+            let has_replica = match segment.sealed {
+                Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
+                None => !self.segments.shards(*id).is_empty(),
+            };
+            core.table.is_here(*id) && !is_replayed && !has_replica && !core.table.is_empty(*id)
+        };
+        match core.table.all().filter(is_unreachable).count() {
+            0 => Ok(()),
+            count => Err(unreachable_segments(count)),
+        }
+    }
+
+    /// Seals the batch segments that were open at the checkpoint.
+    async fn seal_open(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+        let durable =
+            |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+        let open = |segment: &&SegmentState| {
+            let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Moved);
+            batches && segment.sealed.is_none() && segment.hosts.is_none()
+        };
+        for segment in state.segments.iter().filter(open) {
+            let durable = durable(segment.id);
+            let least = durable.unwrap_or(state.pages_bytes);
+            self.seal_batches(segment.id, segment.kind, durable, least, inventory).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
+    /// all replicas if there are none.
+    fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ShardSet {
+        let all = self.segments.all();
+        let Some(len) = sealed.filter(|_| self.segments.is_replicated()) else { return all };
+        let whole = self.sealed_replicas(id, kind, len);
+        if whole.is_empty() { all } else { whole }
+    }
+
+    /// Returns the replicas of a segment that are sealed at `length` bytes.
+    fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ShardSet {
+        self.segments.all().iter().filter(|shard| self.sealed_on(id, kind, *shard) == Some(length)).collect()
+    }
+
+    /// Reads the relocation index of `target`: for each source segment, where its blocks are in `target`. If
+    /// `target` was open at the checkpoint, only its first `durable` bytes count.
+    ///
+    /// The next checkpoint persists the result, and blocks that it omits are reclaimed. An incomplete index
+    /// is therefore an error while an intact replica may be on a missing device.
+    async fn read_relocations(
+        &self,
+        target: SegmentId,
+        durable: Option<u32>,
+        inventory: Inventory,
+    ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
+        if self.segments.shards(target) == ShardSet::EMPTY {
+            return match inventory {
+                Inventory::Complete => Ok(Vec::new()),
+                Inventory::UnidentifiedSlots => {
+                    self.core().table.retain_without_index(target);
+                    Ok(Vec::new())
+                }
+                Inventory::Partial => Err(unreachable_segments(1)),
+            };
+        }
+        let sources: BTreeSet<SegmentId> = self.core().table.sources(target).iter().copied().collect();
+        let end = durable.unwrap_or_else(|| self.length_max(target));
+        let said = if durable.is_none() { self.arrivals(target, end).await } else { None };
+        if let Some(mut moves) = said {
+            moves.retain(|(source, _)| sources.contains(source));
+            self.activity.note(|activity| activity.told_at_end += 1);
+            return Ok(moves);
+        }
+        self.activity.note(|activity| activity.told_by_batches += 1);
+        let mut moved = Vec::new();
+        let collect = |items: Vec<Item>| {
+            let named = items.iter().filter(|item| sources.contains(&item.address.segment));
+            moved.extend(named.map(|item| relocation_index::arrival(target, item)));
+        };
+        if self.each_batch(target, end, collect).await? < end && inventory == Inventory::Partial {
+            return Err(unreachable_segments(1));
+        }
+        Ok(relocation_index::by_source(moved))
+    }
+
+    /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
+    /// replica has a valid one.
+    async fn arrivals(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+        let len = self.index_bytes_max().min(end as usize);
+        for nth in 0..self.segments.shards(target).len() {
+            let buf = self.buffers.device.alloc(len).await;
+            let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
+            if let Some(said) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
+                return Some(said);
+            }
+        }
+        None
+    }
+
+    /// Returns the bytes that a relocation target reserves for its relocation index.
+    pub(crate) fn index_bytes_max(&self) -> usize {
+        let align = self.segments.align_bytes() as usize;
+        relocation_index::bytes_max(self.segments.segment_bytes(), align).min(self.config.batch_bytes)
+    }
+
+    /// Calls `each` with the items of every batch of `segment` that ends within `limit` bytes. Returns the
+    /// byte offset at which those batches end.
+    async fn each_batch(
+        &self,
+        segment: SegmentId,
+        limit: u32,
+        mut each: impl FnMut(Vec<Item>),
+    ) -> Result<u32, LaneError> {
+        let align = self.segments.align_bytes() as usize;
+        let limit = limit as usize;
+        let mut at = 0;
+        while at + align <= limit {
+            let mut found = Ok(None);
+            // Read a single replica twice: one transient bad read would otherwise lose all following batches.
+            for nth in 0..self.segments.shards(segment).len().max(2) {
+                match self.batch_at(segment, nth, at, limit).await {
+                    // Keep an earlier read error: that replica may have the batch.
+                    Ok(None) => {}
+                    read => found = read,
+                }
+                if matches!(found, Ok(Some(_))) {
+                    break;
+                }
+            }
+            let Some((header, items)) = found? else { break };
+            each(items);
+            at += header.bytes().next_multiple_of(align);
+        }
+        Ok(at as u32)
+    }
+
+    /// Reads the header and items of the batch at byte `at` of replica `nth`; `None` if there is no valid
+    /// batch.
+    async fn batch_at(
+        &self,
+        segment: SegmentId,
+        nth: usize,
+        at: usize,
+        limit: usize,
+    ) -> Result<Option<(batch::Header, Vec<Item>)>, LaneError> {
+        let align = self.segments.align_bytes() as usize;
+        let buf = self.buffers.device.alloc(align).await;
+        let first = self.segments.read_from(segment, nth, at as u32, buf).await?;
+        let header = batch::peek(&first).filter(|header| {
+            let own = header.lane == self.id && header.segment == segment;
+            own && at + header.bytes() <= limit
+        });
+        let Some(header) = header else { return Ok(None) };
+        let head: [u8; HEADER_BYTES] =
+            first[..HEADER_BYTES].try_into().expect("an aligned read covers the header");
+        drop(first);
+        let start = at + header.items_at();
+        let (from, to) = self.cover(start, start + header.items as usize * ITEM_BYTES);
+        let buf = self.buffers.device.alloc(to - from).await;
+        let read = self.segments.read_from(segment, nth, from as u32, buf).await?;
+        let items = batch::decode(&head, &read[start - from..]);
+        Ok(items.map(|items| (header, items)))
+    }
+
+    /// Returns an upper bound on a segment's length in bytes: the sealed length of a replica, if any is
+    /// sealed.
+    fn length_max(&self, segment: SegmentId) -> u32 {
+        let kind = self.core().table.get(segment).map(|segment| segment.kind);
+        let shards = self.segments.shards(segment);
+        let sealed = shards.iter().find_map(|shard| self.sealed_on(segment, kind?, shard));
+        sealed.unwrap_or_else(|| self.segments.segment_bytes())
+    }
+
+    /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
+    fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> Option<u32> {
+        let stat = self.segments.store(shard).stat(self.segments.find(segment, kind, shard));
+        stat?.sealed.map(|seal| seal.length)
+    }
+
+    /// Seals a batch segment whose writer is gone. At least `least` bytes are durable, and at most `durable`
+    /// bytes count. If the segment is corrupt before `least`, the data after the corruption stays readable by
+    /// address and compaction skips the segment.
+    async fn seal_batches(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        durable: Option<u32>,
+        least: u32,
+        inventory: Inventory,
+    ) -> Result<(), LaneError> {
+        let shards = self.segments.shards(segment);
+        if shards == ShardSet::EMPTY {
+            // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
+            let table = &mut self.core().table;
+            if table.is_empty(segment) && table.sources(segment).is_empty() {
+                table.get_mut(segment).expect("the checkpoint lists it").sealed = Some(0);
+            }
+            return Ok(());
+        }
+        // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
+        // the others at the checkpoint's length, which is shorter.
+        let sealed = shards.iter().filter_map(|shard| self.sealed_on(segment, kind, shard)).max();
+        let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
+        let length = match self.segments.is_replicated() {
+            true => self.keep_longest(segment, kind, least, limit).await,
+            false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
+        };
+        if length < least {
+            if inventory == Inventory::Partial && !self.core().table.is_empty(segment) {
+                return Err(unreachable_segments(1));
+            }
+            self.immovable.borrow_mut().insert(segment);
+            if self.segments.is_replicated() {
+                // A missing device may have an intact replica.
+                self.left_open.borrow_mut().push((segment, least));
+                return Ok(());
+            }
+        }
+        let length = sealed.unwrap_or(length.max(least));
+        let (shards, mut failed, mut last) = (self.segments.shards(segment), ShardSet::EMPTY, Ok(()));
+        for shard in shards.iter() {
+            let store = self.segments.store(shard);
+            // Fence first, so that an older writer cannot append after the seal.
+            store.fence(self.id.group, self.epoch).await?;
+            let Some(chunk) = store.open(self.segments.find(segment, kind, shard)) else { continue };
+            match chunk.seal(self.epoch, Seal { length, next: None }).await {
+                // This device rejects writes. Drop its replica, provided that another one remains.
+                Err(error) if self.segments.is_replicated() && error.is_of_device() => {
+                    failed = failed.with(ShardSet::of(shard));
+                    last = Err(error);
+                }
+                sealed => sealed?,
+            }
+        }
+        if failed == shards {
+            last?;
+        }
+        self.segments.leave(segment, failed);
+        if let Some(segment) = self.core().table.get_mut(segment) {
+            segment.sealed = Some(length);
+        }
+        Ok(())
+    }
+
+    /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
+    /// `least` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
+    async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, least: u32, limit: u32) -> u32 {
+        let mut ends = Vec::new();
+        for shard in self.segments.shards(segment).iter() {
+            let end = match self.sealed_on(segment, kind, shard) {
+                Some(sealed) => sealed,
+                None => self.verified_end(segment, kind, shard, limit).await,
+            };
+            ends.push((shard, end));
+        }
+        let longest = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
+        if longest >= least {
+            let shorter = ends.iter().filter(|(_, end)| *end < longest).map(|(shard, _)| *shard);
+            self.segments.leave(segment, shorter.collect());
+        }
+        longest
+    }
+
+    /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
+    async fn apply(&self, digests: Vec<Vec<u8>>) -> Result<(), LaneError> {
+        self.load_all().await?;
+        self.activity.note(|activity| activity.digests += u64::from(digests.iter().any(|it| !it.is_empty())));
+        for digest in digests {
+            let said = decode(&digest).ok_or_else(|| LaneError::Damaged("a digest of the log".into()))?;
+            for told in said {
+                self.replay(told).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn load_all(&self) -> Result<(), LaneError> {
+        let volumes: Vec<_> = self.core().volumes.keys().copied().collect();
+        for volume in volumes {
+            self.load_inner(volume).await?;
+        }
+        Ok(())
+    }
+
+    async fn replay(&self, event: Told) -> Result<(), LaneError> {
+        self.shared.replay(&event, self.segments.segment_bytes())?;
+        let Told::Control(control) = event else { return Ok(()) };
+        let kind = match control {
+            Control::Clone { .. } => Some(0),
+            Control::Restore { .. } => Some(1),
+            Control::Delete { .. } => Some(2),
+            Control::DeleteSnapshot { .. } => Some(3),
+            Control::Copy { .. } => Some(4),
+            _ => None,
+        };
+        if let Some(kind) = kind {
+            self.activity.note(|activity| activity.replayed[kind] += 1);
+        }
+        if matches!(control, Control::Clone { .. } | Control::Restore { .. }) {
+            self.load_all().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the chunks of unfinished compactions and checkpoints, and of segments that the last checkpoint
+    /// records as relocated. Runs before log recovery, which needs the space on a full store. Returns the
+    /// number of chunks deleted.
+    async fn delete_unfinished(&self) -> Result<u64, LaneError> {
+        let unfinished: Vec<_> = {
+            let core = self.core();
+            let is_unknown = |id: ChunkId| match core.table.get(id.segment) {
+                None => matches!(id.kind, SegmentKind::Map | SegmentKind::Moved),
+                // With several replicas, a later recovery could still choose an older checkpoint.
+                Some(_) => !self.segments.is_replicated() && !core.table.is_here(id.segment),
+            };
+            self.segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
+        };
+        if !unfinished.is_empty() {
+            // Fence the previous writer before its chunks are deleted.
+            for store in self.segments.stores() {
+                match store.fence(self.id.group, self.epoch).await {
+                    Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
+                    fenced => fenced?,
+                }
+            }
+            self.delete_all(&unfinished).await?;
+        }
+        Ok(unfinished.len() as u64)
+    }
+
+    async fn delete_all(&self, chunks: &[(u8, ChunkStat)]) -> Result<(), LaneError> {
+        for (shard, stat) in chunks {
+            match self.segments.store(*shard).delete(stat.id, self.epoch).await {
+                // The chunk is found again once the device works.
+                Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
+                deleted => deleted?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes unreferenced chunks and stale replicas. Returns the number of chunks deleted.
+    async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
+        let orphans: Vec<_> = {
+            let core = self.core();
+            let is_stale = |shard: u8, id: ChunkId| {
+                let is_complete = core.table.get(id.segment).is_some_and(|segment| segment.sealed.is_some());
+                let others = !self.segments.shards(id.segment).is_empty();
+                self.segments.is_replicated() && is_complete && others && !self.segments.is_replica(shard, id)
+            };
+            let is_orphan = |shard: u8, id: ChunkId| {
+                let is_known = core.table.is_here(id.segment) && !is_stale(shard, id);
+                id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
+            };
+            let chunks = self.segments.list().into_iter();
+            chunks.filter(|(shard, stat)| is_orphan(*shard, stat.id)).collect()
+        };
+        self.delete_all(&orphans).await?;
+        // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
+        // pass for a replica on a device that left the pool.
+        let core = self.core();
+        for (id, segment) in core.table.all().filter(|(id, _)| core.table.is_empty(*id)) {
+            let is_deleted = |shard: &u8| {
+                self.segments.store(*shard).stat(self.segments.find(id, segment.kind, *shard)).is_none()
+            };
+            self.segments.leave(id, self.segments.shards(id).iter().filter(is_deleted).collect());
+        }
+        Ok(orphans.len() as u64)
+    }
+}

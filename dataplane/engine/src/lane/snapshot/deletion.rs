@@ -1,0 +1,157 @@
+//! Reclamation of the blocks that only a deleted snapshot or volume referred to.
+//!
+//! For a snapshot these are the blocks that neither its predecessor nor its successor holds; for a volume,
+//! the blocks written after its latest snapshot. They are collected concurrently with writes and released in
+//! one step, so a crash in between changes nothing and the work restarts. Collection begins only after a
+//! checkpoint has saved the versions involved, so that all their pages have addresses.
+//!
+//! Deletions are reclaimed in batches. A deletion that arrives during a batch waits for the next one, so
+//! segments are freed and compacted between batches even if snapshots are deleted without pause.
+
+use std::ops::ControlFlow;
+
+use ashlar_env::Env;
+
+use crate::chunks::Chunks;
+use crate::lane::state::map_diff::{Seen, differing};
+use crate::lane::state::segment_table::Released;
+use crate::lane::state::{Core, SnapshotNumber, SnapshotPhase, VolumeNumber};
+use crate::lane::{Inner, LaneError};
+use crate::map::{Entry, Tree};
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Reclaims the current batch: its snapshots, and the deleted volumes that a checkpoint has saved.
+    /// Returns true if the batch was not empty.
+    pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
+        // Fixed now, because checkpoints during the batch save further deleted volumes.
+        let versions = self.core().leaving.iter().take_while(|version| version.saved).count();
+        let mut any = versions > 0;
+        loop {
+            let next = self.core().next_to_reclaim();
+            let Some(number) = next else { break };
+            self.reclaim_snapshot(number).await?;
+            any = true;
+        }
+        for _ in 0..versions {
+            self.reclaim_oldest_version().await?;
+        }
+        Ok(any)
+    }
+
+    async fn reclaim_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let mut released = Released::default();
+        let neighbours = self.core().neighbours_of(number).unwrap_or_default();
+        for (volume, this, next, floor) in neighbours {
+            self.gather(volume, &this, &next, floor, &mut released).await?;
+        }
+        // This releases pages that the last full checkpoint references.
+        self.forget_base();
+        let mut core = self.core();
+        let phase = core.snapshots.remove(&number).map(|snapshot| snapshot.phase);
+        let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
+            panic!("snapshot {number} left its reclamation batch");
+        };
+        let under_writes = !reclamation.released.is_empty();
+        self.activity.note(|activity| {
+            activity.departed += 1;
+            activity.departed_under_writes += u64::from(under_writes);
+        });
+        released.join(reclamation.released);
+        core.release_all(&released);
+        core.reclaimed_uncommitted = core.reclaimed_uncommitted.max(Some(number));
+        core.want_recount();
+        Ok(())
+    }
+
+    /// Collects in `released` the entries born after `floor` that `this` references and `next` does not. This
+    /// takes minutes on a large volume, so it pauses for checkpoints, which writers would otherwise wait for.
+    async fn gather(
+        &self,
+        volume: VolumeNumber,
+        this: &Tree,
+        next: &Tree,
+        floor: u32,
+        released: &mut Released,
+    ) -> Result<(), LaneError> {
+        let mut note = |entry: Entry| {
+            if !entry.is_empty() && entry.birth() > floor {
+                self.core().table.note(released, entry);
+            }
+        };
+        let mut from = Some(0);
+        while let Some(start) = from {
+            let see = |seen: Seen<'_>| {
+                match seen {
+                    // After a resume, the pages above the first leaf have already been collected.
+                    Seen::Page { page, saved: true, first, .. } if first >= start => note(page),
+                    Seen::Page { .. } => {}
+                    Seen::Leaf { first, this, other } => {
+                        differing(first, this, other).for_each(|(_, entry)| note(entry));
+                        if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes {
+                            return ControlFlow::Break(());
+                        }
+                    }
+                }
+                ControlFlow::Continue(())
+            };
+            from = match self.walk_from(start, volume, this, next, floor, see).await {
+                // Entries below an unreadable page stay counted as live until compaction checks their
+                // references.
+                Err(broken) if broken.error.is_of_data() => Some(broken.end),
+                walked => walked.map_err(|broken| broken.error)?,
+            };
+            if from.is_some() {
+                self.checkpoint().await?;
+                self.activity.note(|activity| activity.saved_between += 1);
+            }
+        }
+        Ok(())
+    }
+
+    async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
+        let (volume, floor, tree) = {
+            let version = &self.core().leaving[0];
+            (version.volume, version.floor, version.tree.clone())
+        };
+        let mut released = Released::default();
+        let nothing = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
+        self.gather(volume, &tree, &nothing, floor, &mut released).await?;
+        self.forget_base();
+        let mut core = self.core();
+        core.leaving.remove(0);
+        self.activity.note(|activity| activity.versions_left += 1);
+        core.release_all(&released);
+        Ok(())
+    }
+}
+
+impl Core {
+    /// Returns, for each volume of snapshot `number`: the volume, its map in the snapshot, its map in the
+    /// next version (among those that existed when reclamation began), and the number of the preceding
+    /// snapshot.
+    pub(crate) fn neighbours_of(
+        &self,
+        number: SnapshotNumber,
+    ) -> Option<Vec<(VolumeNumber, Tree, Tree, u32)>> {
+        let snapshot = self.snapshots.get(&number)?;
+        let until = snapshot.reclamation().map_or(u32::MAX, |reclamation| reclamation.birth);
+        let mut all = Vec::new();
+        for (volume, held) in &snapshot.volumes {
+            let with = |range| {
+                let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
+                others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
+            };
+            let head = match snapshot.reclamation() {
+                Some(reclamation) => reclamation.heads.get(volume).cloned(),
+                None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
+            };
+            let next = with(number + 1..until).next().map(|(_, next)| next.tree.clone()).or(head);
+            let nothing = || Tree::at_level(self.shape, 0, Entry::EMPTY);
+            let before = with(0..number).next_back().map_or(0, |(number, _)| number);
+            let origin = held.origin;
+            let floor = before.max(origin.map_or(0, |(snapshot, _)| snapshot));
+            all.push((*volume, held.tree.clone(), next.unwrap_or_else(nothing), floor));
+        }
+        Some(all)
+    }
+}

@@ -1,0 +1,210 @@
+//! Atomic operations across the lanes of a volume group. Each lane has its own log, yet the result must be
+//! crash-consistent: no lane may contain a write that followed one missing from another lane.
+//!
+//! A *snapshot* has the same number in all lanes. Their writers are paused while it is taken, so it contains
+//! every write that completed before and none that started after. After a crash, a snapshot may exist in only
+//! some lanes. It was never acknowledged, and the owner of the snapshot list deletes it.
+//!
+//! A *restore* takes effect in all lanes or in none:
+//!
+//! | Crash | State at recovery |
+//! |---|---|
+//! | before the first lane logs the intent | nothing has changed |
+//! | after that, with any lanes restored | the intent is found, and all lanes are restored ([`finish`]) |
+//! | after the first lane, which goes last, is restored | all lanes are restored |
+//!
+//! Writers stay paused until all lanes are restored, so restoring a lane twice is harmless.
+
+use std::future::Future;
+
+use ashlar_env::Env;
+use ashlar_env::join::join;
+
+use crate::chunks::Chunks;
+use crate::format::control::Control;
+use crate::lane::state::SnapshotNumber;
+use crate::lane::{Lane, LaneError};
+
+/// A lane of a group, on this reactor or another.
+pub trait Member {
+    /// Blocks new writes until [`Self::resume`] and drains those in flight. Returns the lowest available
+    /// snapshot number.
+    fn pause(&self) -> impl Future<Output = Result<SnapshotNumber, LaneError>>;
+
+    /// Resumes writes.
+    fn resume(&self) -> impl Future<Output = ()>;
+
+    /// Takes snapshot `number` of a paused lane.
+    fn cut(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Reclaims space for a snapshot that was refused for lack of it. Writes continue.
+    fn make_space(&self) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Deletes a snapshot.
+    fn delete_snapshot(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Prepares the lane so that a restore to snapshot `number` completes quickly.
+    fn settle(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Checks that a paused lane can be restored to snapshot `number`.
+    fn may_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Logs the intent to restore all lanes. Called on the first lane, while it is paused.
+    fn begin_restore(&self) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Restores a paused lane to snapshot `number`.
+    fn restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+
+    /// Returns the snapshot of an unfinished group restore, if there is one. Called on the first lane.
+    fn restoring(&self) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
+}
+
+/// Why a group restore failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unrestored {
+    /// Nothing has changed, and writes continue.
+    #[error("{0}")]
+    Untouched(LaneError),
+    /// Some lanes may be restored, and all are paused. Close and reopen them, then call [`finish`].
+    #[error("restoring was begun and did not end: {0}; it goes on when the group can be opened again")]
+    Halfway(LaneError),
+}
+
+/// Runs `act` on all lanes concurrently and waits for all of them. Returns the first error in lane order.
+async fn all<'a, M, F, T>(lanes: &'a [M], act: impl Fn(&'a M) -> F) -> Result<Vec<T>, LaneError>
+where
+    F: Future<Output = Result<T, LaneError>>,
+{
+    join(lanes.iter().map(act)).await.into_iter().collect()
+}
+
+/// Pauses all lanes or none. Returns the lowest snapshot number that is available in all of them.
+async fn pause<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+    // Pause sequentially, so that a failure leaves a known set of lanes to resume.
+    let mut number = 0;
+    for (at, lane) in lanes.iter().enumerate() {
+        match lane.pause().await {
+            Ok(next) => number = number.max(next),
+            Err(error) => {
+                resume(&lanes[..at]).await;
+                return Err(error);
+            }
+        }
+    }
+    Ok(number)
+}
+
+async fn resume<M: Member>(lanes: &[M]) {
+    for lane in lanes {
+        lane.resume().await;
+    }
+}
+
+/// Takes a crash-consistent snapshot of all lanes, and returns its number.
+///
+/// # Errors
+/// The error of the first lane that failed. No snapshot exists then.
+pub async fn snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+    match try_snapshot(lanes).await {
+        Err(LaneError::Unreserved { .. }) => {
+            all(lanes, M::make_space).await?;
+            try_snapshot(lanes).await
+        }
+        made => made,
+    }
+}
+
+async fn try_snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+    let number = pause(lanes).await?;
+    let cut = all(lanes, |lane| lane.cut(number)).await;
+    resume(lanes).await;
+    if cut.is_err() {
+        // Ignore errors: a lane may not have the snapshot, and a failed lane is cleaned up at the next
+        // startup.
+        let _ = all(lanes, |lane| lane.delete_snapshot(number)).await;
+    }
+    cut.map(|_| number)
+}
+
+/// Restores all lanes to snapshot `number`, which must be the latest.
+///
+/// # Errors
+/// [`Unrestored`], which says whether any lane may have changed.
+pub async fn restore<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), Unrestored> {
+    all(lanes, |lane| lane.settle(number)).await.map_err(Unrestored::Untouched)?;
+    pause(lanes).await.map_err(Unrestored::Untouched)?;
+    if let Err(error) = all(lanes, |lane| lane.may_restore(number)).await {
+        resume(lanes).await;
+        return Err(Unrestored::Untouched(error));
+    }
+    restore_paused(lanes, number).await.map_err(Unrestored::Halfway)?;
+    resume(lanes).await;
+    Ok(())
+}
+
+async fn restore_paused<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
+    let (first, others) = lanes.split_first().expect("a group has lanes");
+    // The intent may be durable even if this fails.
+    first.begin_restore().await?;
+    all(others, |lane| lane.restore(number)).await?;
+    first.restore(number).await
+}
+
+/// Completes a restore that was in progress when the lanes were closed. Must run before any write.
+///
+/// # Errors
+/// As for [`restore`].
+pub async fn finish<M: Member>(lanes: &[M]) -> Result<(), Unrestored> {
+    let first = lanes.first().expect("a group has lanes");
+    match first.restoring().await.map_err(Unrestored::Halfway)? {
+        None => Ok(()),
+        Some(number) => restore(lanes, number).await,
+    }
+}
+
+impl<E: Env, C: Chunks> Member for Lane<E, C> {
+    async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
+        self.0.check()?;
+        self.0.gate.close().await.stay();
+        Ok(self.next_snapshot())
+    }
+
+    async fn resume(&self) {
+        self.0.gate.reopen();
+    }
+
+    async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        Self::cut(self, number).await
+    }
+
+    async fn make_space(&self) -> Result<(), LaneError> {
+        self.make_space_for_snapshot().await
+    }
+
+    async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        Self::delete_snapshot(self, number).await
+    }
+
+    async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.prepare_restore(number).await
+    }
+
+    async fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        Self::may_restore(self, number)
+    }
+
+    async fn begin_restore(&self) -> Result<(), LaneError> {
+        self.0.log_control_inside(Control::Restoring).await
+    }
+
+    async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.restore_inside(number).await
+    }
+
+    async fn restoring(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+        let core = self.0.core();
+        let there = core.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
+        let latest = there.map(|(number, _)| *number).next();
+        Ok(latest.filter(|_| core.restoring))
+    }
+}

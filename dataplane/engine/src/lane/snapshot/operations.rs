@@ -1,0 +1,412 @@
+//! Creation, modification and deletion of volumes and snapshots.
+
+use ashlar_env::Env;
+use ashlar_env::units::VolumeId;
+
+use crate::chunks::Chunks;
+use crate::format::compression::Compression;
+use crate::format::control::Control;
+use crate::ids::BLOCK_SHIFT;
+use crate::lane::background::Request;
+use crate::lane::io::range_guard::RangeGuard;
+use crate::lane::io::write::Clear;
+use crate::lane::state::{SnapshotNumber, VolumeNumber, blocks_of};
+use crate::lane::{Lane, LaneError};
+use crate::map::Tree;
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Creates an empty thin volume of `size_bytes` bytes, and returns its number.
+    ///
+    /// # Errors
+    /// [`LaneError::Exists`] if `id` is in use, or any error from the log.
+    pub async fn create_volume(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeNumber, LaneError> {
+        let volume = self.fresh_number(id)?;
+        self.0.log_control(Control::Create { volume, id, size_bytes, thick: false }).await?;
+        self.made(volume)
+    }
+
+    /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
+    fn made(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
+        if self.0.core().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
+    }
+
+    /// Creates an empty thick volume, with space reserved for all of its `size_bytes` bytes.
+    ///
+    /// # Errors
+    /// As for [`Self::create_volume`]; [`LaneError::Unreserved`] if the space cannot be reserved.
+    pub async fn create_thick_volume(
+        &self,
+        id: VolumeId,
+        size_bytes: u64,
+    ) -> Result<VolumeNumber, LaneError> {
+        let inner = &*self.0;
+        let volume = self.fresh_number(id)?;
+        let what = "the volume could be written in full";
+        let held = inner.reserve_bytes(size_bytes).await;
+        let held = held.map_err(|error| error.unreserved(what, size_bytes))?;
+        let made = inner.log_control(Control::Create { volume, id, size_bytes, thick: true }).await;
+        drop(held);
+        inner.adjust_reservation(false).await;
+        made.and_then(|()| self.made(volume))
+    }
+
+    /// Runs compaction to reclaim space, and waits for it to finish.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint.
+    pub async fn make_space(&self) -> Result<(), LaneError> {
+        self.0.request(Request::Space).await
+    }
+
+    /// Allocates a volume number for `id`.
+    fn fresh_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
+        let mut core = self.0.core();
+        if core.number_of(id).is_some() {
+            return Err(LaneError::Exists);
+        }
+        core.next_volume += 1;
+        Ok(core.next_volume - 1)
+    }
+
+    /// Resizes a volume to `size_bytes` bytes. Data beyond the new end is discarded.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from the log.
+    pub async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
+        // Lock the tail exclusively: earlier operations complete first, and later ones see the new size.
+        let from = size_bytes >> BLOCK_SHIFT;
+        let guard = RangeGuard::of(&self.0, volume, (from, u64::MAX), true).await;
+        let resized = self.resize_inside(volume, size_bytes).await;
+        guard.end(resized)
+    }
+
+    async fn resize_inside(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        let _admitted = inner.admitted().await?;
+        let (before, is_thick) = {
+            let core = inner.core();
+            let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            (found.size_bytes, found.thick.is_some())
+        };
+        let more = if is_thick { size_bytes.saturating_sub(before) } else { 0 };
+        let what = "the volume could be written in full";
+        let _held = match more {
+            0 => None,
+            _ => Some(inner.reserve_bytes(more).await.map_err(|error| error.unreserved(what, more))?),
+        };
+        if size_bytes < before {
+            // The range must read as zeros if the volume grows again.
+            inner.clear_inside(volume, size_bytes, before, Clear::Unmap).await?;
+        }
+        inner.log_control_inside(Control::Resize { volume, size_bytes }).await
+    }
+
+    /// Deletes a volume. Its data in snapshots is retained. Space is reclaimed in the background.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from the log.
+    pub async fn delete_volume(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        // Wait for reflinks in flight from this volume to take their references.
+        let guard = RangeGuard::of(&self.0, volume, (0, u64::MAX), true).await;
+        let deleted = self.delete_inside(volume).await;
+        guard.end(deleted)
+    }
+
+    async fn delete_inside(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        if !inner.core().volumes.contains_key(&volume) {
+            return Err(LaneError::NoVolume);
+        }
+        inner.log_control(Control::Delete { volume }).await?;
+        inner.shared.work.notify();
+        Ok(())
+    }
+
+    /// Takes a snapshot of all volumes, and returns its number. It contains every write that completed before
+    /// the call and none that starts after it returns. Costs one log record, regardless of the number and
+    /// size of the volumes.
+    ///
+    /// # Errors
+    /// [`LaneError::Unreserved`] if no space can be reserved for overwriting thick volumes afterwards, or any
+    /// error from the log.
+    pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
+        let inner = &*self.0;
+        if inner.reserved_segments.get() == 0 {
+            let _admitted = inner.admitted().await?;
+            // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
+            // log.
+            let number = self.next_snapshot();
+            inner.core().next_snapshot = number + 1;
+            inner.log_control_inside(Control::Snapshot { number }).await?;
+            return Ok(number);
+        }
+        match self.snapshot_exclusive().await {
+            Err(LaneError::Unreserved { .. }) => {
+                self.make_space_for_snapshot().await?;
+                self.snapshot_exclusive().await
+            }
+            made => made,
+        }
+    }
+
+    async fn snapshot_exclusive(&self) -> Result<SnapshotNumber, LaneError> {
+        // Exclude writers between the space reservation and the snapshot record.
+        let _exclusive = self.0.gate.close().await;
+        let number = self.next_snapshot();
+        self.cut(number).await?;
+        Ok(number)
+    }
+
+    /// Reclaims space for a snapshot that was refused. Hosts keep writing, because reclamation can take
+    /// minutes.
+    pub(crate) async fn make_space_for_snapshot(&self) -> Result<(), LaneError> {
+        // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
+        self.0.submit_request(Request::Checkpoint);
+        self.make_space().await
+    }
+
+    /// Returns the lowest number available for a new snapshot.
+    pub(crate) fn next_snapshot(&self) -> SnapshotNumber {
+        let core = self.0.core();
+        core.next_snapshot.max(core.birth)
+    }
+
+    /// Takes snapshot `number`. The caller must have closed the gate.
+    pub(crate) async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        inner.core().next_snapshot = number + 1;
+        let _held = match inner.reserved_segments.get() {
+            0 => None,
+            _ => Some(inner.reserve_for_snapshot().await?),
+        };
+        inner.log_control_inside(Control::Snapshot { number }).await
+    }
+
+    /// Deletes a snapshot. Its space is reclaimed in the background.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] while a clone depends on it, or any error from the
+    /// log.
+    pub async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        self.check_snapshot(number)?;
+        // The deletion has no effect if a clone was created concurrently, so check again.
+        while self.check_snapshot(number).is_ok() {
+            if inner.core().has_clones(number) {
+                return Err(LaneError::InUse(format!("clones hang on snapshot {number}; delete them first")));
+            }
+            inner.log_control(Control::DeleteSnapshot { number }).await?;
+        }
+        inner.shared.work.notify();
+        Ok(())
+    }
+
+    fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let core = self.0.core();
+        let found = core.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
+        found.map(|_| ()).ok_or(LaneError::NoSnapshot)
+    }
+
+    /// Waits until a full checkpoint has persisted the maps of snapshot `number`, which cloning and restoring
+    /// require. This can take a while for a large group.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint, or any other
+    /// error from the checkpoint.
+    pub async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        self.check_snapshot(number)?;
+        let is_behind = || inner.core().snapshots.get(&number).is_some_and(|snapshot| !snapshot.settled);
+        while is_behind() {
+            inner.request(Request::Checkpoint).await?;
+            let is_full = is_behind() && inner.background.get().is_full;
+            if is_full && !inner.segments.store(0).ask_others(inner.id).await {
+                return Err(LaneError::Full);
+            }
+        }
+        self.check_snapshot(number)
+    }
+
+    /// Creates volume `id` as a clone of volume `of` in snapshot `number`, and returns its number.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], [`LaneError::Exists`], or any error from the log.
+    pub async fn clone_volume(
+        &self,
+        id: VolumeId,
+        number: SnapshotNumber,
+        of: VolumeNumber,
+    ) -> Result<VolumeNumber, LaneError> {
+        let inner = &*self.0;
+        self.settle(number).await?;
+        self.try_version(of, number).await?;
+        let volume = self.fresh_number(id)?;
+        inner.log_control(Control::Clone { volume, id, snapshot: number, of }).await?;
+        // The snapshot may have been deleted concurrently.
+        self.made(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
+        inner.load_inner(volume).await?;
+        Ok(volume)
+    }
+
+    /// Rolls all volumes back to snapshot `number`, which must be the latest. Writes block during the
+    /// rollback.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot exists, or any error from the log.
+    pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.prepare_restore(number).await?;
+        // Closing the gate also excludes new snapshots.
+        let _exclusive = self.0.gate.close().await;
+        self.may_restore(number)?;
+        self.restore_inside(number).await
+    }
+
+    /// Does the slow part of a restore to snapshot `number` while hosts keep writing: saves the snapshot's
+    /// maps, and completes the deletion of later snapshots.
+    ///
+    /// # Errors
+    /// The errors of [`Self::settle`], and read errors of the snapshot's maps.
+    pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.settle(number).await?;
+        while self.deletion_in_progress_after(number).is_some() {
+            self.0.request(Request::Checkpoint).await?;
+            // If the round had enough space, only a refused commit or a new deletion can still block the
+            // restore. `may_restore` reports those.
+            if !self.0.background.get().is_full {
+                break;
+            }
+            if !self.0.segments.store(0).ask_others(self.0.id).await {
+                return Err(LaneError::Full);
+            }
+        }
+        let volumes: Vec<_> = self.0.core().volumes.keys().copied().collect();
+        for volume in volumes {
+            match self.try_version(volume, number).await {
+                // Volumes created after the snapshot are left unchanged.
+                Ok(()) | Err(LaneError::NoVolume) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the inner map pages of `volume` in snapshot `number` are readable. This must precede
+    /// logging a clone or restore: the record cannot be undone, and without those pages the whole group is
+    /// unusable.
+    async fn try_version(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<(), LaneError> {
+        let read = self.0.try_inner(volume, self.version(volume, Some(number))?).await;
+        // The read also fails if the snapshot was reclaimed concurrently; report that instead.
+        self.check_snapshot(number).and(read)
+    }
+
+    /// Returns a deleted snapshot later than `number` that a recovery would still find.
+    fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
+        let core = self.0.core();
+        let deleted = core.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.is_deleted());
+        deleted.map(|(later, _)| *later).or(core.reclaimed_uncommitted.filter(|later| *later > number))
+    }
+
+    /// Checks that no later snapshot than `number` exists, in memory or in the last committed checkpoint.
+    /// Reclamation and compaction rely on snapshots forming one line of descent.
+    pub(crate) fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.check_snapshot(number)?;
+        if let Some(later) = self.deletion_in_progress_after(number) {
+            return Err(LaneError::InUse(format!(
+                "the later snapshot {later} is still being deleted; try again"
+            )));
+        }
+        let later = self.0.core().snapshots.range(number + 1..).map(|(number, _)| *number).next();
+        later.map_or(Ok(()), |later| {
+            Err(LaneError::InUse(format!("snapshot {later} is later; delete it first")))
+        })
+    }
+
+    /// Rolls the volumes back to snapshot `number`. The caller must have closed the gate.
+    pub(crate) async fn restore_inside(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        inner.log_control_inside(Control::Restore { number }).await?;
+        let volumes: Vec<_> = inner.core().volumes.keys().copied().collect();
+        for volume in volumes {
+            inner.load_inner(volume).await?;
+        }
+        inner.shared.work.notify();
+        Ok(())
+    }
+
+    /// Sets the compression method for future writes. Existing blocks are not rewritten.
+    ///
+    /// # Errors
+    /// Any error from the log.
+    pub async fn set_compression(&self, method: Compression) -> Result<(), LaneError> {
+        self.0.log_control(Control::Compress { method }).await
+    }
+
+    /// Returns the 4 KiB blocks of `volume`, from block `start` on, that differ between snapshot `from` and
+    /// snapshot `to` (or the current volume if `to` is `None`).
+    ///
+    /// The result is a list of (first block, count) ranges, ascending and coalesced. After about `ranges_max`
+    /// ranges the search stops early and also returns the block at which to resume.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], [`LaneError::NoVolume`], or any error from reading the maps.
+    pub async fn diff(
+        &self,
+        volume: VolumeNumber,
+        from: SnapshotNumber,
+        to: Option<SnapshotNumber>,
+        start: u64,
+        ranges_max: usize,
+    ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
+        let (from, to) = (self.version(volume, Some(from))?, self.version(volume, to)?);
+        // Walk in both directions, because each walk skips subtrees that only the other version has.
+        let (mut ranges, one) = self.0.changes(volume, &from, &to, start, ranges_max).await?;
+        let (others, other) = self.0.changes(volume, &to, &from, start, ranges_max).await?;
+        let end = one.into_iter().chain(other).min();
+        ranges.extend(others);
+        ranges.retain(|(first, _)| end.is_none_or(|end| *first < end));
+        Ok((joined(ranges, end.unwrap_or(u64::MAX)), end))
+    }
+
+    /// Returns the map of `volume` in `snapshot`, or its current map if `snapshot` is `None`.
+    pub(crate) fn version(
+        &self,
+        volume: VolumeNumber,
+        snapshot: Option<SnapshotNumber>,
+    ) -> Result<Tree, LaneError> {
+        let core = self.0.core();
+        match snapshot {
+            None => core.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
+            Some(number) => {
+                let snapshot = core.snapshots.get(&number).ok_or(LaneError::NoSnapshot)?;
+                let held = snapshot.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                Ok(held.tree.clone())
+            }
+        }
+    }
+
+    /// Returns the number of the volume with UUID `id`, if it exists.
+    #[must_use]
+    pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {
+        self.0.core().number_of(id)
+    }
+
+    /// Returns the size of `volume` in 4 KiB blocks, if it exists.
+    #[must_use]
+    pub fn blocks(&self, volume: VolumeNumber) -> Option<u64> {
+        self.0.core().volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes))
+    }
+}
+
+/// Returns the union of `ranges`, clipped at block `end`, in ascending order.
+fn joined(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
+    ranges.sort_unstable();
+    let mut all: Vec<(u64, u64)> = Vec::new();
+    for (first, count) in ranges {
+        let behind = (first + count).min(end);
+        match all.last_mut() {
+            Some((before, count)) if *before + *count >= first => *count = (*count).max(behind - *before),
+            _ => all.push((first, behind - first)),
+        }
+    }
+    all
+}

@@ -1,0 +1,5 @@
+//! Space reservation, write throttling and usage reports.
+
+pub(super) mod report;
+pub(super) mod reservation;
+pub(super) mod write_throttle;

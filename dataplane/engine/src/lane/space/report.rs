@@ -1,0 +1,303 @@
+//! Status reports on a lane's contents and space usage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::units::VolumeId;
+
+use crate::chunks::Chunks;
+use crate::format::compression::Compression;
+use crate::ids::{BLOCK_BYTES, GRANULE_BYTES};
+use crate::lane::integrity::scrub::ScrubReport;
+use crate::lane::state::map_diff::Met;
+use crate::lane::state::{Core, SnapshotNumber, Space, VolumeNumber, blocks_of};
+use crate::lane::{Inner, Lane, LaneError};
+use crate::map::node::{Node, Slot};
+use crate::map::{Address, Entry, Tree};
+
+/// The status of a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VolumeReport {
+    /// The volume's number in the lane.
+    pub number: VolumeNumber,
+    /// The volume's UUID.
+    pub id: VolumeId,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// Logical bytes mapped.
+    pub mapped_bytes: u64,
+    /// Bytes stored after compression. Blocks shared with snapshots and clones are counted for each of them.
+    pub stored_bytes: u64,
+    /// For a clone, the source snapshot and the source volume in it.
+    pub origin: Option<(SnapshotNumber, VolumeNumber)>,
+    /// True if the volume may share blocks with snapshots, its origin or reflinks.
+    pub may_share: bool,
+    /// True if space is reserved for the volume's full size.
+    pub thick: bool,
+    /// Bytes reserved but not yet used; 0 for a thin volume.
+    pub reserved_bytes: u64,
+}
+
+/// The status of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotReport {
+    /// The snapshot's number.
+    pub number: SnapshotNumber,
+    /// The volumes in the snapshot, with their sizes in bytes.
+    pub volumes: Vec<(VolumeNumber, u64)>,
+    /// Logical bytes mapped in those volumes.
+    pub mapped_bytes: u64,
+    /// Bytes stored after compression.
+    pub stored_bytes: u64,
+    /// True if the snapshot is deleted but not yet reclaimed.
+    pub leaving: bool,
+}
+
+/// The status of a lane.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LaneReport {
+    /// The lane's volumes.
+    pub volumes: Vec<VolumeReport>,
+    /// The lane's snapshots.
+    pub snapshots: Vec<SnapshotReport>,
+    /// Live bytes in the lane's segments, including shared blocks and map pages.
+    pub live_bytes: u64,
+    /// Bytes that the lane's segments occupy on devices, over all replicas.
+    pub physical_bytes: u64,
+    /// The part of `physical_bytes` that compaction can release for other lanes.
+    pub reclaimable_bytes: u64,
+    /// The configured number of replicas.
+    pub copies: u8,
+    /// Segments reserved on the stores for thick volumes. Each takes `copies` chunks.
+    pub promised_segments: u32,
+    /// Entries in the segment table: segments with chunks, and relocated segments that maps still refer to.
+    pub known_segments: usize,
+    /// Bytes logged since the last checkpoint.
+    pub logged_bytes: u64,
+    /// Log operations in flight.
+    pub backlog: usize,
+    /// The compression method for new blocks.
+    pub compression: Compression,
+    /// The progress and findings of scrubbing.
+    pub scrub: ScrubReport,
+}
+
+/// The memory usage of the maps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MapMemory {
+    /// Leaves in memory, either complete or as changes on top of an on-disk page.
+    pub leaves: usize,
+    /// Inner nodes in memory.
+    pub inner: usize,
+    /// The size of the entries of all these nodes, in bytes.
+    pub bytes: usize,
+}
+
+impl MapMemory {
+    /// Adds the subtree at `slot`, skipping nodes already `seen` in another version.
+    fn add(&mut self, slot: &Slot, level: u32, seen: &mut BTreeSet<*const Node>) {
+        let Slot::Loaded(node) = slot else { return };
+        if !seen.insert(Rc::as_ptr(node)) {
+            return;
+        }
+        if level == 0 {
+            let leaf = node.leaf().borrow();
+            self.leaves += 1;
+            self.bytes += leaf.whole_bytes() + leaf.changes.bytes();
+            return;
+        }
+        self.inner += 1;
+        let children = node.children().borrow();
+        self.bytes += size_of_val(&**children);
+        children.iter().for_each(|child| self.add(child, level - 1, seen));
+    }
+}
+
+pub(crate) fn bytes(space: Space) -> (u64, u64) {
+    // Clamp at 0: an overwrite may subtract the old block before it adds the new one.
+    let mapped = space.mapped.now().max(0) as u64 * BLOCK_BYTES as u64;
+    (mapped, space.stored.now().max(0) as u64 * GRANULE_BYTES as u64)
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Returns the error that made the lane reject writes, if any. A failed lane must be reopened.
+    #[must_use]
+    pub fn failure(&self) -> Option<LaneError> {
+        self.0.shared.failed.borrow().clone()
+    }
+
+    /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
+    pub fn set_leaves_max(&self, leaves: usize) {
+        self.0.leaves_max.set(leaves);
+        self.0.core().shrink(leaves, usize::MAX);
+    }
+
+    /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
+    #[must_use]
+    pub fn map_memory(&self) -> MapMemory {
+        let core = self.0.core();
+        let held = core.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        let trees = core.volumes.values().map(|volume| &volume.tree).chain(held.map(|held| &held.tree));
+        let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
+        trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
+        memory
+    }
+
+    /// Returns the lane's current status. Counts reflect only changes that are merged into the maps, so a
+    /// block overwritten since the last checkpoint may be counted twice until the next one.
+    #[must_use]
+    pub fn report(&self) -> LaneReport {
+        let chunks = self.0.segments.list().len() as u64;
+        let reclaimable_chunks = self.0.reclaimable_chunks(chunks);
+        let core = self.0.core();
+        let volumes = core.volumes.iter().map(|(&number, volume)| {
+            let (mapped_bytes, stored_bytes) = bytes(volume.space);
+            let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
+            let held = core.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
+            let may_share = held || origin.is_some() || core.table.shared.len() > 0;
+            let reserved_bytes = volume.thick.map_or(0, |thick| {
+                let exclusive = thick.exclusive.max(0) as u64 * GRANULE_BYTES as u64;
+                (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(exclusive)
+            });
+            VolumeReport {
+                number,
+                id,
+                size_bytes,
+                mapped_bytes,
+                stored_bytes,
+                origin,
+                may_share,
+                thick: volume.thick.is_some(),
+                reserved_bytes,
+            }
+        });
+        let snapshots = core.snapshots.iter().map(|(&number, snapshot)| {
+            let spaces = || snapshot.volumes.values().map(|held| bytes(held.space));
+            SnapshotReport {
+                number,
+                volumes: snapshot.volumes.iter().map(|(volume, held)| (*volume, held.size_bytes)).collect(),
+                mapped_bytes: spaces().map(|(mapped, _)| mapped).sum(),
+                stored_bytes: spaces().map(|(_, stored)| stored).sum(),
+                leaving: snapshot.is_deleted(),
+            }
+        });
+        LaneReport {
+            volumes: volumes.collect(),
+            snapshots: snapshots.collect(),
+            live_bytes: core.table.live().max(0) as u64 * GRANULE_BYTES as u64,
+            physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
+            reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
+            copies: self.0.segments.stores().len() as u8,
+            promised_segments: self.0.reserved_segments.get(),
+            known_segments: core.table.all().count(),
+            logged_bytes: self.0.shared.logged_bytes.get(),
+            backlog: self.0.log().backlog(),
+            compression: core.compression,
+            scrub: self.0.scrub_report(),
+        }
+    }
+
+    /// Returns the snapshot numbers in ascending order, and whether any block is reflinked.
+    #[must_use]
+    pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
+        let core = self.0.core();
+        (core.snapshots.keys().copied().collect(), core.table.shared.len() > 0)
+    }
+
+    /// Returns the bytes that deleting snapshot `number` would free. Reads the map pages in which it differs
+    /// from its successor. While its neighbours stay the same, the result changes only if it is the latest
+    /// snapshot or blocks are reflinked.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], or any error from reading the maps.
+    pub async fn exclusive_bytes(&self, number: SnapshotNumber) -> Result<u64, LaneError> {
+        let neighbours = self.0.core().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
+        let mut exclusive = ExclusiveSpace::default();
+        for (volume, this, next, floor) in neighbours {
+            self.0
+                .walk(volume, &this, &next, floor, |met| exclusive.meet(met, floor, &self.0.core()))
+                .await?;
+        }
+        Ok(exclusive.bytes(&self.0.core()))
+    }
+
+    /// Returns the bytes that deleting `volume` would free if its snapshots were retained. Needs no I/O if
+    /// the volume cannot share blocks; otherwise reads the map pages in which it differs from its latest
+    /// snapshot.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from reading the maps.
+    pub async fn exclusive_bytes_of(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
+        self.0.volume_exclusive_bytes(volume).await
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however
+    /// empty they are, nor do slots that would only return to the lane's own reservation.
+    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
+        let segments: Vec<_> = self.core().table.all().map(|(id, _)| id).collect();
+        let mut victims = Vec::new();
+        self.score(&segments, true, &mut victims);
+        let live_bytes = victims.iter().map(|(worth, _)| -worth as u64).sum::<u64>() * GRANULE_BYTES as u64;
+        let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
+        let released = ((victims.len() + self.core().dead.len()) as u64).saturating_sub(needed);
+        let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
+        (released * self.log().shards().len() as u64).min(chunks.saturating_sub(reserved))
+    }
+
+    /// See [`Lane::exclusive_bytes_of`].
+    pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
+        let (this, before, floor) = {
+            let core = self.core();
+            let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            let held = core.snapshots.iter().rev().filter_map(|(number, snapshot)| {
+                let held = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
+                Some((*number, held.tree.clone()))
+            });
+            let origin = found.origin.and_then(|(number, of)| {
+                Some((number, core.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
+            });
+            match held.chain(origin).next() {
+                None if core.table.shared.len() == 0 => return Ok(bytes(found.space).1),
+                None => (found.tree.clone(), Tree::at_level(core.shape, 0, Entry::EMPTY), 0),
+                Some((floor, before)) => (found.tree.clone(), before, floor),
+            }
+        };
+        let mut exclusive = ExclusiveSpace::default();
+        self.walk(volume, &this, &before, floor, |met| exclusive.meet(met, floor, &self.core())).await?;
+        Ok(exclusive.bytes(&self.core()))
+    }
+}
+
+/// Accumulates the space that one version owns exclusively.
+#[derive(Default)]
+struct ExclusiveSpace {
+    granules: u64,
+    /// For each reflinked block: the version's references to it, and its size in granules.
+    shared: BTreeMap<Address, (i64, u64)>,
+}
+
+impl ExclusiveSpace {
+    fn meet(&mut self, met: Met, floor: u32, core: &Core) {
+        let Met::Block { this, .. } = met else { return };
+        if this.is_empty() || this.birth() <= floor {
+            return;
+        }
+        let granules = u64::from(this.granules());
+        if core.table.shared.contains(this.address()) {
+            self.shared.entry(this.address()).or_insert((0, granules)).0 += 1;
+        } else {
+            self.granules += granules;
+        }
+    }
+
+    /// Returns the exclusively owned bytes. A reflinked block counts only if the version holds all of its
+    /// references.
+    fn bytes(self, core: &Core) -> u64 {
+        let all = |(address, (met, _)): &(Address, (i64, u64))| core.table.shared.holders(*address) <= *met;
+        let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();
+        (self.granules + shared) * GRANULE_BYTES as u64
+    }
+}

@@ -1,0 +1,363 @@
+//! Space reservation for thick volumes. Their full size is reserved at creation, so writes to them never run
+//! out of space.
+//!
+//! A lane's *worst-case usage* is its live data, minus the data that thick volumes own exclusively, plus the
+//! sizes of those volumes: the usage if all of them were fully written without compression. The lane reserves
+//! enough segments on its stores that this fills at most 80 % of them. Compaction can then always reclaim
+//! space, and a thick volume can be written, overwritten and unmapped without a further reservation.
+//!
+//! | Event | Worst-case usage |
+//! |---|---|
+//! | write to or unmap of a thick volume | unchanged |
+//! | a thick volume is created or grows | grows by that size; refused if it cannot be reserved |
+//! | snapshot | grows by the exclusive data of thick volumes; refused if it cannot be reserved |
+//! | write to a thin volume of the group | grows by that size; out of space if it cannot be reserved |
+//! | a snapshot or volume is reclaimed | shrinks; the exclusive data of thick volumes is recounted |
+//!
+//! A reflink would share a thick volume's blocks, so copies from and to thick volumes copy the data instead.
+
+use std::cell::Cell;
+
+use ashlar_env::Env;
+
+use crate::chunks::{Chunks, Promise};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
+use crate::lane::background::Request;
+use crate::lane::state::{Core, SnapshotNumber, VolumeNumber, blocks_of};
+use crate::lane::{Inner, LaneError};
+use crate::map::Entry;
+use crate::signal::Signal;
+
+/// The fraction of the reserved segments that data may fill.
+const FILLED: (u64, u64) = (4, 5);
+
+/// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
+/// about to be deleted.
+const OVERHEAD_SEGMENTS: u32 = 8;
+
+/// The space reservation state of a thick volume.
+#[derive(Clone, Copy, Debug)]
+pub struct Thick {
+    /// A lower bound on the granules that the volume owns exclusively.
+    pub exclusive: i64,
+    /// True if that number must be recounted.
+    pub recount: bool,
+    /// The first generation whose changes are added on top of the last count.
+    since: u64,
+}
+
+impl Thick {
+    /// The state of a volume whose exclusive space has not been counted.
+    pub const UNKNOWN: Self = Self { exclusive: 0, recount: true, since: 0 };
+    /// The state of a volume that owns nothing exclusively.
+    pub const NOTHING: Self = Self { exclusive: 0, recount: false, since: 0 };
+
+    /// Returns the state of a volume that owns nothing exclusively, ignoring changes up to `generation`.
+    pub const fn nothing_after(generation: u64) -> Self {
+        Self { since: generation + 1, ..Self::NOTHING }
+    }
+
+    /// Accounts for `new` replacing `old` in `generation`. Entries with a birth up to `floor` are shared with
+    /// a snapshot.
+    pub fn replaced(&mut self, old: Entry, new: Entry, floor: SnapshotNumber, generation: u64) {
+        if generation < self.since {
+            return;
+        }
+        let exclusive = |entry: Entry| {
+            let is_own = !entry.is_empty() && !entry.is_copy() && entry.birth() > floor;
+            if is_own { i64::from(entry.granules()) } else { 0 }
+        };
+        self.exclusive += exclusive(new) - exclusive(old);
+    }
+}
+
+/// A guard for bytes reserved in addition to the lane's worst-case usage.
+#[must_use = "the reservation is released when this is dropped"]
+pub(crate) struct ReservedBytes<'a>(&'a Cell<u64>, u64);
+
+/// Why a reservation failed.
+pub(crate) enum ReserveError {
+    /// Not enough space; the value is the number of bytes that could be reserved.
+    Full(u64),
+    /// Space reclamation failed.
+    Failed(LaneError),
+}
+
+impl From<ReserveError> for LaneError {
+    fn from(why: ReserveError) -> Self {
+        match why {
+            ReserveError::Full(_) => Self::Full,
+            ReserveError::Failed(error) => error,
+        }
+    }
+}
+
+impl ReserveError {
+    /// Converts to a lane error that names the purpose `what` and the size `bytes` of the reservation.
+    pub(crate) fn unreserved(self, what: &'static str, bytes: u64) -> LaneError {
+        match self {
+            Self::Full(bytes_max) => LaneError::Unreserved { what, bytes, bytes_max },
+            Self::Failed(error) => error,
+        }
+    }
+}
+
+impl<'a> ReservedBytes<'a> {
+    fn new(all: &'a Cell<u64>, bytes: u64) -> Self {
+        all.set(all.get() + bytes);
+        Self(all, bytes)
+    }
+}
+
+impl Drop for ReservedBytes<'_> {
+    fn drop(&mut self) {
+        self.0.set(self.0.get() - self.1);
+    }
+}
+
+/// The lock guard that serialises reservation requests to the stores.
+struct ReservationLock<'a>(&'a Cell<bool>, &'a Signal);
+
+impl Drop for ReservationLock<'_> {
+    fn drop(&mut self) {
+        self.0.set(false);
+        self.1.notify();
+    }
+}
+
+/// A guard held while a snapshot is taken, during which the exclusive data of thick volumes counts as shared.
+#[must_use = "the data counts as exclusive again when this is dropped"]
+pub(crate) struct SnapshotReservation<'a>(&'a Cell<bool>);
+
+impl<'a> SnapshotReservation<'a> {
+    fn new(is_snapshotting: &'a Cell<bool>) -> Self {
+        is_snapshotting.set(true);
+        Self(is_snapshotting)
+    }
+}
+
+impl Drop for SnapshotReservation<'_> {
+    fn drop(&mut self) {
+        self.0.set(false);
+    }
+}
+
+impl Core {
+    /// Returns true if `volume` exists and is thick.
+    pub fn is_thick(&self, volume: VolumeNumber) -> bool {
+        self.volumes.get(&volume).is_some_and(|volume| volume.thick.is_some())
+    }
+
+    /// Returns the granules that thick volumes own exclusively.
+    pub fn thick_exclusive(&self) -> u64 {
+        let thick = self.volumes.values().filter_map(|volume| volume.thick);
+        thick.map(|thick| thick.exclusive.max(0) as u64).sum()
+    }
+
+    /// Returns the lane's live data, in bytes.
+    pub fn live_bytes(&self) -> u64 {
+        self.table.live().max(0) as u64 * GRANULE_BYTES as u64
+    }
+
+    /// Returns the lane's worst-case usage in bytes, given that thick volumes own `exclusive` granules
+    /// exclusively. Returns `None` if there are no thick volumes.
+    fn worst_case_bytes(&self, exclusive: u64) -> Option<u64> {
+        let thick = || self.volumes.values().filter(|volume| volume.thick.is_some());
+        thick().next()?;
+        let granules = |size_bytes: u64| blocks_of(size_bytes) * u64::from(BLOCK_GRANULES);
+        let sizes = thick().map(|volume| granules(volume.size_bytes)).fold(0, u64::saturating_add);
+        let live = self.table.live().max(0) as u64;
+        let all = live.saturating_sub(exclusive).saturating_add(sizes);
+        Some(all.saturating_mul(GRANULE_BYTES as u64))
+    }
+
+    /// Returns true if the exclusive space of a thick volume must be recounted.
+    pub fn wants_recount(&self) -> bool {
+        self.volumes.values().any(|volume| volume.thick.is_some_and(|thick| thick.recount))
+    }
+
+    /// Marks all thick volumes for a recount, after the reclamation of a version that they may have shared
+    /// blocks with.
+    pub fn want_recount(&mut self) {
+        let thick = self.volumes.values_mut().filter_map(|volume| volume.thick.as_mut());
+        thick.for_each(|thick| thick.recount = true);
+    }
+
+    /// Completes the recount of thick volumes that cannot share any block: all of their stored data is
+    /// exclusive. The others stay marked for a recount.
+    pub fn count_unshared(&mut self) {
+        let Self { volumes, snapshots, table, .. } = self;
+        for (number, volume) in volumes.iter_mut() {
+            let Some(thick) = volume.thick.as_mut().filter(|thick| thick.recount) else { continue };
+            let held = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(number));
+            if !held && volume.origin.is_none() && table.shared.len() == 0 {
+                *thick = Thick { exclusive: volume.space.stored.now(), ..Thick::NOTHING };
+            }
+        }
+    }
+
+    /// Starts the recount of the next marked volume, and returns its number and the new generation. Later
+    /// writes are added on top of the count. The counted version is retained until a checkpoint has merged
+    /// it, so that changes before and after this point are never merged with each other.
+    fn begin_recount(&mut self) -> Option<(VolumeNumber, u64)> {
+        self.count_unshared();
+        let since = self.generation + 1;
+        let (number, tree) = self.volumes.iter_mut().find_map(|(number, volume)| {
+            let thick = volume.thick.as_mut().filter(|thick| thick.recount)?;
+            *thick = Thick { since, ..Thick::NOTHING };
+            Some((*number, volume.tree.clone()))
+        })?;
+        self.generation = since;
+        self.counted.push((since, tree));
+        Some((number, since))
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns the number of segments to reserve for `bytes` of data.
+    fn segments_for(&self, bytes: u64) -> u32 {
+        let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
+        u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(OVERHEAD_SEGMENTS)
+    }
+
+    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
+    /// only while no request is in flight.
+    async fn reserving(&self) -> ReservationLock<'_> {
+        self.reservation_unlocked.wait_until(|| !self.reserving.replace(true)).await;
+        ReservationLock(&self.reserving, &self.reservation_unlocked)
+    }
+
+    async fn promise(&self, segments: u32, force: bool, _lock: &ReservationLock<'_>) -> Result<(), u32> {
+        // A decrease takes effect immediately, an increase only once the stores have granted it.
+        self.reserved_segments.set(segments.min(self.reserved_segments.get()));
+        let copies = self.segments.stores().len() as u8;
+        let granted = self.segments.store(0).promise(self.id, Promise { segments, copies }, force).await;
+        if granted.is_ok() {
+            self.reserved_segments.set(segments);
+        }
+        granted
+    }
+
+    /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the
+    /// bytes held by operations in flight.
+    fn available_in(&self, segments: u32) -> u64 {
+        let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
+        let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
+        let core = self.core();
+        let taken = core.worst_case_bytes(core.thick_exclusive()).unwrap_or_else(|| core.live_bytes());
+        let room = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
+        room - room % BLOCK_BYTES as u64
+    }
+
+    /// Returns the segments needed for the worst-case usage plus the bytes held by operations in flight; 0 if
+    /// nothing needs a reservation.
+    fn wanted(&self) -> u32 {
+        let more = self.held_bytes.get();
+        let core = self.core();
+        // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
+        let exclusive = if self.is_snapshotting.get() { 0 } else { core.thick_exclusive() };
+        let bytes = core.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| core.live_bytes()));
+        bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
+    }
+
+    /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
+    /// with `force`.
+    pub(crate) async fn adjust_reservation(&self, force: bool) {
+        let lock = self.reserving().await;
+        let wanted = self.wanted();
+        if wanted != self.reserved_segments.get() {
+            // A refused increase is requested again at the next change.
+            let _ = self.promise(wanted, force, &lock).await;
+        }
+    }
+
+    /// Raises the reservation to the amount needed now.
+    ///
+    /// # Errors
+    /// The number of segments that the stores could reserve.
+    async fn reserve_needed(&self, lock: &ReservationLock<'_>) -> Result<(), u32> {
+        let wanted = self.wanted();
+        if wanted <= self.reserved_segments.get() { Ok(()) } else { self.promise(wanted, false, lock).await }
+    }
+
+    /// Reserves the space needed once a snapshot shares the exclusive data of thick volumes, until the guard
+    /// is dropped. The caller must have closed the gate, so this reclaims no space: hosts would wait for it.
+    ///
+    /// # Errors
+    /// [`LaneError::Unreserved`] if the stores lack the space.
+    pub(crate) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
+        let lock = self.reserving().await;
+        let cutting = SnapshotReservation::new(&self.is_snapshotting);
+        let Err(segments) = self.reserve_needed(&lock).await else { return Ok(cutting) };
+        drop(cutting);
+        let bytes = self.core().thick_exclusive() * GRANULE_BYTES as u64;
+        let what = "thick volumes could be overwritten while the snapshot keeps what they hold";
+        Err(ReserveError::Full(self.available_in(segments)).unreserved(what, bytes))
+    }
+
+    /// Reserves `bytes` in addition to the worst-case usage, until the guard is dropped. Reclaims space and
+    /// retries once if the stores refuse.
+    ///
+    /// # Errors
+    /// [`ReserveError`] if the space is still unavailable or reclamation fails.
+    pub(crate) async fn reserve_bytes(&self, bytes: u64) -> Result<ReservedBytes<'_>, ReserveError> {
+        let mut bytes_max = 0;
+        for again in [false, true] {
+            if again {
+                self.request(Request::Space).await.map_err(ReserveError::Failed)?;
+            }
+            let lock = self.reserving().await;
+            // Add the bytes only under the lock: earlier requests would otherwise include them and might be
+            // refused.
+            let held = ReservedBytes::new(&self.held_bytes, bytes);
+            match self.reserve_needed(&lock).await {
+                Ok(()) => return Ok(held),
+                Err(segments) => {
+                    drop(held);
+                    bytes_max = self.available_in(segments);
+                }
+            }
+        }
+        Err(ReserveError::Full(bytes_max))
+    }
+
+    /// Ensures that writing `bytes` to `volume` does not consume space reserved for thick volumes.
+    ///
+    /// # Errors
+    /// [`LaneError::Full`] if there is no unreserved space.
+    pub(crate) async fn admit_bytes(
+        &self,
+        volume: VolumeNumber,
+        bytes: u64,
+    ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
+        if self.reserved_segments.get() == 0 || self.core().is_thick(volume) {
+            return Ok(None);
+        }
+        Ok(Some(self.reserve_bytes(bytes).await?))
+    }
+
+    /// Recounts the exclusive space of the thick volumes for which it may have grown.
+    pub(crate) async fn recount_thick(&self) {
+        let mut counted = false;
+        // Versions that await reclamation may still share blocks.
+        while !self.core().has_pending_deletions() {
+            counted |= self.core().wants_recount();
+            let Some((number, generation)) = self.core().begin_recount() else { break };
+            // If the map is unreadable, only data written from now on counts as exclusive.
+            let exclusive = self.volume_exclusive_bytes(number).await.unwrap_or(0);
+            let mut core = self.core();
+            let same = core.generation == generation;
+            if let Some(thick) = core.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
+                if !same {
+                    // A snapshot was taken during the count; retry in the next round.
+                    thick.recount = true;
+                    break;
+                }
+                thick.exclusive += (exclusive / GRANULE_BYTES as u64) as i64;
+            }
+        }
+        if counted {
+            self.adjust_reservation(false).await;
+        }
+    }
+}

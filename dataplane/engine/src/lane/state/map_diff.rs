@@ -1,0 +1,279 @@
+//! Differential traversal of two versions of a volume's map, which visits only the subtrees that differ.
+
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::Chunks;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, LaneError};
+use crate::map::node::Slot;
+use crate::map::save::Unsaved;
+use crate::map::{Entry, Shape, Tree, page};
+
+/// Maximum number of leaves whose pages are read concurrently. A walk ramps up to it.
+const TOGETHER_MAX: usize = 16;
+
+/// A difference that a walk reports.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Met {
+    /// A block, under a page of the first version, that the two versions map differently or only one of them
+    /// maps.
+    Block {
+        /// The block number.
+        block: u64,
+        /// The entry in the first version; empty if only the other version maps the block.
+        this: Entry,
+    },
+    /// A page of the first version that the other does not have.
+    Page(Entry),
+}
+
+/// A node that a walk visits.
+pub(crate) enum Seen<'a> {
+    /// The page of a node of the first version that the other does not have.
+    Page {
+        /// The node's level; leaves are at 0.
+        level: u32,
+        /// The first block that the node covers.
+        first: u64,
+        /// The entry that addresses the page.
+        page: Entry,
+        /// True if the page is current; false if the node has changed since and has not been saved again.
+        saved: bool,
+    },
+    /// The entries of a leaf in both versions.
+    Leaf {
+        /// The leaf's first block.
+        first: u64,
+        /// The entries in the first version.
+        this: &'a [Entry],
+        /// The entries in the other version.
+        other: &'a [Entry],
+    },
+}
+
+/// A node that cannot be read.
+pub(crate) struct Broken {
+    /// The first block that the node covers.
+    pub first: u64,
+    /// The first block after the node.
+    pub end: u64,
+    pub error: LaneError,
+}
+
+struct Step {
+    level: u32,
+    first: u64,
+    this: Slot,
+    other: Slot,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Calls `meet` for every page and block that `this` has and `other`, another version of `volume`, does
+    /// not. Skips the subtrees of `this` with a birth up to `floor`.
+    pub(crate) async fn walk(
+        &self,
+        volume: VolumeNumber,
+        this: &Tree,
+        other: &Tree,
+        floor: u32,
+        mut meet: impl FnMut(Met),
+    ) -> Result<(), LaneError> {
+        let see = |seen: Seen<'_>| {
+            match seen {
+                Seen::Page { page, saved: true, .. } => meet(Met::Page(page)),
+                Seen::Page { .. } => {}
+                Seen::Leaf { first, this, other } => {
+                    differing(first, this, other).for_each(|(block, this)| meet(Met::Block { block, this }));
+                }
+            }
+            ControlFlow::Continue(())
+        };
+        self.walk_from(0, volume, this, other, floor, see).await.map(drop).map_err(|broken| broken.error)
+    }
+
+    /// Returns the ascending block ranges, from `start` on, in which the non-empty subtrees of `this` differ
+    /// from `other`. Once there are more than `ranges_max`, stops at the end of a leaf and also returns the
+    /// next block.
+    pub(crate) async fn changes(
+        &self,
+        volume: VolumeNumber,
+        this: &Tree,
+        other: &Tree,
+        start: u64,
+        ranges_max: usize,
+    ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
+        let mut ranges: Vec<(u64, u64)> = Vec::new();
+        let see = |seen: Seen<'_>| {
+            let Seen::Leaf { first, this, other } = seen else { return ControlFlow::Continue(()) };
+            for (block, _) in differing(first, this, other).filter(|(block, _)| *block >= start) {
+                match ranges.last_mut() {
+                    Some((first, count)) if *first + *count == block => *count += 1,
+                    _ => ranges.push((block, 1)),
+                }
+            }
+            if ranges.len() > ranges_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let end = self.walk_from(start, volume, this, other, 0, see).await.map_err(|broken| broken.error)?;
+        Ok((ranges, end))
+    }
+
+    /// Calls `see` for each node in which `this` differs from `other`, starting at the leaf of block `from`.
+    /// Skips subtrees with a birth up to `floor`. If `see` breaks at a leaf, returns the first block after
+    /// that leaf.
+    pub(crate) async fn walk_from(
+        &self,
+        from: u64,
+        volume: VolumeNumber,
+        this: &Tree,
+        other: &Tree,
+        floor: u32,
+        mut see: impl FnMut(Seen<'_>) -> ControlFlow<()>,
+    ) -> Result<Option<u64>, Broken> {
+        let level = this.level().max(other.level());
+        let root = |tree: &Tree| {
+            let mut tree = tree.clone();
+            tree.grow(tree.shape().span(level), u32::MAX, 0);
+            tree.root().clone()
+        };
+        let shape = this.shape();
+        let end_of = |step: &Step| step.first.saturating_add(shape.span(step.level));
+        let differs = |step: &Step| {
+            end_of(step) > from && !same(&step.this, &step.other) && is_after(&step.this, floor)
+        };
+        let root = Step { level, first: 0, this: root(this), other: root(other) };
+        let mut steps: Vec<_> = Some(root).filter(differs).into_iter().collect();
+        // Ramp up the read-ahead, so that a walk that stops early wastes few reads.
+        let mut together = 1;
+        while let Some(step) = steps.pop() {
+            if step.level > 0 {
+                if let Some((page, saved)) = page_of(&step.this) {
+                    let _ = see(Seen::Page { level: step.level, first: step.first, page, saved });
+                }
+                let below = self.below(&step, shape).await;
+                let below = below.map_err(|error| Broken { first: step.first, end: end_of(&step), error })?;
+                steps.extend(below.into_iter().rev().filter(differs));
+                yield_now().await;
+                continue;
+            }
+            let mut leaves = vec![step];
+            while leaves.len() < together
+                && let Some(leaf) = steps.pop_if(|step| step.level == 0)
+            {
+                leaves.push(leaf);
+            }
+            together = TOGETHER_MAX.min(2 * together);
+            let both = join(leaves.iter().map(|leaf| self.both(volume, (this, other), leaf))).await;
+            for (leaf, both) in leaves.iter().zip(both) {
+                if let Some((page, saved)) = page_of(&leaf.this) {
+                    let _ = see(Seen::Page { level: 0, first: leaf.first, page, saved });
+                }
+                let (first, end) = (leaf.first, end_of(leaf));
+                let (this, other) = both.map_err(|error| Broken { first, end, error })?;
+                if see(Seen::Leaf { first, this: &this, other: &other }).is_break() {
+                    return Ok(Some(end));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the steps for the children of an inner node, in block order.
+    async fn below(&self, step: &Step, shape: Shape) -> Result<Vec<Step>, LaneError> {
+        let this = self.children(&step.this, shape.fanout()).await?;
+        let other = self.children(&step.other, shape.fanout()).await?;
+        let level = step.level - 1;
+        let firsts = (0..).map(|at| step.first + at * shape.span(level));
+        let pairs = firsts.zip(this.into_iter().zip(other));
+        Ok(pairs.map(|(first, (this, other))| Step { level, first, this, other }).collect())
+    }
+
+    /// Loads the entries of a leaf in both versions.
+    async fn both(
+        &self,
+        volume: VolumeNumber,
+        (this, other): (&Tree, &Tree),
+        leaf: &Step,
+    ) -> Result<(Vec<Entry>, Vec<Entry>), LaneError> {
+        let this = self.entries(volume, this, &leaf.this, leaf.first).await?;
+        Ok((this, self.entries(volume, other, &leaf.other, leaf.first).await?))
+    }
+
+    /// Loads the children of an inner node.
+    async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
+        match slot {
+            Slot::Empty => Ok(vec![Slot::Empty; fanout]),
+            Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
+            Slot::Stored(page) => {
+                let entries = self.decode(*page, fanout).await?;
+                Ok(entries.iter().map(|entry| Slot::of(*entry)).collect())
+            }
+        }
+    }
+
+    /// Loads the entries of a leaf, with its pending changes merged.
+    async fn entries(
+        &self,
+        volume: VolumeNumber,
+        tree: &Tree,
+        slot: &Slot,
+        first: u64,
+    ) -> Result<Vec<Entry>, LaneError> {
+        let fanout = tree.shape().fanout();
+        match slot {
+            Slot::Empty => Ok(vec![Entry::EMPTY; fanout]),
+            Slot::Stored(page) => Ok(self.decode(*page, fanout).await?.into_vec()),
+            Slot::Loaded(node) => {
+                let leaf = Unsaved { first, node: Rc::clone(node) };
+                self.merge(volume, tree, &[leaf]).await?;
+                Ok(node.leaf().borrow().full.as_deref().expect("the leaf is merged").to_vec())
+            }
+        }
+    }
+
+    async fn decode(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
+        let bytes = self.page(stored).await?;
+        page::decode(&bytes, fanout).ok_or_else(|| LaneError::Damaged("a page of the map".into()))
+    }
+}
+
+/// Returns the blocks in which two versions of the leaf at block `first` differ, each with its entry in
+/// `this`.
+pub(crate) fn differing(first: u64, this: &[Entry], other: &[Entry]) -> impl Iterator<Item = (u64, Entry)> {
+    let pairs = (first..).zip(this.iter().zip(other));
+    let differs = |(_, (this, other)): &(u64, (&Entry, &Entry))| {
+        this != other && !(this.is_empty() && other.is_empty())
+    };
+    pairs.filter(differs).map(|(block, (this, _))| (block, *this))
+}
+
+/// Returns the page to which a node was last saved, and true if that page is still current.
+fn page_of(slot: &Slot) -> Option<(Entry, bool)> {
+    let (page, saved) = match (slot.saved(), slot) {
+        (Some(page), _) => (page, true),
+        (None, Slot::Loaded(node)) => (node.latest(), false),
+        (None, _) => return None,
+    };
+    (!page.is_empty()).then_some((page, saved))
+}
+
+/// Returns true if the two subtrees are known to be identical.
+fn same(this: &Slot, other: &Slot) -> bool {
+    match (this, other) {
+        (Slot::Loaded(this), Slot::Loaded(other)) if Rc::ptr_eq(this, other) => true,
+        _ => this.saved().is_some() && this.saved() == other.saved(),
+    }
+}
+
+/// Returns true if the subtree contains anything born after `floor`.
+fn is_after(slot: &Slot, floor: u32) -> bool {
+    match slot {
+        Slot::Empty => false,
+        Slot::Stored(page) => page.birth() > floor,
+        Slot::Loaded(node) => node.birth() > floor,
+    }
+}

@@ -1,0 +1,824 @@
+//! The in-memory state of a lane, and how log operations change it. Nothing here blocks: operations are
+//! applied synchronously, in log order.
+
+pub(super) mod barrier_counter;
+pub(super) mod map_diff;
+pub(super) mod reflink_counts;
+pub(super) mod segment_table;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use ashlar_env::units::VolumeId;
+
+use crate::format::checkpoint::{HeldState, Root, SnapshotState, VolumeState};
+use crate::format::compression::Compression;
+use crate::format::control::Control;
+use crate::ids::{BLOCK_BYTES, SegmentId, SegmentKind};
+use crate::lane::space::reservation::Thick;
+use crate::lane::state::barrier_counter::Counter;
+use crate::lane::state::segment_table::{Released, Table};
+use crate::map::{Address, Counts, Entry, Missing, Shape, Tree};
+
+/// A volume's number within its lane, starting at 1.
+pub type VolumeNumber = u32;
+
+/// A snapshot's number, which equals the birth of the last writes before the snapshot.
+pub type SnapshotNumber = u32;
+
+/// A volume.
+pub struct Volume {
+    /// The volume's UUID.
+    pub id: VolumeId,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// The block map.
+    pub tree: Tree,
+    /// For a clone, the source snapshot and the source volume in it.
+    pub origin: Option<(SnapshotNumber, VolumeNumber)>,
+    /// Space usage.
+    pub space: Space,
+    /// Space reservation state; `None` for a thin volume.
+    pub thick: Option<Thick>,
+}
+
+/// The space usage of a volume.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Space {
+    /// Mapped blocks.
+    pub mapped: Counter,
+    /// Granules that the mapped blocks occupy.
+    pub stored: Counter,
+    /// Changes of generations up to this one are ignored: they belong to a version that a restore discarded.
+    /// The restore reset the counters, but the entries those changes replaced may only be discovered later.
+    since: u64,
+}
+
+/// A volume's state within a snapshot.
+#[derive(Clone)]
+pub struct Held {
+    /// For a clone, the source snapshot and the source volume in it.
+    pub origin: Option<(SnapshotNumber, VolumeNumber)>,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// The block map.
+    pub tree: Tree,
+    /// Space usage.
+    pub space: Space,
+}
+
+/// A snapshot.
+pub struct Snapshot {
+    /// The volumes that the snapshot contains.
+    pub volumes: BTreeMap<VolumeNumber, Held>,
+    /// The last generation that the snapshot includes. Changes up to this generation belong to the snapshot
+    /// even if they are merged into the map later.
+    pub generation: u64,
+    /// True once a full checkpoint has persisted the snapshot.
+    pub settled: bool,
+    /// Whether it was deleted, and how far its reclamation is.
+    pub phase: SnapshotPhase,
+}
+
+/// The life cycle of a snapshot.
+pub enum SnapshotPhase {
+    /// Not deleted.
+    Live,
+    /// Deleted, and queued for the next reclamation batch. Space accounting and compaction treat it as live.
+    Deleted,
+    /// Part of the current reclamation batch.
+    Reclaiming(Reclamation),
+}
+
+impl Snapshot {
+    /// Returns true once the snapshot has been deleted, whether or not its reclamation has begun.
+    #[must_use]
+    pub const fn is_deleted(&self) -> bool {
+        !matches!(self.phase, SnapshotPhase::Live)
+    }
+
+    /// Returns the state of the snapshot's reclamation, if that has begun.
+    #[must_use]
+    pub const fn reclamation(&self) -> Option<&Reclamation> {
+        match &self.phase {
+            SnapshotPhase::Reclaiming(reclamation) => Some(reclamation),
+            SnapshotPhase::Live | SnapshotPhase::Deleted => None,
+        }
+    }
+}
+
+/// The state of a snapshot's reclamation. The snapshot's exclusive blocks are released in one step at the
+/// end, so a crash part-way through changes nothing.
+pub struct Reclamation {
+    /// The last generation in which the snapshot still counts as existing.
+    pub generation: u64,
+    /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
+    pub birth: u32,
+    /// The maps of the volumes when reclamation began.
+    pub heads: BTreeMap<VolumeNumber, Tree>,
+    /// True once a checkpoint has saved `heads`.
+    pub saved: bool,
+    /// Entries overwritten since reclamation began, whose release is deferred until it ends.
+    pub released: Released,
+}
+
+/// A volume version that awaits reclamation: a deleted volume, or the version that a restore replaced.
+pub struct DiscardedVersion {
+    /// The volume's number.
+    pub volume: VolumeNumber,
+    /// Blocks and pages with a birth up to this value belong to other versions.
+    pub floor: u32,
+    /// The lane's birth when the version was discarded. Only snapshots with lower numbers existed then.
+    pub birth: u32,
+    /// The block map.
+    pub tree: Tree,
+    /// True once a checkpoint has saved the map.
+    pub saved: bool,
+}
+
+/// The in-memory metadata of a lane: volumes, snapshots and the segment table.
+pub struct Core {
+    /// The shape of all maps.
+    pub shape: Shape,
+    /// The volumes by number.
+    pub volumes: BTreeMap<VolumeNumber, Volume>,
+    /// The snapshots by number.
+    pub snapshots: BTreeMap<SnapshotNumber, Snapshot>,
+    /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the
+    /// last committed checkpoint.
+    pub reclaimed_uncommitted: Option<SnapshotNumber>,
+    /// Volume versions that await reclamation.
+    pub leaving: Vec<DiscardedVersion>,
+    /// The segment table.
+    pub table: Table,
+    /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
+    /// up to its origin.
+    pub origins: BTreeMap<VolumeNumber, SnapshotNumber>,
+    /// The birth assigned to new writes; greater than every snapshot number.
+    pub birth: u32,
+    /// The lowest snapshot number not yet assigned.
+    pub next_snapshot: SnapshotNumber,
+    /// Dirty map bytes: what a full checkpoint must write for the changes since the last one's barrier.
+    pub unsaved_bytes: u64,
+    /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
+    pub generation: u64,
+    /// The last generation that the running full checkpoint includes; `None` if none is running.
+    pub frozen: Option<u64>,
+    /// The log address of that checkpoint's barrier. The checkpoint includes the writes at lower addresses.
+    pub frozen_at: Address,
+    /// The number of the next volume.
+    pub next_volume: VolumeNumber,
+    /// The compression method for new blocks.
+    pub compression: Compression,
+    /// True while a restore of all lanes of the group is in progress: see [`crate::lane::multi_lane`].
+    pub restoring: bool,
+    /// Map pages at or after this address may not be durable yet, so they cannot be read back.
+    pub volatile_from: Option<Address>,
+    /// Versions of thick volumes whose exclusive blocks have been counted, each with the generation that
+    /// follows it.
+    pub counted: Vec<(u64, Tree)>,
+    /// Segments whose chunks await deletion.
+    pub dead: Vec<SegmentId>,
+    /// Map leaves cached in memory, oldest first.
+    pub leaves: VecDeque<(VolumeNumber, u64)>,
+    /// True if the last eviction pass left more leaves cached than the limit allows.
+    pub is_crowded: bool,
+}
+
+/// Space accounting for changes to one volume's map.
+pub struct Accounting<'a> {
+    number: VolumeNumber,
+    floor: u32,
+    frozen: Option<u64>,
+    table: &'a mut Table,
+    space: Option<&'a mut Space>,
+    thick: Option<&'a mut Thick>,
+    snapshots: &'a mut BTreeMap<SnapshotNumber, Snapshot>,
+    /// The eviction queue for cached leaves; `None` for versions that are only loaded temporarily.
+    leaves: Option<&'a mut VecDeque<(VolumeNumber, u64)>>,
+    /// Under memory pressure: a leaf whose page lies before this address keeps only its changes in memory.
+    wanted_back: Option<Address>,
+}
+
+impl Accounting<'_> {
+    fn within(&self, generation: u64) -> bool {
+        self.frozen.is_none_or(|frozen| generation <= frozen)
+    }
+
+    /// Returns the highest birth up to which the volume shares its blocks with a snapshot or its origin.
+    fn held_up_to(&self) -> SnapshotNumber {
+        let mut holding = self.snapshots.iter().rev();
+        let latest = holding.find(|(_, snapshot)| snapshot.volumes.contains_key(&self.number));
+        latest.map_or(self.floor, |(number, _)| self.floor.max(*number))
+    }
+
+    /// Releases `old`, which an entry born at `birth` has replaced, unless a snapshot still references it.
+    pub fn release(&mut self, old: Entry, birth: u32, generation: u64) {
+        if old.is_empty() || old.birth() <= self.floor {
+            return;
+        }
+        let within = self.within(generation);
+        let number = self.number;
+        let mut last = None;
+        if old.birth() < birth {
+            for (_, snapshot) in self.snapshots.range_mut(old.birth()..birth) {
+                if !snapshot.volumes.contains_key(&number) {
+                    continue;
+                }
+                match &mut snapshot.phase {
+                    // Defer to the snapshot that is reclaimed last: crash recovery needs the entry until
+                    // then.
+                    SnapshotPhase::Reclaiming(reclamation) if generation > reclamation.generation => {
+                        let later = |last: &&mut Reclamation| last.generation > reclamation.generation;
+                        if !last.as_ref().is_some_and(later) {
+                            last = Some(reclamation);
+                        }
+                    }
+                    _ => return,
+                }
+            }
+        }
+        match last {
+            Some(reclamation) => self.table.note(&mut reclamation.released, old),
+            None => self.table.release(old, within),
+        }
+    }
+}
+
+impl Counts for Accounting<'_> {
+    fn replaced(&mut self, old: Entry, new: Entry, generation: u64) {
+        let within = self.within(generation);
+        let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
+        let stored = i64::from(new.granules()) - i64::from(old.granules());
+        if let Some(space) = &mut self.space {
+            space.add(mapped, stored, generation, within);
+        }
+        for snapshot in self.snapshots.values_mut().rev().take_while(|snapshot| !snapshot.settled) {
+            if snapshot.generation >= generation
+                && let Some(held) = snapshot.volumes.get_mut(&self.number)
+            {
+                held.space.add(mapped, stored, generation, within);
+            }
+        }
+        if self.thick.is_some() {
+            let floor = self.held_up_to();
+            self.thick.iter_mut().for_each(|thick| thick.replaced(old, new, floor, generation));
+        }
+        self.release(old, new.birth(), generation);
+    }
+
+    fn dropped(&mut self, old: Entry, generation: u64) {
+        let within = self.within(generation);
+        self.table.release(old, within);
+    }
+
+    fn leaf_in_memory(&mut self, block: u64) {
+        if let Some(leaves) = &mut self.leaves {
+            leaves.push_back((self.number, block));
+        }
+    }
+
+    fn wants_back(&self, page: Entry) -> bool {
+        self.wanted_back.is_some_and(|from| page.address() < from)
+    }
+}
+
+/// Returns the number of blocks that cover `size_bytes` bytes, rounded up.
+#[must_use]
+pub const fn blocks_of(size_bytes: u64) -> u64 {
+    size_bytes.div_ceil(BLOCK_BYTES as u64)
+}
+
+impl Core {
+    /// Creates the state of an empty lane.
+    #[must_use]
+    pub fn new(shape: Shape) -> Self {
+        Self {
+            shape,
+            volumes: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            reclaimed_uncommitted: None,
+            leaving: Vec::new(),
+            table: Table::default(),
+            origins: BTreeMap::new(),
+            birth: 1,
+            next_snapshot: 1,
+            unsaved_bytes: 0,
+            generation: 1,
+            frozen: None,
+            frozen_at: Address { segment: SegmentId(0), position: 0 },
+            next_volume: 1,
+            compression: Compression::None,
+            restoring: false,
+            volatile_from: None,
+            counted: Vec::new(),
+            dead: Vec::new(),
+            leaves: VecDeque::new(),
+            is_crowded: false,
+        }
+    }
+
+    /// Returns the number of the volume with UUID `id`, if it exists.
+    #[must_use]
+    pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {
+        self.volumes.iter().find(|(_, volume)| volume.id == id).map(|(number, _)| *number)
+    }
+
+    /// Maps the blocks of `volume` starting at `first` to `entries`, and counts their granules as live.
+    /// Entries beyond the end of the volume (it shrank after the write was submitted) are dropped.
+    ///
+    /// # Errors
+    /// [`Missing`] if an inner page is not in memory. The preceding leaves have been updated by then.
+    pub fn write(&mut self, volume: VolumeNumber, first: u64, entries: &[Entry]) -> Result<(), Missing> {
+        let fanout = self.shape.fanout() as u64;
+        let mut done = 0;
+        while done < entries.len() {
+            let block = first + done as u64;
+            let room = (fanout - block % fanout) as usize;
+            let end = entries.len().min(done + room);
+            let part = &entries[done..end];
+            self.set(volume, block, part.iter().copied())?;
+            done = end;
+        }
+        Ok(())
+    }
+
+    /// Maps the blocks of `volume` starting at `first` to the data of `entries`, by reference (reflink).
+    ///
+    /// # Errors
+    /// As for [`Self::write`].
+    pub fn copy(&mut self, volume: VolumeNumber, first: u64, entries: &[Entry]) -> Result<(), Missing> {
+        let Some(blocks) = self.volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes)) else {
+            return Ok(());
+        };
+        let inside = blocks.saturating_sub(first).min(entries.len() as u64) as usize;
+        let within = self.frozen.is_none_or(|frozen| self.generation <= frozen);
+        let mut copies = Vec::with_capacity(inside);
+        for &entry in &entries[..inside] {
+            // Take the reference before the old entry is released: both may point to the same block.
+            let written_within = self.frozen.is_none() || self.precedes_barrier(entry.address());
+            self.table.take_copy(entry, within, written_within);
+            copies.push(entry.copied(self.birth));
+        }
+        self.write(volume, first, &copies)
+    }
+
+    /// Returns true if the data at `address` was written before the running checkpoint's barrier. Blocks are
+    /// never readdressed while a checkpoint runs.
+    fn precedes_barrier(&self, address: Address) -> bool {
+        let is_log = self.table.get(address.segment).is_none_or(|segment| segment.kind == SegmentKind::Log);
+        !is_log || address < self.frozen_at
+    }
+
+    /// Turns `count` blocks of `volume`, starting at `first`, into holes.
+    ///
+    /// # Errors
+    /// As for [`Self::write`].
+    pub fn clear(&mut self, volume: VolumeNumber, first: u64, count: u64) -> Result<(), Missing> {
+        let fanout = self.shape.fanout() as u64;
+        let hole = Entry::hole(self.birth);
+        let mut block = first;
+        while let Some(found) = self.volumes.get(&volume) {
+            let end = blocks_of(found.size_bytes).min(first.saturating_add(count));
+            // Skip unmapped subtrees: a large volume has millions of leaves, most of them never written.
+            block = found.tree.behind_nothing(block);
+            if block >= end {
+                break;
+            }
+            let some = (fanout - block % fanout).min(end - block);
+            let holes = std::iter::repeat_n(hole, some as usize);
+            self.set(volume, block, holes)?;
+            block += some;
+        }
+        Ok(())
+    }
+
+    fn set(
+        &mut self,
+        number: VolumeNumber,
+        block: u64,
+        entries: impl ExactSizeIterator<Item = Entry> + Clone,
+    ) -> Result<(), Missing> {
+        let wanted_back = self.is_crowded.then_some(self.durable_before());
+        let Self { volumes, snapshots, table, leaves, generation, frozen, birth, unsaved_bytes, .. } = self;
+        let Some(volume) = volumes.get_mut(&number) else { return Ok(()) };
+        let within = frozen.is_none_or(|frozen| *generation <= frozen);
+        let beyond = blocks_of(volume.size_bytes);
+        if block >= beyond {
+            return Ok(());
+        }
+        let entries = entries.take((beyond - block) as usize);
+        let mut accounting = Accounting {
+            number,
+            floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
+            frozen: *frozen,
+            table,
+            space: Some(&mut volume.space),
+            thick: volume.thick.as_mut(),
+            snapshots,
+            leaves: Some(leaves),
+            wanted_back,
+        };
+        *unsaved_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
+        for entry in entries.filter(|entry| !entry.is_copy()) {
+            table.take(entry, within);
+        }
+        Ok(())
+    }
+
+    /// Applies a control operation. The caller has already met its preconditions (pages, log positions).
+    ///
+    /// # Errors
+    /// [`Missing`] if a copy needs an inner page that is not in memory.
+    pub fn control(&mut self, control: &Control) -> Result<(), Missing> {
+        match *control {
+            // Two concurrent requests used the same UUID; the first one wins.
+            Control::Create { volume, id, .. } | Control::Clone { volume, id, .. }
+                if self.number_of(id).is_some() =>
+            {
+                self.next_volume = self.next_volume.max(volume + 1);
+            }
+            Control::Create { volume, id, size_bytes, thick } => {
+                let tree = Tree::new(self.shape, blocks_of(size_bytes), Entry::EMPTY);
+                let (origin, space) = (None, Space::default());
+                let thick = thick.then_some(Thick::NOTHING);
+                self.add(volume, Volume { id, size_bytes, tree, origin, space, thick });
+            }
+            Control::Clone { volume, id, snapshot, of } => self.clone_volume(volume, id, snapshot, of),
+            Control::Resize { volume, size_bytes } => {
+                let (birth, generation) = (self.birth, self.generation);
+                if let Some(volume) = self.volumes.get_mut(&volume) {
+                    volume.size_bytes = size_bytes;
+                    volume.tree.grow(blocks_of(size_bytes), birth, generation);
+                }
+            }
+            Control::Delete { volume } => {
+                if let Some(gone) = self.volumes.remove(&volume) {
+                    self.leave(volume, gone);
+                }
+            }
+            Control::Snapshot { number } => self.snapshot(number),
+            // A clone was created after the deletion was validated, and it depends on the snapshot.
+            Control::DeleteSnapshot { number } if self.has_clones(number) => {}
+            Control::DeleteSnapshot { number } => {
+                if let Some(snapshot) = self.snapshots.get_mut(&number).filter(|found| !found.is_deleted()) {
+                    snapshot.phase = SnapshotPhase::Deleted;
+                }
+            }
+            Control::Restore { number } => {
+                self.restoring = false;
+                self.restore(number);
+            }
+            Control::Restoring => self.restoring = true,
+            Control::Compress { method } => self.compression = method,
+            Control::Copy { volume, first, ref entries } => self.copy(volume, first, entries)?,
+            Control::Nothing => {}
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, number: VolumeNumber, volume: Volume) {
+        self.next_volume = self.next_volume.max(number + 1);
+        self.volumes.insert(number, volume);
+    }
+
+    fn clone_volume(
+        &mut self,
+        number: VolumeNumber,
+        id: VolumeId,
+        snapshot: SnapshotNumber,
+        of: VolumeNumber,
+    ) {
+        // A deleted snapshot cannot be cloned: its reclamation releases blocks that the clone would need.
+        let there = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
+        let Some(held) = there.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
+        self.origins.insert(number, snapshot);
+        let volume = Volume {
+            id,
+            size_bytes: held.size_bytes,
+            tree: fresh(self.shape, held),
+            origin: Some((snapshot, of)),
+            space: held.space,
+            thick: None,
+        };
+        self.add(number, volume);
+    }
+
+    /// Returns true if snapshot `number` was logged after a higher-numbered one and can alias its successor.
+    ///
+    /// Earlier releases assigned the number before a snapshot waited for its turn, so a later request could
+    /// be logged first. Aliasing is correct because the snapshot was requested before its successor, and so
+    /// need not contain the writes between the two log records.
+    #[must_use]
+    pub fn is_late(&self, number: SnapshotNumber) -> bool {
+        number > 0 && self.snapshots.range(number..).next().is_some_and(|(next, _)| *next > number)
+    }
+
+    /// Creates snapshot `number` with the same contents as its successor.
+    fn snapshot_late(&mut self, number: SnapshotNumber) {
+        let Some((_, next)) = self.snapshots.range(number..).next() else { return };
+        let volumes = next.volumes.iter().map(|(volume, held)| (*volume, held.clone())).collect();
+        let (generation, settled) = (next.generation, next.settled);
+        self.snapshots.insert(number, Snapshot { volumes, generation, settled, phase: SnapshotPhase::Live });
+    }
+
+    fn snapshot(&mut self, number: SnapshotNumber) {
+        if number < self.birth {
+            return self.snapshot_late(number);
+        }
+        let held = |volume: &Volume| Held {
+            origin: volume.origin,
+            size_bytes: volume.size_bytes,
+            tree: volume.tree.clone(),
+            space: volume.space,
+        };
+        let volumes = self.volumes.iter().map(|(number, volume)| (*number, held(volume))).collect();
+        let snapshot =
+            Snapshot { volumes, generation: self.generation, settled: false, phase: SnapshotPhase::Live };
+        self.snapshots.insert(number, snapshot);
+        // Every block is now shared with the snapshot, so overwriting it frees no space.
+        for volume in self.volumes.values_mut().filter(|volume| volume.thick.is_some()) {
+            volume.thick = Some(Thick::NOTHING);
+        }
+        self.birth = number + 1;
+        self.generation += 1;
+    }
+
+    /// Starts a reclamation batch with all snapshots that are queued for deletion.
+    ///
+    /// The newest goes first. A snapshot is compared with its successor, and after a restore the successor
+    /// may belong to the abandoned branch, which says nothing about the blocks that the volume still uses.
+    pub fn begin_reclamation(&mut self) {
+        let Self { volumes, snapshots, generation, birth, .. } = self;
+        let is_queued = |snapshot: &&mut Snapshot| matches!(snapshot.phase, SnapshotPhase::Deleted);
+        for snapshot in snapshots.values_mut().rev().filter(is_queued) {
+            snapshot.phase = SnapshotPhase::Reclaiming(Reclamation {
+                generation: *generation,
+                birth: *birth,
+                heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
+                saved: false,
+                released: Released::default(),
+            });
+            *generation += 1;
+        }
+    }
+
+    fn restore(&mut self, number: SnapshotNumber) {
+        let Some(snapshot) = self.snapshots.get(&number) else { return };
+        let shape = self.shape;
+        let restored: Vec<_> = snapshot
+            .volumes
+            .iter()
+            .filter(|(number, _)| self.volumes.contains_key(number))
+            .map(|(number, held)| {
+                let space = Space { since: self.generation, ..held.space };
+                (*number, held.size_bytes, fresh(shape, held), space)
+            })
+            .collect();
+        for (number, size_bytes, tree, space) in restored {
+            let before = self.volumes.remove(&number).expect("only existing volumes are restored");
+            let (id, origin) = (before.id, before.origin);
+            let thick = before.thick.map(|_| Thick::nothing_after(self.generation));
+            self.leave(number, before);
+            self.volumes.insert(number, Volume { id, size_bytes, tree, origin, space, thick });
+        }
+        self.generation += 1;
+    }
+
+    /// Queues the version `gone` of volume `number` for reclamation of its exclusive blocks.
+    fn leave(&mut self, number: VolumeNumber, gone: Volume) {
+        // Ignore snapshots under reclamation: they are compared with the volume as it was when their
+        // reclamation began, which leaves the shared blocks to the volume.
+        let holds =
+            |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
+        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
+        let origin = gone.origin.map_or(0, |(snapshot, _)| snapshot);
+        let floor = latest.map_or(0, |(number, _)| *number).max(origin);
+        let birth = self.birth;
+        self.leaving.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
+        self.generation += 1;
+    }
+
+    /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.
+    pub fn install(&mut self, number: VolumeNumber, missing: Missing, bytes: &[u8]) -> bool {
+        let Self { volumes, snapshots, table, leaves, frozen, .. } = self;
+        let Some(volume) = volumes.get_mut(&number) else { return true };
+        let mut accounting = Accounting {
+            number,
+            floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
+            frozen: *frozen,
+            table,
+            space: Some(&mut volume.space),
+            thick: volume.thick.as_mut(),
+            snapshots,
+            leaves: Some(leaves),
+            wanted_back: None,
+        };
+        volume.tree.install(missing, bytes, &mut accounting).is_ok()
+    }
+
+    /// Returns the space accounting for a temporarily loaded version of volume `number`, whose leaves are not
+    /// queued for eviction. The volume may already be deleted.
+    pub fn accounting_for(&mut self, number: VolumeNumber) -> Accounting<'_> {
+        let Self { volumes, snapshots, table, frozen, .. } = self;
+        let volume = volumes.get_mut(&number);
+        let floor = self.origins.get(&number).copied().unwrap_or(0);
+        let (space, thick) = match volume {
+            Some(volume) => (Some(&mut volume.space), volume.thick.as_mut()),
+            None => (None, None),
+        };
+        Accounting {
+            number,
+            floor,
+            frozen: *frozen,
+            table,
+            space,
+            thick,
+            snapshots,
+            leaves: None,
+            wanted_back: None,
+        }
+    }
+
+    /// Returns the address below which map pages are durable and can be read back.
+    fn durable_before(&self) -> Address {
+        self.volatile_from.unwrap_or(Address::LAST)
+    }
+
+    /// Evicts saved leaves until at most `leaves_max` are cached or `tries_max` have been examined.
+    pub fn shrink(&mut self, leaves_max: usize, tries_max: usize) {
+        let mut tries = tries_max.min(self.leaves.len() * 2);
+        while self.leaves.len() > leaves_max && tries > 0 {
+            tries -= 1;
+            let Some((number, block)) = self.leaves.pop_front() else { return };
+            let durable = self.durable_before();
+            let may = |page: Entry| page.is_empty() || page.address() < durable;
+            let stays =
+                self.volumes.get_mut(&number).is_some_and(|volume| volume.tree.unload_leaf(block, may));
+            if stays {
+                self.leaves.push_back((number, block));
+            }
+        }
+        self.is_crowded = self.leaves.len() > leaves_max;
+    }
+
+    /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
+    #[must_use]
+    pub fn has_pending_deletions(&self) -> bool {
+        !self.leaving.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
+    }
+
+    /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
+    /// longer counted as live, so segments must be neither freed nor compacted.
+    #[must_use]
+    pub fn is_reclaiming_snapshots(&self) -> bool {
+        self.snapshots.values().any(|snapshot| snapshot.reclamation().is_some())
+    }
+
+    /// Returns the next snapshot of the reclamation batch, if it is ready to be reclaimed.
+    #[must_use]
+    pub fn next_to_reclaim(&self) -> Option<SnapshotNumber> {
+        // Keep the order in which they joined the batch: each is compared with the snapshots that existed
+        // then.
+        let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
+        let leaving = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
+        let (_, (number, snapshot)) = leaving.min_by_key(|(generation, _)| *generation)?;
+        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.saved);
+        (saved && snapshot.settled).then_some(*number)
+    }
+
+    /// Releases the entries collected in `released`.
+    pub fn release_all(&mut self, released: &Released) {
+        self.table.release_all(released, self.frozen.is_none());
+    }
+
+    /// Removes dead segments from the table and returns those that have chunks to delete.
+    ///
+    /// A segment is dead if it is sealed and has no live data, neither now nor at the checkpoint barrier. Log
+    /// segments from `position` on, where replay starts, are retained.
+    pub fn remove_dead_segments(&mut self, position: SegmentId) -> Vec<SegmentId> {
+        if self.is_reclaiming_snapshots() {
+            return Vec::new();
+        }
+        let mut dead = Vec::new();
+        for (id, segment) in self.table.sorted() {
+            let replayed = segment.kind == SegmentKind::Log && id >= position;
+            if segment.sealed.is_none() || replayed {
+                continue;
+            }
+            let own = segment.live.now() == 0 && segment.live.at_barrier() == 0;
+            if own && self.table.is_empty(id) && self.table.live_at_barrier(id) == 0 {
+                dead.push(id);
+            }
+        }
+        let mut chunks = Vec::new();
+        for id in dead {
+            if self.table.is_here(id) {
+                chunks.push(id);
+            }
+            self.table.remove(id);
+        }
+        chunks
+    }
+
+    /// Updates the state after the full checkpoint that includes generation `cut` has become durable.
+    pub fn settle(&mut self, cut: u64) {
+        self.frozen = None;
+        self.settle_counts();
+        self.counted.retain(|(since, _)| *since > cut);
+        self.leaving.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
+        for snapshot in self.snapshots.values_mut() {
+            if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
+                reclamation.saved |= reclamation.generation <= cut;
+            }
+            if !snapshot.settled && snapshot.generation <= cut {
+                snapshot.settled = true;
+                for held in snapshot.volumes.values_mut() {
+                    held.tree.unload();
+                }
+            }
+        }
+    }
+
+    /// Folds the changes made after the checkpoint barrier into the base value of every counter.
+    pub fn settle_counts(&mut self) {
+        self.table.settle();
+        self.volumes.values_mut().for_each(|volume| volume.space.settle());
+        for snapshot in self.snapshots.values_mut() {
+            snapshot.volumes.values_mut().for_each(|held| held.space.settle());
+        }
+    }
+
+    /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
+    /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
+    #[must_use]
+    pub fn floor_of(&self, version: &DiscardedVersion) -> u32 {
+        let before = self.snapshots.range(..version.birth).rev();
+        let mut holding = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
+        holding.next().map_or(version.floor, |(number, _)| version.floor.max(*number))
+    }
+
+    /// Returns true if a clone depends on snapshot `number`.
+    #[must_use]
+    pub fn has_clones(&self, number: SnapshotNumber) -> bool {
+        let hangs =
+            |origin: Option<(SnapshotNumber, _)>| origin.is_some_and(|(snapshot, _)| snapshot == number);
+        let there = self.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
+        let mut held = there.flat_map(|snapshot| snapshot.volumes.values());
+        self.volumes.values().any(|volume| hangs(volume.origin)) || held.any(|held| hangs(held.origin))
+    }
+}
+
+/// Returns the map of `held` with no in-memory nodes shared, so that changes do not affect the snapshot.
+fn fresh(shape: Shape, held: &Held) -> Tree {
+    let root = held.tree.root().saved().expect("a checkpointed snapshot has a saved root");
+    Tree::at_level(shape, held.tree.level(), root)
+}
+
+impl From<&VolumeState> for Space {
+    fn from(state: &VolumeState) -> Self {
+        Self { mapped: Counter::of(state.mapped), stored: Counter::of(state.stored), since: 0 }
+    }
+}
+
+impl From<&HeldState> for Space {
+    fn from(state: &HeldState) -> Self {
+        Self { mapped: Counter::of(state.mapped), stored: Counter::of(state.stored), since: 0 }
+    }
+}
+
+impl Space {
+    /// Accounts for a change made in `generation`, unless it belongs to a version that a restore discarded.
+    const fn add(&mut self, mapped: i64, stored: i64, generation: u64, within: bool) {
+        if generation > self.since {
+            self.mapped.add(mapped, within);
+            self.stored.add(stored, within);
+        }
+    }
+
+    /// Folds the changes made after the checkpoint barrier into the counters' base values.
+    pub const fn settle(&mut self) {
+        self.mapped.settle();
+        self.stored.settle();
+    }
+}
+
+/// Returns the map rooted at `root`, with no pages loaded.
+#[must_use]
+pub fn tree_of(shape: Shape, root: Root) -> Tree {
+    Tree::at_level(shape, u32::from(root.level), root.page)
+}
+
+/// Builds the in-memory snapshot from its checkpoint record.
+#[must_use]
+pub fn snapshot_of(shape: Shape, state: &SnapshotState) -> Snapshot {
+    let held = |held: &HeldState| {
+        let tree = tree_of(shape, held.root);
+        (
+            held.volume,
+            Held { origin: held.origin, size_bytes: held.size_bytes, tree, space: Space::from(held) },
+        )
+    };
+    let volumes = state.volumes.iter().map(held).collect();
+    let phase = if state.leaving { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
+    Snapshot { volumes, generation: 0, settled: true, phase }
+}
