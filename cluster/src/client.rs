@@ -10,12 +10,12 @@ use crate::api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateSnapshotRequest,
     CreateTargetRequest, CreateVolumeRequest, DeviceList, DeviceView, DiffView, ErrorBody, GroupList,
-    HostList, HostView, LoadView, OperationList, OperationView, ReopenVolumeRequest, RestoreSnapshotRequest,
-    SnapshotList, SnapshotView, StatusView, TargetList, TargetView, UpdateGroupRequest, UpdateHostRequest,
-    UpdateTargetRequest, UpdateVolumeRequest, VolumeGroupView, VolumeList, VolumeView,
+    GroupView, HostList, HostView, LoadView, OperationList, OperationView, ReopenVolumeRequest,
+    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
+    UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use crate::patience::waited_for;
-use crate::state::{Refusal, RefusalKind};
+use crate::state::{ApiError, ApiErrorKind};
 
 /// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
@@ -26,25 +26,25 @@ const REPLY_BYTES_MAX: u64 = 1 << 30;
 
 /// A failed request, with the exit code for the command line.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{refusal}")]
+#[error("{detail}")]
 pub struct ClientError {
     /// 1 failure, 2 usage error, 3 not found, 4 refused, 5 no response from a node.
     pub exit_code: u8,
     /// The request, the cause, what was preserved, and the suggested action.
-    pub refusal: Box<Refusal>,
+    pub detail: Box<ApiError>,
     /// True if the outcome is unknown: the requested change may have been applied, or may be applied later.
-    pub may_be_made: bool,
+    pub outcome_unknown: bool,
 }
 
 /// Exit code when no node answered.
 pub const EXIT_NO_NODE: u8 = 5;
 
-impl From<Refusal> for ClientError {
-    fn from(refusal: Refusal) -> Self {
+impl From<ApiError> for ClientError {
+    fn from(refusal: ApiError) -> Self {
         // After an internal timeout, the node does not claim that nothing was changed.
-        let may_be_made =
-            refusal.kind == RefusalKind::Unavailable && refusal.not_lost != Refusal::NOTHING_CHANGED;
-        ClientError { exit_code: refusal.kind.exit_code(), refusal: Box::new(refusal), may_be_made }
+        let outcome_unknown =
+            refusal.kind == ApiErrorKind::Unavailable && refusal.impact != ApiError::NOTHING_CHANGED;
+        ClientError { exit_code: refusal.kind.exit_code(), detail: Box::new(refusal), outcome_unknown }
     }
 }
 
@@ -136,12 +136,12 @@ impl Client {
     }
 
     /// `GET /v1/groups/{name}`
-    pub fn group(&self, name: &str) -> Reply<VolumeGroupView> {
+    pub fn group(&self, name: &str) -> Reply<GroupView> {
         self.get(&format!("/v1/groups/{}", segment(name)))
     }
 
     /// `PATCH /v1/groups/{name}`
-    pub fn update_group(&self, name: &str, request: &UpdateGroupRequest) -> Reply<VolumeGroupView> {
+    pub fn update_group(&self, name: &str, request: &UpdateGroupRequest) -> Reply<GroupView> {
         self.send(Method::PATCH, &format!("/v1/groups/{}", segment(name)), request)
     }
 
@@ -233,7 +233,7 @@ impl Client {
     }
 
     /// `POST /v1/checks`: returns the check's operation.
-    pub fn begin_check(&self, request: &CheckRequest) -> Reply<OperationView> {
+    pub fn start_check(&self, request: &CheckRequest) -> Reply<OperationView> {
         self.send(Method::POST, "/v1/checks", request)
     }
 
@@ -356,8 +356,8 @@ impl Client {
         }
         let request = builder.body(body).map_err(|e| {
             ClientError::from(
-                Refusal::new(RefusalKind::Invalid, format!("reach a node at {}", self.base), e.to_string())
-                    .next("give the node's address as HOST:PORT"),
+                ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), e.to_string())
+                    .hint("give the node's address as HOST:PORT"),
             )
         })?;
         let request = self.agent.configure_request(request).timeout_global(Some(waited_for(path))).build();
@@ -394,26 +394,26 @@ impl Client {
                 | ureq::Error::BadUri(_)
                 | ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve)
         ) || matches!(error, ureq::Error::Io(e) if e.kind() == std::io::ErrorKind::ConnectionRefused);
-        let not_lost = match (changes, never_sent) {
-            (false, _) | (true, true) => Refusal::NOTHING_CHANGED,
+        let impact = match (changes, never_sent) {
+            (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
             (true, false) => "whether the change was made is not known; what was there before is kept",
         };
-        let refusal = Refusal::new(
-            RefusalKind::Unavailable,
+        let refusal = ApiError::new(
+            ApiErrorKind::Unavailable,
             format!("ask the node at {}", self.base),
             error.to_string(),
         )
-        .not_lost(not_lost)
-        .next("start one with `ashlar serve`, or give the right address");
-        let may_be_made = changes && !never_sent;
-        ClientError { exit_code: EXIT_NO_NODE, refusal: Box::new(refusal), may_be_made }
+        .impact(impact)
+        .hint("start one with `ashlar serve`, or give the right address");
+        let outcome_unknown = changes && !never_sent;
+        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(refusal), outcome_unknown }
     }
 
     fn garbled(&self, path: &str, why: &str) -> ClientError {
-        let refusal = Refusal::new(RefusalKind::Failed, format!("ask {}{path}", self.base), why)
-            .not_lost("whether a change was made is not known; what was there before is kept")
-            .next("check that the address is that of an Ashlar node of the same release");
-        ClientError { may_be_made: true, ..refusal.into() }
+        let refusal = ApiError::new(ApiErrorKind::Failed, format!("ask {}{path}", self.base), why)
+            .impact("whether a change was made is not known; what was there before is kept")
+            .hint("check that the address is that of an Ashlar node of the same release");
+        ClientError { outcome_unknown: true, ..refusal.into() }
     }
 }
 
@@ -449,9 +449,9 @@ mod tests {
         let client = Client::new(&format!("127.0.0.1:{port}"));
         let error = client.status().unwrap_err();
         assert_eq!(error.exit_code, EXIT_NO_NODE);
-        assert!(error.refusal.next.contains("ashlar serve"), "{error:?}");
+        assert!(error.detail.hint.contains("ashlar serve"), "{error:?}");
         let error = client.delete_volume("db").unwrap_err();
-        assert_eq!((error.exit_code, error.refusal.not_lost.as_str()), (EXIT_NO_NODE, "nothing was changed"));
+        assert_eq!((error.exit_code, error.detail.impact.as_str()), (EXIT_NO_NODE, "nothing was changed"));
     }
 
     #[test]

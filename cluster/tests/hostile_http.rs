@@ -41,8 +41,8 @@ fn bad_bodies_are_explained() {
     ] {
         let (status, error) = refused(&server.json("POST", "/v1/volumes", body));
         assert_eq!(status, 400, "{body}");
-        assert!(error.error.why.contains(why), "{body}: {error:?}");
-        assert_eq!(error.error.what, "POST /v1/volumes");
+        assert!(error.error.cause.contains(why), "{body}: {error:?}");
+        assert_eq!(error.error.request, "POST /v1/volumes");
     }
     let deep = "[".repeat(30_000);
     assert_eq!(refused(&server.json("POST", "/v1/volumes", &deep)).0, 400);
@@ -78,7 +78,7 @@ fn large_bodies_are_refused_announced_or_not() {
     let large = format!("{{\"name\":\"{}\"}}", "x".repeat(BODY_BYTES_MAX));
     let (status, error) = refused(&server.json("POST", "/v1/hosts", &large));
     assert_eq!(status, 413);
-    assert!(error.error.why.contains("65536 bytes"), "{error:?}");
+    assert!(error.error.cause.contains("65536 bytes"), "{error:?}");
 
     // A declared length of 8 EiB, with no body sent.
     let head = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\n";
@@ -143,12 +143,12 @@ fn other_paths_and_methods_are_explained() {
     {
         let (status, error) = refused(&server.json("GET", path, ""));
         assert_eq!(status, 404, "{path}");
-        assert!(error.error.next.contains("openapi"), "{error:?}");
+        assert!(error.error.hint.contains("openapi"), "{error:?}");
     }
     for (method, path) in [("DELETE", "/v1/volumes"), ("PUT", "/v1/status"), ("BREW", "/healthz")] {
         let (status, error) = refused(&server.json(method, path, ""));
         assert_eq!(status, 405, "{method} {path}");
-        assert!(error.error.why.contains("method"), "{error:?}");
+        assert!(error.error.cause.contains("method"), "{error:?}");
     }
     // Not UTF-8 once decoded.
     assert_eq!(refused(&server.json("GET", "/v1/volumes/%ff%fe", "")).0, 400);
@@ -164,7 +164,7 @@ fn a_name_that_was_made_to_point_at_the_node_does_not_reach_it() {
     let (status, error) = refused(&reply);
     assert_eq!(status, 421);
     assert!(
-        error.error.why.contains("rebound.example") && error.error.next.contains("`names` in [api]"),
+        error.error.cause.contains("rebound.example") && error.error.hint.contains("`names` in [api]"),
         "{error:?}"
     );
     let reply = server.raw("GET /healthz HTTP/1.1\r\nhost: rack1-a:7070\r\nconnection: close\r\n\r\n");

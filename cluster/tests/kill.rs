@@ -23,7 +23,7 @@ fn create(index: u64) -> Command {
         block_size_bytes: None,
         read_only: false,
         compression: None,
-        copies: None,
+        replicas: None,
         lanes: None,
         limits: ashlar_cluster::state::QosLimits::default(),
         lazy: false,

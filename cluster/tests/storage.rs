@@ -17,7 +17,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         block_size_bytes: None,
         read_only: false,
         compression: None,
-        copies: None,
+        replicas: None,
         lanes: None,
         limits: QosLimits::default(),
         force: false,
@@ -32,7 +32,7 @@ fn device(path: &str) -> AddDeviceRequest {
 fn refused<T: std::fmt::Debug>(reply: Result<T, ClientError>, exit_code: u8, why: &str) -> ClientError {
     let error = reply.expect_err("must be refused");
     assert_eq!(error.exit_code, exit_code, "{error:?}");
-    assert!(error.refusal.why.contains(why), "{error:?}");
+    assert!(error.detail.cause.contains(why), "{error:?}");
     error
 }
 
@@ -52,7 +52,7 @@ fn a_volume_needs_a_device_and_nothing_else() {
     let server = Server::start();
     let client = server.client();
     let error = refused(client.create_volume(&log("db")), 4, "no device for log-structured volumes");
-    assert!(error.refusal.next.contains("ashlar device add"), "{error:?}");
+    assert!(error.detail.hint.contains("ashlar device add"), "{error:?}");
     let reply = server.json("POST", "/v1/devices", r#"{"path":"/srv/disk0","size_bytes":68719476736}"#);
     assert!(reply.starts_with("HTTP/1.1 201"), "{reply}");
     // A volume is log-structured and thin by default.
@@ -64,7 +64,7 @@ fn a_volume_needs_a_device_and_nothing_else() {
     assert!(reply.contains("\"physical_bytes\":null"), "{reply}");
     let capacity = client.status().unwrap().capacity;
     assert_eq!((capacity.device_bytes, capacity.used_bytes), (64 << 30, Some(1 << 20)));
-    assert_eq!(capacity.stale_bytes, 1 << 10);
+    assert_eq!(capacity.reclaimable_bytes, 1 << 10);
     client.delete_volume("db").unwrap();
     assert!(server.engine().volumes.is_empty());
 }
@@ -87,10 +87,10 @@ fn devices_from_addition_to_removal() {
     refused(client.remove_device(DISK, false), 4, "no other device");
     client.add_device(&device("/dev/nvme2n1")).unwrap();
     server.engine().full = true;
-    assert_eq!(refused(client.remove_device(DISK, false), 1, "full").refusal.kind, RefusalKind::NoSpace);
+    assert_eq!(refused(client.remove_device(DISK, false), 1, "full").detail.kind, ApiErrorKind::NoSpace);
     server.engine().full = false;
     let operation = client.remove_device(DISK, false).unwrap().unwrap();
-    assert_eq!((operation.id, operation.what.as_str()), (1, "drain device /dev/nvme1n1"));
+    assert_eq!((operation.id, operation.description.as_str()), (1, "drain device /dev/nvme1n1"));
     assert_eq!((operation.state, operation.done_bytes), (OperationState::Running, Some(1)));
     assert_eq!(client.remove_device(DISK, false).unwrap().unwrap(), operation, "it goes on");
     let draining = client.device(DISK).unwrap();
@@ -122,10 +122,10 @@ fn a_failed_device_needs_attention() {
     common::block_on(server.control.submit(fail)).unwrap();
     let device = client.device(DISK).unwrap();
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));
-    let attention = client.status().unwrap().attention;
+    let warnings = client.status().unwrap().warnings;
     assert!(
-        attention.iter().any(|line| line.contains(DISK) && line.contains("a write failed")),
-        "{attention:?}"
+        warnings.iter().any(|line| line.contains(DISK) && line.contains("a write failed")),
+        "{warnings:?}"
     );
     refused(client.remove_device(DISK, false), 4, "is nowhere else: db");
     assert_eq!(client.remove_device(DISK, true).unwrap(), None);
@@ -135,10 +135,10 @@ fn a_failed_device_needs_attention() {
 #[test]
 fn low_space_needs_attention() {
     let (server, client) = start();
-    assert_eq!(client.status().unwrap().attention, [""; 0]);
+    assert_eq!(client.status().unwrap().warnings, [""; 0]);
     server.engine().low_space_percent = Some(19);
-    let attention = client.status().unwrap().attention;
-    assert!(attention.len() == 1 && attention[0].contains("19 % of the devices is free"), "{attention:?}");
+    let warnings = client.status().unwrap().warnings;
+    assert!(warnings.len() == 1 && warnings[0].contains("19 % of the devices is free"), "{warnings:?}");
 }
 
 #[test]
@@ -307,8 +307,8 @@ fn a_full_engine_refuses_and_keeps_what_there_is() {
     let thick = CreateVolumeRequest { backing: Backing::Log { thick: true }, ..log("thick") };
     let error = refused(client.create_volume(&thick), 1, "the devices are full");
     assert_eq!(
-        (error.refusal.what.as_str(), error.refusal.kind),
-        ("create volume thick", RefusalKind::NoSpace)
+        (error.detail.request.as_str(), error.detail.kind),
+        ("create volume thick", ApiErrorKind::NoSpace)
     );
     refused(client.create_snapshot("db@a"), 1, "the devices are full");
     assert_eq!(client.volumes().unwrap().volumes.len(), 1);

@@ -11,7 +11,7 @@ use crate::section::{Problems, Section};
 use crate::{Bytes, nearest, value};
 
 /// The keys of one device.
-pub(crate) const KEYS: [&str; 5] = ["path", "file", "size", "pci", "road"];
+pub(crate) const KEYS: [&str; 5] = ["path", "file", "size", "pci", "backend"];
 /// Maximum number of devices per node.
 const DEVICES_MAX: usize = 256;
 /// Minimum and maximum size of a device file.
@@ -19,7 +19,7 @@ const SIZES: (Bytes, Bytes) = (Bytes::from_mib(1 << 10), Bytes::from_mib(1 << 40
 
 /// The I/O backend for an NVMe disk that is bound to the kernel driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Road {
+pub enum Backend {
     /// io_uring passthrough if it works, otherwise the block device.
     Auto,
     /// The block device.
@@ -35,8 +35,8 @@ pub enum Device {
     Path {
         /// Its path.
         path: PathBuf,
-        /// `road`: the I/O backend.
-        road: Road,
+        /// `backend`: the I/O backend.
+        backend: Backend,
     },
     /// `file`: a file that is created sparse with the given size if it does not exist.
     File {
@@ -105,18 +105,18 @@ fn read<'a>(
     let section = Section::of(table, "device", problems);
     if let Some(span) = section.span("pci") {
         let pci = section.read("pci", None, |value| value::pci(value).map(Some));
-        for other in ["path", "file", "size", "road"] {
+        for other in ["path", "file", "size", "backend"] {
             if let Some(span) = section.span(other) {
                 let message = format!("a device with a `pci` address has no `{other}`");
                 problems.add(span, message, Some("remove one of them".to_owned()));
             }
         }
-        return Some((Device::Path { path: pci?, road: Road::Auto }, span));
+        return Some((Device::Path { path: pci?, backend: Backend::Auto }, span));
     }
     let path = section.read("path", None, |value| value::file(value).map(Some));
     let file = section.read("file", None, |value| value::file(value).map(Some));
     let size = section.read("size", None, |value| value::size(SIZES.0..=SIZES.1)(value).map(Some));
-    let road = section.read("road", Road::Block, value::road);
+    let backend = section.read("backend", Backend::Block, value::backend);
     let (has_path, has_file) = (section.span("path"), section.span("file"));
     match (has_path, has_file) {
         (Some(_), Some(span)) => {
@@ -137,15 +137,15 @@ fn read<'a>(
                 let message = "`device.size` is for a `file` that is made; of a `path` all is used";
                 problems.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
-            Some((Device::Path { path: path?, road }, span))
+            Some((Device::Path { path: path?, backend }, span))
         }
         (None, Some(span)) => {
             if section.span("size").is_none() {
                 let message = "`device.file` needs a size, in which the file is made";
                 problems.add(span.clone(), message.to_owned(), Some("write size = \"100GiB\"".to_owned()));
             }
-            if let Some(span) = section.span("road") {
-                let message = "`device.road` is for a `path` that is an NVMe disk";
+            if let Some(span) = section.span("backend") {
+                let message = "`device.backend` is for a `path` that is an NVMe disk";
                 problems.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
             Some((Device::File { path: file?, size: size? }, span))
@@ -158,8 +158,8 @@ mod tests {
     use super::*;
     use crate::{Config, DEFAULTS};
 
-    fn disk(road: Road) -> Device {
-        Device::Path { path: "/dev/nvme1n1".into(), road }
+    fn disk(backend: Backend) -> Device {
+        Device::Path { path: "/dev/nvme1n1".into(), backend }
     }
 
     #[test]
@@ -167,11 +167,11 @@ mod tests {
         let text = "[[device]]\npath = \"/dev/nvme1n1\"\n[[device]]\nfile = \"disk0\"\nsize = \"2GiB\"\n";
         let config = Config::parse("f", text).unwrap();
         let file = Device::File { path: "disk0".into(), size: Bytes::from_mib(2048) };
-        assert_eq!(config.devices, [disk(Road::Block), file]);
+        assert_eq!(config.devices, [disk(Backend::Block), file]);
         let inline = "device = [{ path = \"/dev/nvme1n1\" }]";
         assert_eq!(Config::parse("f", inline).unwrap().devices, config.devices[..1]);
-        let auto = "device = [{ path = \"/dev/nvme1n1\", road = \"auto\" }]";
-        assert_eq!(Config::parse("f", auto).unwrap().devices, [disk(Road::Auto)]);
+        let auto = "device = [{ path = \"/dev/nvme1n1\", backend = \"auto\" }]";
+        assert_eq!(Config::parse("f", auto).unwrap().devices, [disk(Backend::Auto)]);
         assert_eq!(Config::parse("f", "device = []").unwrap().devices, []);
     }
 

@@ -31,7 +31,7 @@ mod validate;
 mod value;
 
 pub use cores::{Cores, CoresError};
-pub use device::{Device, Road};
+pub use device::{Backend, Device};
 pub use diagnostic::{ConfigError, Diagnostic};
 pub use load::LoadError;
 pub use nearest::nearest;

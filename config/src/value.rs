@@ -10,7 +10,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use crate::decimal::Decimal;
-use crate::device::Road;
+use crate::device::Backend;
 use crate::section::Refusal;
 use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Spin, duration, keys, nearest};
 
@@ -168,8 +168,8 @@ pub(crate) fn log_level(value: &Value<'_>) -> Result<LogLevel, Refusal> {
     one_of(value, &levels.map(|level| (level.as_str(), level)))
 }
 
-pub(crate) fn road(value: &Value<'_>) -> Result<Road, Refusal> {
-    one_of(value, &[("auto", Road::Auto), ("block", Road::Block)])
+pub(crate) fn backend(value: &Value<'_>) -> Result<Backend, Refusal> {
+    one_of(value, &[("auto", Backend::Auto), ("block", Backend::Block)])
 }
 
 /// Parses one of the keywords in `words`.

@@ -151,10 +151,10 @@ impl Drawn {
     /// Converts the error of a request that carried the secrets. If the change may have been applied anyway,
     /// the message includes the generated secrets, because they cannot be retrieved later.
     pub fn not_taken(&self, error: ClientError) -> Failure {
-        let may_be_made = error.may_be_made;
+        let outcome_unknown = error.outcome_unknown;
         let failure = Failure::from(error);
         let (chap, mutual) = (self.chap.to_show(), self.mutual.to_show());
-        if !may_be_made || chap.or(mutual).is_none() {
+        if !outcome_unknown || chap.or(mutual).is_none() {
             return failure;
         }
         let chap = chap.map_or_else(String::new, chap_line);

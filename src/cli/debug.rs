@@ -222,12 +222,12 @@ impl Check {
 /// Runs a check on the running node and prints the results.
 fn ask_node(group: Option<String>, global: &Global) -> Result<ExitCode, Failure> {
     let client = global.client();
-    let operation = client.begin_check(&CheckRequest { group })?;
+    let operation = client.start_check(&CheckRequest { group })?;
     let ended = operation::follow(operation.id, global)?;
     let view = client.check(operation.id)?;
     output::show(global.output, &view, check_text)?;
     operation::succeeded(&ended)?;
-    Ok(if view.sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if view.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn check_text(view: &CheckView) -> String {
@@ -238,15 +238,16 @@ fn check_text(view: &CheckView) -> String {
             count(group.blocks, "block"),
             count(group.pages, "page"),
             Bytes::new(group.read_bytes).rounded(),
-            count(group.counted_segments, "segment"),
+            count(group.verified_segments, "segment"),
         )
     };
     let mut lines: Vec<_> = view.groups.iter().map(group).collect();
-    lines.extend(view.damages.iter().map(|damage| {
-        let word = if damage.mended { "mended" } else { "damaged" };
-        format!("{word}: {}", damage.what)
+    lines.extend(view.corruptions.iter().map(|damage| {
+        let word = if damage.repaired { "mended" } else { "damaged" };
+        format!("{word}: {}", damage.description)
     }));
-    let damaged = view.damages.iter().filter(|damage| !damage.mended).count() as u64 + view.more_damages;
+    let damaged =
+        view.corruptions.iter().filter(|damage| !damage.repaired).count() as u64 + view.unlisted_corruptions;
     lines.push(match damaged {
         0 if view.state == OperationState::Failed => "nothing of what was verified is damaged".to_owned(),
         0 => "nothing is damaged".to_owned(),
@@ -275,7 +276,7 @@ fn state_in(folder: &Path) -> Result<State, Failure> {
 fn known_of_groups(state: &State) -> Known {
     let mut known = Known::default();
     for group in state.groups().values() {
-        let copies = group.policy.copies.into();
+        let copies = group.policy.replicas.into();
         known.copies.extend(group.lanes().map(|lane| (GroupId(lane.0), copies)));
     }
     for (group, lanes) in state.lanes() {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ashlar_cluster::api::{AddDeviceRequest, DeviceList, DeviceRoad, DeviceState, DeviceView};
+use ashlar_cluster::api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
 use ashlar_config::Bytes;
 use clap::{Args, Subcommand};
 use uuid::Uuid;
@@ -137,19 +137,19 @@ fn state(device: &DeviceView) -> String {
 }
 
 /// Returns the display name of an I/O backend.
-fn road(road: Option<DeviceRoad>) -> String {
-    let road = road.map(|road| match road {
-        DeviceRoad::File => "io_uring on a file",
-        DeviceRoad::Block => "io_uring on the block device",
-        DeviceRoad::Passthrough => "io_uring passthrough",
-        DeviceRoad::Vfio => "VFIO",
+fn backend(backend: Option<DeviceBackend>) -> String {
+    let backend = backend.map(|backend| match backend {
+        DeviceBackend::File => "io_uring on a file",
+        DeviceBackend::Block => "io_uring on the block device",
+        DeviceBackend::Passthrough => "io_uring passthrough",
+        DeviceBackend::Vfio => "VFIO",
     });
-    or_dash(road.unwrap_or_default().to_owned())
+    or_dash(backend.unwrap_or_default().to_owned())
 }
 
 /// Formats an I/O backend with its fallback reason.
-pub(super) fn route(taken: Option<DeviceRoad>, detour: Option<&str>) -> String {
-    detour.iter().fold(road(taken), |road, why| format!("{road}\nno shorter one: {why}"))
+pub(super) fn route(taken: Option<DeviceBackend>, fallback_reason: Option<&str>) -> String {
+    fallback_reason.iter().fold(backend(taken), |backend, why| format!("{backend}\nno shorter one: {why}"))
 }
 
 fn list_table(list: &DeviceList) -> String {
@@ -160,24 +160,24 @@ fn list_table(list: &DeviceList) -> String {
             bytes_or_dash(device.space.used_bytes),
             bytes_or_dash(device.space.reserved_bytes),
             bytes_or_dash(device.space.free_bytes),
-            road(device.road),
+            backend(device.backend),
             state(device),
         ]
     });
     let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "ROAD", "STATE"];
-    output::table(header, &[1, 2, 3, 4], rows.collect()) + &detours(&list.devices)
+    output::table(header, &[1, 2, 3, 4], rows.collect()) + &fallback_reasons(&list.devices)
 }
 
 /// Formats the backend fallback reasons, one line each, for display below the device table.
-fn detours(devices: &[DeviceView]) -> String {
+fn fallback_reasons(devices: &[DeviceView]) -> String {
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for device in devices {
-        if let Some(why) = &device.detour {
+        if let Some(why) = &device.fallback_reason {
             reasons.entry(why).or_default().push(&device.path);
         }
     }
     let line = |(why, paths): (&str, Vec<&str>)| {
-        format!("\n{}", output::printable(format!("no shorter road to {}: {why}", paths.join(", "))))
+        format!("\n{}", output::printable(format!("no shorter backend to {}: {why}", paths.join(", "))))
     };
     reasons.into_iter().map(line).collect()
 }
@@ -189,7 +189,7 @@ fn show_table(device: &DeviceView) -> String {
         ("Used", bytes_or_dash(device.space.used_bytes)),
         ("Reserved", bytes_or_dash(device.space.reserved_bytes)),
         ("Free", bytes_or_dash(device.space.free_bytes)),
-        ("Road", route(device.road, device.detour.as_deref())),
+        ("Road", route(device.backend, device.fallback_reason.as_deref())),
         ("State", state(device)),
         ("Fault", or_dash(device.fault.clone().unwrap_or_default())),
         ("Added", age_since(device.added_ms)),

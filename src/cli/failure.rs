@@ -58,12 +58,12 @@ impl Failure {
 impl From<ClientError> for Failure {
     /// Converts an API error or a missing response.
     fn from(error: ClientError) -> Self {
-        let refusal = &error.refusal;
-        let mut text = format!("error: cannot {}: {}", refusal.what, refusal.why);
-        if !refusal.not_lost.is_empty() {
-            text.push_str(&format!("\n  {}", refusal.not_lost));
+        let refusal = &error.detail;
+        let mut text = format!("error: cannot {}: {}", refusal.request, refusal.cause);
+        if !refusal.impact.is_empty() {
+            text.push_str(&format!("\n  {}", refusal.impact));
         }
-        push_help(&mut text, &refusal.next);
+        push_help(&mut text, &refusal.hint);
         Self { exit: error.exit_code, text }
     }
 }
@@ -85,15 +85,15 @@ impl fmt::Display for Failure {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::api::{ErrorView, RefusalKind};
+    use ashlar_cluster::api::{ApiError, ApiErrorKind};
 
     use super::*;
 
     #[test]
     fn a_refusal_says_what_why_what_is_safe_and_what_next() {
         let refusal =
-            ErrorView::new(RefusalKind::InUse, "delete volume db", "target vm attaches it\u{1b}[31m")
-                .next("detach it first");
+            ApiError::new(ApiErrorKind::InUse, "delete volume db", "target vm attaches it\u{1b}[31m")
+                .hint("detach it first");
         let failure = Failure::from(ClientError::from(refusal));
         assert_eq!(failure.exit, 4);
         assert_eq!(

@@ -1,6 +1,6 @@
 //! `ashlar group`: volume groups and their storage policy.
 
-use ashlar_cluster::api::{Compression, GroupList, UpdateGroupRequest, VolumeGroupView};
+use ashlar_cluster::api::{Compression, GroupList, GroupView, UpdateGroupRequest};
 use ashlar_config::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
@@ -63,7 +63,7 @@ fn list_table(list: &GroupList) -> String {
             Bytes::new(group.size_bytes).rounded(),
             group.snapshots.to_string(),
             group.compression.as_str().to_owned(),
-            group.copies.to_string(),
+            group.replicas.to_string(),
             group.health.as_str().to_owned(),
             bytes_or_dash(group.space.logical_bytes),
             bytes_or_dash(group.space.physical_bytes),
@@ -74,14 +74,14 @@ fn list_table(list: &GroupList) -> String {
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
 
-fn show_table(group: &VolumeGroupView) -> String {
+fn show_table(group: &GroupView) -> String {
     let mut rows = vec![
         ("Name", group.name.clone()),
         ("Volumes", or_dash(group.volumes.join("\n"))),
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
-        ("Copies", group.copies.to_string()),
+        ("Copies", group.replicas.to_string()),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];

@@ -61,7 +61,7 @@ pub(crate) fn succeeded(view: &OperationView) -> Result<(), Failure> {
     match &view.failure {
         None => Ok(()),
         Some(why) => {
-            let summary = format!("operation {} did not {}: {why}", view.id, view.what);
+            let summary = format!("operation {} did not {}: {why}", view.id, view.description);
             Err(Failure::new(Exit::Failed, summary, "what it did not come to is as it was before"))
         }
     }
@@ -116,7 +116,7 @@ impl Shown {
             "{msg} [{bar:40}] {binary_bytes} of {binary_total_bytes}, {eta} left",
         );
         bar.set_style(style.expect("the template is sound").progress_chars("=> "));
-        bar.set_message(view.what.clone());
+        bar.set_message(view.description.clone());
         Self::Bar(bar)
     }
 
@@ -129,7 +129,7 @@ impl Shown {
             Self::Lines { last, any } => {
                 let now = percent(view);
                 if !*any || now != *last {
-                    output::note(&format!("{}: {}", view.what, progress(view)));
+                    output::note(&format!("{}: {}", view.description, progress(view)));
                 }
                 (*last, *any) = (now, true);
             }
@@ -145,14 +145,14 @@ impl Shown {
 
 fn sentence(view: &OperationView) -> String {
     let time = view.ended_ms.map(|ended| format!(", after {}", age(ended.saturating_sub(view.started_ms))));
-    format!("{}: {}{}", view.what, view.state.as_str(), time.unwrap_or_default())
+    format!("{}: {}{}", view.description, view.state.as_str(), time.unwrap_or_default())
 }
 
 fn list_table(list: &OperationList) -> String {
     let rows = list.operations.iter().map(|view| {
         [
             view.id.to_string(),
-            view.what.clone(),
+            view.description.clone(),
             progress(view),
             age_since(view.started_ms),
             or_dash(view.failure.clone().unwrap_or_default()),
@@ -164,7 +164,7 @@ fn list_table(list: &OperationList) -> String {
 fn show_table(view: &OperationView) -> String {
     fields(vec![
         ("Number", view.id.to_string()),
-        ("What", view.what.clone()),
+        ("What", view.description.clone()),
         ("Progress", progress(view)),
         ("Done", bytes_or_dash(view.done_bytes)),
         ("In all", bytes_or_dash(view.total_bytes)),
@@ -181,7 +181,7 @@ mod tests {
     fn view(done: Option<u64>, total: Option<u64>) -> OperationView {
         OperationView {
             id: 1,
-            what: "drain device /dev/x".into(),
+            description: "drain device /dev/x".into(),
             state: OperationState::Running,
             started_ms: 0,
             ended_ms: None,

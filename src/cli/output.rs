@@ -128,7 +128,7 @@ pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
         ("Logical", bytes_or_dash(space.logical_bytes)),
         ("Stored", bytes_or_dash(space.stored_bytes)),
         ("Shared", bytes_or_dash(space.shared_bytes)),
-        ("Compressed", bytes_or_dash(space.compressed_bytes)),
+        ("Compressed", bytes_or_dash(space.compression_saved_bytes)),
         ("Physical", bytes_or_dash(space.physical_bytes)),
         ("Reserved", bytes_or_dash(space.reserved_bytes)),
     ]
@@ -141,11 +141,11 @@ pub(crate) fn scrub(scrub: ScrubView) -> String {
         let part = u128::from(scrub.done_bytes) * 100 / u128::from(scrub.total_bytes.max(1));
         said.push(format!("{part} % of {} read", Bytes::new(scrub.total_bytes).rounded()));
     }
-    said.push(match scrub.ended_age_ms {
+    said.push(match scrub.last_pass_age_ms {
         Some(ended) => format!("last ended {} ago", age(ended)),
         None => "none has ended since the node was started".to_owned(),
     });
-    said.push(match scrub.damaged {
+    said.push(match scrub.corruptions {
         0 => "nothing damaged".to_owned(),
         damaged => format!("{} damaged", count(damaged, "place")),
     });
@@ -208,10 +208,10 @@ mod tests {
 
     #[test]
     fn scrubbing_is_told_as_far_as_it_has_come() {
-        let rests = ScrubView { ended_age_ms: Some(7_200_000), ..ScrubView::default() };
+        let rests = ScrubView { last_pass_age_ms: Some(7_200_000), ..ScrubView::default() };
         assert_eq!(scrub(rests), "last ended 2 h ago, nothing damaged");
         let runs =
-            ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, damaged: 2, ..rests };
+            ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, corruptions: 2, ..rests };
         assert_eq!(scrub(runs), "33 % of 3 GiB read, last ended 2 h ago, 2 places damaged");
         let first = ScrubView { running: true, ..ScrubView::default() };
         assert_eq!(

@@ -24,7 +24,7 @@ fn table(status: &StatusView) -> String {
     let listen = |addresses: &[SocketAddr]| {
         or_dash(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
     };
-    let attention = match status.attention.as_slice() {
+    let warnings = match status.warnings.as_slice() {
         [] => "nothing needs attention".to_owned(),
         sentences => sentences.join("\n"),
     };
@@ -52,7 +52,7 @@ fn table(status: &StatusView) -> String {
     if !node.reduced_limits.is_empty() {
         rows.push(("Limits", node.reduced_limits.join("\n")));
     }
-    rows.push(("Attention", attention));
+    rows.push(("Attention", warnings));
     fields(rows)
 }
 
@@ -65,7 +65,7 @@ fn devices(status: &StatusView) -> String {
         Some(used) => {
             let said = format!("{number}, {} of {size} used", Bytes::new(used).rounded());
             // Some space is always reclaimable, so mention it only from 1/8 of the used space.
-            match capacity.stale_bytes {
+            match capacity.reclaimable_bytes {
                 stale if stale < used / 8 => said,
                 stale => format!("{said}; {} of that is free when it is needed", Bytes::new(stale).rounded()),
             }

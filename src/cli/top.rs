@@ -114,7 +114,7 @@ impl ReactorRate {
         let parts = [
             now.busy_ns.saturating_sub(before.busy_ns),
             now.polling_ns.saturating_sub(before.polling_ns),
-            now.asleep_ns.saturating_sub(before.asleep_ns),
+            now.sleep_ns.saturating_sub(before.sleep_ns),
         ];
         let all = parts.iter().sum::<u64>().max(1) as f64;
         let [busy_percent, polling_percent, asleep_percent] =
@@ -148,13 +148,15 @@ impl VolumeRate {
 impl Latency {
     /// Computes the percentiles of the operations since `before`. Returns `None` if there were none.
     fn between(before: Option<&LatencyView>, now: &LatencyView) -> Option<Self> {
-        let earlier = |below_us| {
+        let earlier = |upper_bound_us| {
             before
-                .and_then(|before| before.counts.iter().find(|one| one.below_us == below_us))
+                .and_then(|before| before.buckets.iter().find(|one| one.upper_bound_us == upper_bound_us))
                 .map_or(0, |one| one.count)
         };
-        let fresh =
-            now.counts.iter().map(|one| (one.below_us, one.count.saturating_sub(earlier(one.below_us))));
+        let fresh = now
+            .buckets
+            .iter()
+            .map(|one| (one.upper_bound_us, one.count.saturating_sub(earlier(one.upper_bound_us))));
         let all: u64 = fresh.clone().map(|(_, count)| count).sum();
         // The upper bound of the bucket that contains the percentile.
         let share = |percent: u64| {
@@ -164,7 +166,7 @@ impl Latency {
                 left = left.saturating_sub(count);
                 left == 0
             });
-            found.map(|(below_us, _)| below_us)
+            found.map(|(upper_bound_us, _)| upper_bound_us)
         };
         if all == 0 { None } else { Some(Self { p50_us: share(50)?, p99_us: share(99)? }) }
     }
@@ -229,20 +231,20 @@ fn table(rates: &Rates) -> String {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::api::LatencyCountView;
+    use ashlar_cluster::api::LatencyBucketView;
 
     use super::*;
 
     fn load(uptime_ms: u64, busy_ns: u64, reads: u64) -> LoadView {
         let volume = |name: &str, reads| {
             let io = IoCountersView { reads, read_bytes: reads * 4096, ..IoCountersView::default() };
-            let took = |below_us, count| LatencyCountView { below_us, count };
-            let counts = vec![took(48, reads - reads / 50), took(1536, reads / 50)];
-            let read_latency = LatencyView { total_us: 0, counts };
+            let took = |upper_bound_us, count| LatencyBucketView { upper_bound_us, count };
+            let buckets = vec![took(48, reads - reads / 50), took(1536, reads / 50)];
+            let read_latency = LatencyView { total_us: 0, buckets };
             VolumeLoadView { name: name.to_owned(), io, read_latency, write_latency: LatencyView::default() }
         };
         let reactor =
-            ReactorLoadView { number: 0, busy_ns, polling_ns: 1000, asleep_ns: uptime_ms, connections: 3 };
+            ReactorLoadView { number: 0, busy_ns, polling_ns: 1000, sleep_ns: uptime_ms, connections: 3 };
         LoadView { uptime_ms, reactors: vec![reactor], volumes: vec![volume("a", 7), volume("b", reads)] }
     }
 

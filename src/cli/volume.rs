@@ -104,7 +104,7 @@ pub(crate) struct Create {
     /// Number of replicas of the volume's group, each on a different device; by default that of the existing
     /// group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
-    copies: Option<u8>,
+    replicas: Option<u8>,
     /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
     /// default that of the existing group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
@@ -204,7 +204,7 @@ impl Create {
             block_size_bytes: self.block_size,
             read_only: self.read_only,
             compression: self.compress,
-            copies: self.copies,
+            replicas: self.replicas,
             lanes: self.lanes,
             limits: self.limits.limits(),
             force: self.force,
@@ -332,7 +332,7 @@ fn list_table(list: &VolumeList) -> String {
             bytes_or_dash(volume.space.logical_bytes),
             bytes_or_dash(volume.space.stored_bytes),
             bytes_or_dash(volume.space.shared_bytes),
-            bytes_or_dash(volume.space.compressed_bytes),
+            bytes_or_dash(volume.space.compression_saved_bytes),
             bytes_or_dash(volume.space.physical_bytes),
             bytes_or_dash(volume.space.reserved_bytes),
             state(volume).to_owned(),
@@ -371,8 +371,8 @@ fn show_table(volume: &VolumeView) -> String {
         ("Created", age_since(volume.created_ms)),
         ("UUID", volume.id.to_string()),
     ];
-    if volume.road.is_some() {
-        rows.push(("Road", device::route(volume.road, volume.detour.as_deref())));
+    if volume.backend.is_some() {
+        rows.push(("Road", device::route(volume.backend, volume.fallback_reason.as_deref())));
     }
     rows.extend(space_rows(&volume.space));
     if let Some(fault) = &volume.fault {

@@ -1,7 +1,7 @@
 //! Checks on a disk that an operator names for a new device or a pass-through volume.
 
 use ashlar_cluster::service::{DiskContents, Storage};
-use ashlar_cluster::state::{Action, Backing, DiskIdentity, Reason, RefusalKind, State, Volume, VolumeId};
+use ashlar_cluster::state::{Action, ApiErrorKind, Backing, DiskIdentity, Reason, State, Volume, VolumeId};
 use ashlar_runtime::PCI_PREFIX;
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ impl RunningNode {
             return Ok(());
         }
         let path = Wanted::all(state).find(|it| it.id() == disk).map_or("", Wanted::path);
-        Err(Reason::new(RefusalKind::Conflict, format!("its disk is in use at {path}")))
+        Err(Reason::new(ApiErrorKind::Conflict, format!("its disk is in use at {path}")))
     }
 
     /// Checks that `path` is not the disk of a device or volume other than `own`, under any name.
@@ -74,7 +74,7 @@ impl RunningNode {
                 let why = format!("{path} is the disk of volume {} under another name", volume.name);
                 let next =
                     format!("`ashlar volume reopen {} --image {path}` serves it from there", volume.name);
-                return Err(Reason::new(RefusalKind::InUse, why).next(next));
+                return Err(Reason::new(ApiErrorKind::InUse, why).hint(next));
             }
         }
         Ok(seen)
@@ -116,7 +116,7 @@ impl RunningNode {
             _ => return Ok(seen),
         };
         let next = format!("{next}. If hosts are meant to see these very bytes, use `volume create --force`");
-        Err(Reason::new(RefusalKind::Invalid, why).next(next))
+        Err(Reason::new(ApiErrorKind::Invalid, why).hint(next))
     }
 
     /// Checks the disk that an operator assigns to `volume`, normalises `path`, and returns its identity.
@@ -137,13 +137,13 @@ impl RunningNode {
             Some(seen) => {
                 let (has, needs) = (seen.disk.size_bytes, volume.size_bytes);
                 Err(Reason::new(
-                    RefusalKind::Invalid,
+                    ApiErrorKind::Invalid,
                     format!("{path} has {has} bytes, and the volume has {needs}"),
                 ))
             }
             // The identity of a controller is recorded once it is open.
             None if path.starts_with(PCI_PREFIX) => Ok(DiskIdentity::default()),
-            None => Err(Reason::new(RefusalKind::Invalid, format!("{path} is no disk, or does not answer"))),
+            None => Err(Reason::new(ApiErrorKind::Invalid, format!("{path} is no disk, or does not answer"))),
         }
     }
 }

@@ -34,7 +34,7 @@ impl RunningNode {
             return Ok(());
         }
         let checked = self.budget.check_memory_volume(volume.size_bytes, self.memory_volume_bytes(state));
-        checked.map_err(|reason| reason.why)
+        checked.map_err(|reason| reason.cause)
     }
 
     /// Returns the total size of the open memory volumes, in bytes.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{self, Refusal, RefusalKind, State};
+use ashlar_cluster::state::{self, ApiError, ApiErrorKind, State};
 use ashlar_config::{Bytes, Device};
 use ashlar_env::Instant;
 use ashlar_runtime::{DiskProbe, PCI_PREFIX};
@@ -101,7 +101,7 @@ impl ConfiguredDevices {
                 Ok(true) => return true,
                 known => known.map(drop),
             };
-            let Err(Refusal { why, next, .. }) = added else { return false };
+            let Err(ApiError { cause: why, hint: next, .. }) = added else { return false };
             let separator = if next.is_empty() { "" } else { "; " };
             let warning = format!("device {} was not added: {why}{separator}{next}", entry.path);
             if entry.warning.as_ref() != Some(&warning) {
@@ -124,9 +124,9 @@ impl ConfiguredDevices {
         entry: &Entry,
         seen: Option<&Option<Sighting>>,
         missing: &BTreeSet<Uuid>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool, ApiError> {
         let (path, devices) = (&entry.path, || state.devices().values());
-        let refuse = |why, next| Err(Refusal::new(RefusalKind::Conflict, "add a device", why).next(next));
+        let refuse = |why, next| Err(ApiError::new(ApiErrorKind::Conflict, "add a device", why).hint(next));
         let (is_absent, seen) = (matches!(seen, Some(None)), seen.and_then(Option::as_ref));
         if let Some(seen) = seen {
             if let Contents::Device(id) = seen.contents
@@ -192,7 +192,7 @@ impl ConfiguredDevices {
         control: &ControlHandle,
         entry: &mut Entry,
         seen: Option<&Option<Sighting>>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let size = match entry.size {
             Some(size) if self.embedded && matches!(seen, Some(None)) => {
                 Some(fitting(size, Path::new(&entry.path))?)
@@ -201,7 +201,7 @@ impl ConfiguredDevices {
         };
         let added = control.add_device(entry.path.clone(), size.map(Bytes::get), false);
         let added = futures_lite::future::block_on(added).map(drop);
-        if added.as_ref().is_err_and(|refusal| refusal.kind == RefusalKind::Invalid) {
+        if added.as_ref().is_err_and(|refusal| refusal.kind == ApiErrorKind::Invalid) {
             entry.unsuitable = seen.and_then(|seen| Some(seen.as_ref()?.disk.clone()));
         }
         added
@@ -209,16 +209,16 @@ impl ConfiguredDevices {
 }
 
 /// `size`, or what fits into the file system where `file` is to be, with a tenth left.
-fn fitting(size: Bytes, file: &Path) -> Result<Bytes, Refusal> {
+fn fitting(size: Bytes, file: &Path) -> Result<Bytes, ApiError> {
     let what = || format!("make the file {}", file.display());
     let folder = file.parent().unwrap_or(Path::new("/"));
     let free = ashlar_runtime::free_bytes(folder)
-        .map_err(|error| Refusal::new(RefusalKind::Failed, what(), error.to_string()))?;
+        .map_err(|error| ApiError::new(ApiErrorKind::Failed, what(), error.to_string()))?;
     match size.get().min(free / 10 * 9) / EMBEDDED_GRANULE {
         0 => {
             let why = format!("the file system has {} left", Bytes::new(free).rounded());
-            Err(Refusal::new(RefusalKind::NoSpace, what(), why)
-                .next("free some space, or add a disk: ashlar device add PATH"))
+            Err(ApiError::new(ApiErrorKind::NoSpace, what(), why)
+                .hint("free some space, or add a disk: ashlar device add PATH"))
         }
         granules => Ok(Bytes::new(granules * EMBEDDED_GRANULE)),
     }
@@ -237,7 +237,7 @@ mod tests {
         assert!(all < free && all.is_multiple_of(EMBEDDED_GRANULE), "{all} of {free}");
         assert_eq!(fitting(Bytes::from_mib(1024), &file).unwrap(), Bytes::from_mib(1024));
         let refusal = fitting(Bytes::from_mib(1023), &file).unwrap_err();
-        assert_eq!(refusal.kind, RefusalKind::NoSpace);
+        assert_eq!(refusal.kind, ApiErrorKind::NoSpace);
         assert!(fitting(Bytes::from_mib(1024), &file.join("none")).is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use ashlar_cluster::state::{
-    Action, Backing as Stored, NewVolume, Reason, Refusal, RefusalKind, State, Volume,
+    Action, ApiError, ApiErrorKind, Backing as Stored, NewVolume, Reason, State, Volume,
 };
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId;
@@ -23,11 +23,11 @@ const AS_IT_IS: &str = "`ashlar volume reopen` serves what is there; hosts that 
 
 impl RunningNode {
     /// Opens what a new volume is to serve, and fills in what it says of itself. It stays open until the volume is.
-    pub(super) async fn prepare_image(&self, action: &mut Action) -> Result<(), Refusal> {
+    pub(super) async fn prepare_image(&self, action: &mut Action) -> Result<(), ApiError> {
         let what = action.describe();
         let Action::CreateVolume(new) = action else { return Ok(()) };
         let Stored::Image { path } = &mut new.backing else { return Ok(()) };
-        let refuse = |kind, why| Refusal::new(kind, what.clone(), why);
+        let refuse = |kind, why| ApiError::new(kind, what.clone(), why);
         let asked = path.clone();
         let found = run_blocking(move || find(&asked)).await.map_err(|(kind, why)| refuse(kind, why))?;
         path.clone_from(&found);
@@ -50,7 +50,7 @@ impl RunningNode {
                  /dev/disk/by-path, it needs `ashlar volume reopen --image` after a reboot"
             );
         }
-        fit(new, &device, &found).map_err(|why| refuse(RefusalKind::Invalid, why))?;
+        fit(new, &device, &found).map_err(|why| refuse(ApiErrorKind::Invalid, why))?;
         self.book.lock().expect("no panic while held").prepared = Some((VolumeId(new.id.0), device));
         Ok(())
     }
@@ -152,7 +152,7 @@ impl RunningNode {
         let Some(home) = self.image_home(id) else {
             // It was not there when the node started.
             let volume = Volume { failure: None, ..volume.clone() };
-            return self.open(state, &volume).await.map_err(|why| Reason::new(RefusalKind::Failed, why));
+            return self.open(state, &volume).await.map_err(|why| Reason::new(ApiErrorKind::Failed, why));
         };
         if self.images.is_in(id) {
             let failure = self.reactors[home].call(move |_, _| async move { here().image_failure(id) }).await;
@@ -167,7 +167,7 @@ impl RunningNode {
             Ok(()) => drop(book.faults.remove(&id)),
             Err(why) => {
                 book.faults.insert(id, why.clone());
-                return Err(Reason::new(RefusalKind::Conflict, why).next(
+                return Err(Reason::new(ApiErrorKind::Conflict, why).hint(
                     "reconnect the volume's disk; one with another size or block size needs `--image PATH` and \
                      a restart of the node",
                 ));
@@ -215,16 +215,16 @@ impl RunningNode {
 }
 
 /// The path of what is there, as the control state keeps it.
-pub(super) fn find(path: &str) -> Result<String, (RefusalKind, String)> {
-    let found = kept(Path::new(path)).map_err(|error| (RefusalKind::Invalid, format!("{path}: {error}")))?;
+pub(super) fn find(path: &str) -> Result<String, (ApiErrorKind, String)> {
+    let found = kept(Path::new(path)).map_err(|error| (ApiErrorKind::Invalid, format!("{path}: {error}")))?;
     if !path.starts_with(PCI_PREFIX) {
         std::fs::metadata(path).map_err(|error| match error.kind() {
-            ErrorKind::NotFound => (RefusalKind::NotFound, format!("{path} does not exist on this node")),
-            _ => (RefusalKind::Failed, format!("{path}: {error}")),
+            ErrorKind::NotFound => (ApiErrorKind::NotFound, format!("{path} does not exist on this node")),
+            _ => (ApiErrorKind::Failed, format!("{path}: {error}")),
         })?;
     }
     let text = found.into_os_string().into_string();
-    text.map_err(|path| (RefusalKind::Invalid, format!("{} is not UTF-8", path.display())))
+    text.map_err(|path| (ApiErrorKind::Invalid, format!("{} is not UTF-8", path.display())))
 }
 
 /// Gives a new volume the size and blocks of its image, all of which it serves. Other blocks may be asked for.

@@ -138,7 +138,7 @@ pub(super) fn watch(env: &ReactorEnv, images: Arc<Images>, control: Control) {
             for id in lost {
                 let lose = Action::LoseVolume { volume: state::VolumeId(id.0), failure: None };
                 if let Err(refusal) = control.submit(lose).await {
-                    tracing::warn!(volume = %id.0, "a disk that is gone is not let go of yet: {}", refusal.why);
+                    tracing::warn!(volume = %id.0, "a disk that is gone is not let go of yet: {}", refusal.cause);
                 }
             }
         }
@@ -168,7 +168,7 @@ mod tests {
             block_size_bytes: Some(512),
             read_only: false,
             compression: None,
-            copies: None,
+            replicas: None,
             lanes: None,
             limits: QosLimits::default(),
             lazy: false,

@@ -28,7 +28,7 @@ impl RunningNode {
             ..Live::default()
         };
         self.gather_book(&mut live);
-        live.attention.extend(self.storage.damages(state).await);
+        live.warnings.extend(self.storage.damages(state).await);
         let (ports, portals) = self.ways_in();
         for target in state.targets().values() {
             let entry = live.targets.entry(target.name.clone()).or_default();
@@ -36,7 +36,7 @@ impl RunningNode {
             entry.iscsi_addresses = reached(&target.listen, &portals);
             let nowhere = entry.nvme_addresses.is_empty() && entry.iscsi_addresses.is_empty();
             if nowhere && !live.nvme_listen.is_empty() {
-                live.attention.push(format!(
+                live.warnings.push(format!(
                     "target {} is served nowhere: this node listens on none of its addresses",
                     target.name
                 ));
@@ -52,7 +52,7 @@ impl RunningNode {
                 number: number as u32,
                 busy_ns: stats.busy_ns.get(),
                 polling_ns: stats.idle_ns.get().saturating_sub(stats.asleep_ns.get()),
-                asleep_ns: stats.asleep_ns.get(),
+                sleep_ns: stats.asleep_ns.get(),
                 connections: report.connections as u64,
             });
             live.connections += report.connections as u64;
@@ -70,7 +70,7 @@ impl RunningNode {
             }
         }
         let iscsi_connections = live.connections as usize - nvme_connections;
-        live.attention.extend(self.connection_warnings(nvme_connections, iscsi_connections));
+        live.warnings.extend(self.connection_warnings(nvme_connections, iscsi_connections));
         live
     }
 
@@ -87,7 +87,7 @@ impl RunningNode {
         live.nvme_listen = book.ports.iter().map(|port| port.listen).collect();
         live.iscsi_listen = book.portals.iter().map(|portal| portal.listen).collect();
         live.faults = book.faults.iter().map(|(id, why)| (state::VolumeId(id.0), why.clone())).collect();
-        live.attention.clone_from(&book.pending);
+        live.warnings.clone_from(&book.pending);
         live.io = book.open.keys().map(|id| (state::VolumeId(id.0), VolumeCounts::default())).collect();
     }
 }

@@ -39,7 +39,9 @@ use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::service::{BoxFuture, ControlHandle, Live, Node, Storage, Unanswered};
-use ashlar_cluster::state::{Action, Backing as Stored, Event, Reason, Refusal, RefusalKind, State, Volume};
+use ashlar_cluster::state::{
+    Action, ApiError, ApiErrorKind, Backing as Stored, Event, Reason, State, Volume,
+};
 use ashlar_config::{Config, Cores, Device, Iscsi, Nvmeof, Reactors, Spin};
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
@@ -146,7 +148,7 @@ impl RunningNode {
         open_to_all: bool,
         first_session: u64,
     ) -> Result<Arc<Self>, Reason> {
-        let failed = |why: String| Reason::new(RefusalKind::Failed, why);
+        let failed = |why: String| Reason::new(ApiErrorKind::Failed, why);
         let usable: Vec<u32> = ashlar_runtime::usable_cores().into_iter().map(|core| core as u32).collect();
         let known = state.devices().values().filter(|device| device.is_open());
         let disks =
@@ -389,7 +391,7 @@ impl RunningNode {
             let group = state.groups()[&volume.group()].id;
             return self.storage.grow_volume(group, volume.id, size_bytes).await;
         }
-        let failed = |why| Reason::new(RefusalKind::Failed, why);
+        let failed = |why| Reason::new(ApiErrorKind::Failed, why);
         let id = VolumeId(volume.id.0);
         let open = self.book.lock().expect("no panic while held").open.get(&id).cloned();
         let open = open.ok_or_else(|| failed("the volume is not served".into()))?;
@@ -502,14 +504,14 @@ fn once_free_in_time<T: Send + 'static>(
     opened.map_err(|error| error.to_string())
 }
 
-fn kind_of(error: &OpenError) -> RefusalKind {
+fn kind_of(error: &OpenError) -> ApiErrorKind {
     match error {
-        OpenError::NotFound { .. } => RefusalKind::NotFound,
-        OpenError::InUse { .. } => RefusalKind::InUse,
+        OpenError::NotFound { .. } => ApiErrorKind::NotFound,
+        OpenError::InUse { .. } => ApiErrorKind::InUse,
         OpenError::NotADisk { .. } | OpenError::TooSmall { .. } | OpenError::BlockTooLarge { .. } => {
-            RefusalKind::Invalid
+            ApiErrorKind::Invalid
         }
-        _ => RefusalKind::Failed,
+        _ => ApiErrorKind::Failed,
     }
 }
 
@@ -578,15 +580,15 @@ impl Node for RunningNode {
         &'a self,
         state: &'a Arc<State>,
         action: &'a mut Action,
-    ) -> BoxFuture<'a, Result<(), Refusal>> {
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
-            self.check_capacity(state, action).map_err(|reason| reason.refuse(action.describe()))?;
+            self.check_capacity(state, action).map_err(|reason| reason.into_error(action.describe()))?;
             if let Action::ResizeVolume { volume, size_bytes, .. } = &*action
                 && let Some(found) = state.volume(volume)
                 && *size_bytes > found.size_bytes
             {
                 let grown = self.grow(state, found, *size_bytes).await;
-                return grown.map_err(|reason| reason.refuse(action.describe()));
+                return grown.map_err(|reason| reason.into_error(action.describe()));
             }
             match action {
                 Action::LoseVolume { volume, failure } => {
@@ -599,7 +601,7 @@ impl Node for RunningNode {
                 }
                 Action::ReopenVolume { volume } => {
                     let reopened = self.reopen_image(state, &state.volumes()[volume]).await;
-                    return reopened.map_err(|reason| reason.refuse(action.describe()));
+                    return reopened.map_err(|reason| reason.into_error(action.describe()));
                 }
                 Action::FinishOperation { operation, failure: failure @ None } => {
                     *failure = self.storage.not_drained(state, *operation).await;
@@ -609,9 +611,9 @@ impl Node for RunningNode {
             }
             let what = action.describe();
             if let Action::CreateVolume(new) = &*action {
-                self.storage.check_lane_limit(state, new).await.map_err(|reason| reason.refuse(&what))?;
+                self.storage.check_lane_limit(state, new).await.map_err(|reason| reason.into_error(&what))?;
             }
-            self.admit_disk(state, action).await.map_err(|reason| reason.refuse(what))?;
+            self.admit_disk(state, action).await.map_err(|reason| reason.into_error(what))?;
             self.prepare_image(action).await
         })
     }

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 
 use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{RefusalKind, Reservation, VolumeId};
+use ashlar_cluster::state::{ApiErrorKind, Reservation, VolumeId};
 use ashlar_volume::reservation_record::ReservationRecord;
 use ashlar_volume::{ReservationStore, Reservations, StoreError};
 
@@ -48,8 +48,8 @@ impl ReservationStore for KeptReservations {
             let control = control.get().ok_or_else(|| StoreError::Failed("the node is starting".into()))?;
             match control.save_reservation(VolumeId(volume.0), blob).await {
                 Ok(()) => Ok(()),
-                Err(refusal) if refusal.kind == RefusalKind::NoSpace => Err(StoreError::NoSpace),
-                Err(refusal) => Err(StoreError::Failed(refusal.why)),
+                Err(refusal) if refusal.kind == ApiErrorKind::NoSpace => Err(StoreError::NoSpace),
+                Err(refusal) => Err(StoreError::Failed(refusal.cause)),
             }
         }
     }

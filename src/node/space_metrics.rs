@@ -3,7 +3,7 @@
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::api::{DeviceView, VolumeGroupView, VolumeView};
+use ashlar_cluster::api::{DeviceView, GroupView, VolumeView};
 use ashlar_cluster::service::{Live, device_view, volume_group_view, volume_view};
 use ashlar_cluster::state::State;
 use prometheus_client::collector::Collector;
@@ -19,7 +19,7 @@ pub(super) struct Space {
     is_low: bool,
     devices: Vec<DeviceView>,
     /// With their identities.
-    groups: Vec<(String, VolumeGroupView)>,
+    groups: Vec<(String, GroupView)>,
     volumes: Vec<VolumeView>,
 }
 
@@ -57,7 +57,7 @@ const DEVICES: [Row<DeviceView>; 4] = [
     ("ashlar_device_free", "Space on the device available for host writes", |device| device.space.free_bytes),
 ];
 
-const GROUPS: [Row<VolumeGroupView>; 6] = [
+const GROUPS: [Row<GroupView>; 6] = [
     ("ashlar_group_logical", "Mapped data in the group's volumes, before compression", |group| {
         group.space.logical_bytes
     }),
@@ -68,7 +68,7 @@ const GROUPS: [Row<VolumeGroupView>; 6] = [
         group.space.shared_bytes
     }),
     ("ashlar_group_compressed", "Space saved by compression in the group's volumes", |group| {
-        group.space.compressed_bytes
+        group.space.compression_saved_bytes
     }),
     ("ashlar_group_physical", "Device space used by the group, including reclaimable space", |group| {
         group.space.physical_bytes
@@ -92,7 +92,7 @@ const VOLUMES: [Row<VolumeView>; 7] = [
         |volume| volume.space.shared_bytes,
     ),
     ("ashlar_volume_compressed", "Space saved by compression in the volume", |volume| {
-        volume.space.compressed_bytes
+        volume.space.compression_saved_bytes
     }),
     ("ashlar_volume_physical", "Data exclusive to the volume, summed over all replicas", |volume| {
         volume.space.physical_bytes

@@ -52,15 +52,15 @@ fn buckets(latency: &LatencyView) -> Vec<(f64, u64)> {
     let bound_us = |at: usize| BOUND_US_MIN << at;
     let mut buckets: Vec<_> = (0..BOUNDS).map(|at| (bound_us(at) as f64 / 1e6, 0)).collect();
     buckets.push((f64::INFINITY, 0));
-    for one in &latency.counts {
-        let at = (0..BOUNDS).find(|&at| one.below_us <= bound_us(at)).unwrap_or(BOUNDS);
+    for one in &latency.buckets {
+        let at = (0..BOUNDS).find(|&at| one.upper_bound_us <= bound_us(at)).unwrap_or(BOUNDS);
         buckets[at].1 += one.count;
     }
     buckets
 }
 
 fn encode_latency(mut encoder: MetricEncoder<'_>, latency: &LatencyView) -> Result<(), Error> {
-    let count = latency.counts.iter().map(|one| one.count).sum();
+    let count = latency.buckets.iter().map(|one| one.count).sum();
     encoder.encode_histogram::<NoLabelSet>(latency.total_us as f64 / 1e6, count, &buckets(latency), None)
 }
 
@@ -94,19 +94,20 @@ impl Collector for Volumes {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::api::{LatencyCountView, LoadView};
+    use ashlar_cluster::api::{LatencyBucketView, LoadView};
     use prometheus_client::registry::Registry;
 
     use super::*;
 
     #[test]
     fn latencies_are_a_histogram() {
-        let counts = [(2, 5), (48, 3), (64, 1), (1 << 40, 1)];
-        let counts = counts.map(|(below_us, count)| LatencyCountView { below_us, count }).to_vec();
+        let buckets = [(2, 5), (48, 3), (64, 1), (1 << 40, 1)];
+        let buckets =
+            buckets.map(|(upper_bound_us, count)| LatencyBucketView { upper_bound_us, count }).to_vec();
         let volume = VolumeLoadView {
             name: "v".into(),
             io: IoCountersView { writes: 9, ..IoCountersView::default() },
-            read_latency: LatencyView { total_us: 1_500_000, counts },
+            read_latency: LatencyView { total_us: 1_500_000, buckets },
             write_latency: LatencyView::default(),
         };
         let load = LoadView { volumes: vec![volume], ..LoadView::default() };

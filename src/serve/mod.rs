@@ -10,7 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::http;
 use ashlar_cluster::service::{self, ControlMetrics, ControlPlane};
-use ashlar_cluster::state::{Name, Refusal, RefusalKind, State};
+use ashlar_cluster::state::{ApiError, ApiErrorKind, Name, State};
 use ashlar_config::Config;
 use ashlar_runtime::Resources;
 use prometheus_client::registry::Registry;
@@ -42,8 +42,8 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
     let code = match serve(config, &resources, &log, embedded, drop_newer) {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
-            let mut text = format!("error: {}: {}\n", refusal.what, refusal.why);
-            for line in [&refusal.not_lost, &refusal.next] {
+            let mut text = format!("error: {}: {}\n", refusal.request, refusal.cause);
+            for line in [&refusal.impact, &refusal.hint] {
                 if !line.is_empty() {
                     text += &format!("  {line}\n");
                 }
@@ -62,7 +62,7 @@ fn serve(
     log: &log::Queue,
     embedded: bool,
     drop_newer: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     // First of all, so that a signal during startup does not kill the node.
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
     let mut signals = signals.map_err(|error| failed("watch for signals", &error))?;
@@ -73,8 +73,8 @@ fn serve(
         && let Some(point) = crate::node::pending_mount(data)
     {
         let why = format!("{} is in /etc/fstab and not mounted", point.display());
-        return Err(Refusal::new(RefusalKind::Unavailable, what, why)
-            .next("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
+        return Err(ApiError::new(ApiErrorKind::Unavailable, what, why)
+            .hint("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
     }
     std::fs::create_dir_all(data).map_err(|error| failed(&what, &error))?;
     let name = node_name(config)?;
@@ -86,7 +86,7 @@ fn serve(
 
     let open_to_all = embedded && config.is_loopback_only();
     let node = RunningNode::start(config, resources, &state, open_to_all, first_session());
-    let node = node.map_err(|reason| reason.refuse("start the node"))?;
+    let node = node.map_err(|reason| reason.into_error("start the node"))?;
     let mut registry = Registry::default();
     log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
@@ -151,24 +151,24 @@ fn tell_of_open_targets(state: &State) {
 
 /// Builds the error for a listener that failed. The reactor reports only the error text, so this binds again
 /// to get the error kind.
-fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> Refusal {
+fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> ApiError {
     let what = format!("serve {protocol} on {address}");
     let table = protocol.table();
     match TcpListener::bind(address).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => {
-            Refusal::new(RefusalKind::InUse, what, "the address is in use: another program listens there")
-                .next(format!(
+            ApiError::new(ApiErrorKind::InUse, what, "the address is in use: another program listens there")
+                .hint(format!(
                     "stop it (`ss -ltnp sport = :{}` shows it), or set {table} listen",
                     address.port()
                 ))
         }
         Err(ErrorKind::AddrNotAvailable) => {
-            Refusal::new(RefusalKind::Invalid, what, "this machine has no such address")
-                .next(format!("`ip address` shows those it has; set {table} listen to some of them"))
+            ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
+                .hint(format!("`ip address` shows those it has; set {table} listen to some of them"))
         }
-        Err(ErrorKind::PermissionDenied) => Refusal::new(RefusalKind::Failed, what, "permission denied")
-            .next("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
-        _ => Refusal::new(RefusalKind::Failed, what, why),
+        Err(ErrorKind::PermissionDenied) => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
+            .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
+        _ => ApiError::new(ApiErrorKind::Failed, what, why),
     }
 }
 
@@ -190,8 +190,8 @@ fn wait_for_the_end(signals: &mut Signals) -> &'static str {
     "the end of signals"
 }
 
-fn failed(what: &str, error: &dyn std::error::Error) -> Refusal {
-    Refusal::new(RefusalKind::Failed, what, error.to_string())
+fn failed(what: &str, error: &dyn std::error::Error) -> ApiError {
+    ApiError::new(ApiErrorKind::Failed, what, error.to_string())
 }
 
 /// Returns the machine's host name.
@@ -200,15 +200,15 @@ fn host_name() -> String {
 }
 
 /// Returns the configured node name, or else the machine's host name.
-fn node_name(config: &Config) -> Result<Name, Refusal> {
+fn node_name(config: &Config) -> Result<Name, ApiError> {
     let name = match &config.node.name {
         Some(name) => name.clone(),
         None => host_name().to_lowercase(),
     };
     let name = name.split('.').next().unwrap_or_default();
     Name::parse(name).map_err(|error| {
-        Refusal::new(RefusalKind::Invalid, format!("call this node {name:?}"), error.to_string())
-            .next("give it a name: [node] name = \"...\"")
+        ApiError::new(ApiErrorKind::Invalid, format!("call this node {name:?}"), error.to_string())
+            .hint("give it a name: [node] name = \"...\"")
     })
 }
 

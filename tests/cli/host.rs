@@ -59,7 +59,7 @@ fn drawn_secrets_are_shown_once_and_differ() {
 #[test]
 fn a_secret_that_was_not_kept_is_not_shown() {
     let refusal = json!({ "error": {
-        "kind": "exists", "what": "add host esx1", "why": "it exists", "not_lost": "", "next": "",
+        "kind": "exists", "request": "add host esx1", "cause": "it exists", "impact": "", "hint": "",
     }});
     let arguments = ["host", "add", "esx1", "--iqn", IQN, "--chap"];
     let (stdout, stderr, seen) = run_with(&arguments, vec![(409, refusal)], 4);
@@ -71,8 +71,8 @@ fn a_secret_that_was_not_kept_is_not_shown() {
 #[test]
 fn a_secret_that_may_be_in_force_is_shown() {
     let late = json!({ "error": {
-        "kind": "unavailable", "what": "POST /v1/hosts", "why": "there was no answer within 30 s",
-        "not_lost": "a change that was asked for may still be made", "next": "",
+        "kind": "unavailable", "request": "POST /v1/hosts", "cause": "there was no answer within 30 s",
+        "impact": "a change that was asked for may still be made", "hint": "",
     }});
     let add = ["host", "add", "esx1", "--iqn", IQN, "--chap", "--mutual"];
     let rotate = ["host", "rotate", "esx1", "--chap", "--mutual"];
@@ -85,8 +85,8 @@ fn a_secret_that_may_be_in_force_is_shown() {
         }
     }
     let stopping = json!({ "error": {
-        "kind": "unavailable", "what": "add host esx1", "why": "the node is stopping",
-        "not_lost": "nothing was changed", "next": "",
+        "kind": "unavailable", "request": "add host esx1", "cause": "the node is stopping",
+        "impact": "nothing was changed", "hint": "",
     }});
     let (_, stderr, seen) = run_with(&add, vec![(503, stopping)], 1);
     assert!(!stderr.contains(sent(&seen[0].1, "chap_secret")), "{stderr}");

@@ -18,7 +18,7 @@ fn volume(name: &str, size: u64) -> Value {
         "id": "00000000-0000-0000-0000-000000000001", "name": name, "group": name, "size_bytes": size,
         "block_size_bytes": 512, "backing": { "type": "image", "path": "/srv/disk.raw" }, "read_only": false,
         "created_ms": 0, "snapshots": 0, "attached": [{ "target": "vm", "nsid": 1 }],
-        "space": { "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compressed_bytes": null,
+        "space": { "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compression_saved_bytes": null,
                    "physical_bytes": null, "reserved_bytes": null },
     })
 }
@@ -46,14 +46,14 @@ fn status(phase: &str) -> Value {
             "changes": 1, "state_hash": "00",
         },
         "counts": { "volumes": 1, "targets": 1, "hosts": 0, "connections": 3, "controllers": 1, "sessions": 2 },
-        "capacity": { "provisioned_bytes": 1u64 << 30 }, "attention": ["one", "two"], "health": "ok",
+        "capacity": { "provisioned_bytes": 1u64 << 30 }, "warnings": ["one", "two"], "health": "ok",
     })
 }
 
 fn refusal(kind: &str) -> Value {
     json!({ "error": {
-        "kind": kind, "what": "delete volume db", "why": "because of \u{1b}[31mred",
-        "not_lost": "nothing was changed", "next": "detach it first",
+        "kind": kind, "request": "delete volume db", "cause": "because of \u{1b}[31mred",
+        "impact": "nothing was changed", "hint": "detach it first",
     }})
 }
 
@@ -314,7 +314,7 @@ Attention  one
         (1_u64 << 20, "2, 3 GiB of 4 GiB used\n"),
         (2 << 30, "used; 2 GiB of that is free when it is needed\n"),
     ] {
-        full["capacity"]["stale_bytes"] = json!(stale);
+        full["capacity"]["reclaimable_bytes"] = json!(stale);
         let (stdout, _, _) = run_with(&["status"], vec![(200, full.clone())], 0);
         assert!(stdout.contains(said), "{stdout}");
     }

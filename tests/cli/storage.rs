@@ -7,13 +7,13 @@ use super::node::{ashlar, run, run_with};
 const UUID: &str = "00000000-0000-0000-0000-000000000009";
 
 fn unknown_space() -> Value {
-    json!({ "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compressed_bytes": null,
+    json!({ "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compression_saved_bytes": null,
             "physical_bytes": null, "reserved_bytes": null })
 }
 
 fn space() -> Value {
     json!({ "logical_bytes": 3_u64 << 30, "stored_bytes": 1 << 30, "shared_bytes": 1 << 30,
-            "compressed_bytes": 1 << 30, "physical_bytes": 5_u64 << 29, "reserved_bytes": 7_u64 << 30 })
+            "compression_saved_bytes": 1 << 30, "physical_bytes": 5_u64 << 29, "reserved_bytes": 7_u64 << 30 })
 }
 
 fn volume(name: &str, space: Value) -> Value {
@@ -43,7 +43,7 @@ fn device(state: &str) -> Value {
 fn operation(state: &str, done: u64) -> Value {
     let ended = (state != "running").then_some(61_000);
     let mut view = json!({
-        "id": 3, "what": "drain device /dev/nvme1n1", "state": state, "started_ms": 0, "ended_ms": ended,
+        "id": 3, "description": "drain device /dev/nvme1n1", "state": state, "started_ms": 0, "ended_ms": ended,
         "done_bytes": done, "total_bytes": 4_u64 << 30,
     });
     if state == "failed" {
@@ -107,7 +107,7 @@ vm          2  3 GiB          4  lz4          1       ok        3 GiB   2.5 GiB
 ";
     assert_eq!(stdout, expected);
     let mut short = group.clone();
-    (short["copies"], short["health"]) = (json!(2), json!("degraded"));
+    (short["replicas"], short["health"]) = (json!(2), json!("degraded"));
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, short)], 0);
     assert!(stdout.contains("Copies       2\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
@@ -211,9 +211,10 @@ PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
 /dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -     failed
 ";
     assert_eq!(stdout, expected);
-    let on = |path: &str, road: &str, detour: Value| {
+    let on = |path: &str, backend: &str, fallback_reason: Value| {
         let mut device = device("active");
-        (device["path"], device["road"], device["detour"]) = (path.into(), road.into(), detour);
+        (device["path"], device["backend"], device["fallback_reason"]) =
+            (path.into(), backend.into(), fallback_reason);
         device
     };
     let devices =
@@ -221,7 +222,7 @@ PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
     let devices = [&devices[..], &[on("pci:0000:3b:00.0", "vfio", Value::Null)]].concat();
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, json!({ "devices": devices }))], 0);
     let below: Vec<&str> = stdout.lines().skip(4).collect();
-    assert_eq!(below, ["no shorter road to /dev/a, /dev/b: it has zones"], "{stdout}");
+    assert_eq!(below, ["no shorter backend to /dev/a, /dev/b: it has zones"], "{stdout}");
 
     let remove = ["device", "remove", "/dev/nvme1n1"];
     let (_, stderr, _) = run_with(&remove, vec![(200, device("active"))], 2);

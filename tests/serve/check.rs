@@ -87,8 +87,8 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     assert!(line.contains("volume db, block 256 of 4 KiB: it has a wrong checksum"), "{said}");
     assert!(line.contains(&format!("on {}, slot ", disk.display())), "{said}");
     assert!(said.contains("\n1 damage found\n"), "{said}");
-    let attention = node.client.status().unwrap().attention;
-    assert!(attention.iter().any(|said| said.starts_with("volume db, block 256")), "{attention:?}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|said| said.starts_with("volume db, block 256")), "{warnings:?}");
 
     // All other blocks are readable, and overwriting the block repairs it.
     assert_eq!(host.read(1, 0, BLOCK_BYTES as u32), [0xD7; BLOCK_BYTES as usize]);
@@ -96,8 +96,8 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     write(&mut host, MIB, 0xD9);
     let (code, said) = node.cli(&["debug", "check", "--output", "json"]);
     // Progress messages precede and follow the JSON output.
-    assert!(code == 0 && said.contains("\"sound\": true"), "{code} {said}");
-    assert_eq!(node.client.status().unwrap().attention, [""; 0]);
+    assert!(code == 0 && said.contains("\"healthy\": true"), "{code} {said}");
+    assert_eq!(node.client.status().unwrap().warnings, [""; 0]);
     let (code, said) = node.cli(&["debug", "check", "none"]);
     assert!(code == 3 && said.contains("none"), "{code} {said}");
     node.assert_well();
@@ -135,27 +135,30 @@ fn a_check_goes_on_beside_writers_and_ends_when_it_is_told_to() {
         }
     });
     let all = CheckRequest::default();
-    let begun = node.client.begin_check(&all).unwrap();
+    let begun = node.client.start_check(&all).unwrap();
     assert_eq!(begun.state, OperationState::Running);
-    assert_eq!(node.client.begin_check(&all).unwrap().id, begun.id, "it goes on");
-    let other = node.client.begin_check(&CheckRequest { group: Some("db".into()) });
+    assert_eq!(node.client.start_check(&all).unwrap().id, begun.id, "it goes on");
+    let other = node.client.start_check(&CheckRequest { group: Some("db".into()) });
     assert!(other.unwrap_err().to_string().contains("another check"));
     node.client.stop_operation(begun.id).unwrap();
     let state = |id: u64| node.client.operation(id).unwrap().state;
     node.wait_until("the check is stopped", || state(begun.id) == OperationState::Failed);
     assert_eq!(node.client.operation(begun.id).unwrap().failure.as_deref(), Some("it was stopped"));
 
-    let whole = node.client.begin_check(&all).unwrap();
+    let whole = node.client.start_check(&all).unwrap();
     node.wait_until("the check ends", || state(whole.id) != OperationState::Running);
     let found = node.client.check(whole.id).unwrap();
-    assert!(found.state == OperationState::Done && found.sound && found.damages.is_empty(), "{found:?}");
+    assert!(
+        found.state == OperationState::Done && found.healthy && found.corruptions.is_empty(),
+        "{found:?}"
+    );
     let db = found.groups.iter().find(|group| group.group == "db").unwrap();
     assert!(db.blocks >= DATA_BYTES / 4096, "{found:?}");
     stop.store(true, Ordering::Relaxed);
     assert!(load.join().unwrap() > 0, "writers go on");
 
     // A running check does not block shutdown, and is still listed after the restart.
-    let last = node.client.begin_check(&all).unwrap();
+    let last = node.client.start_check(&all).unwrap();
     node.stop();
     let node = place.start();
     let failure = || node.client.operation(last.id).unwrap().failure;
@@ -175,7 +178,7 @@ fn what_another_copy_has_is_mended() {
         let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
         assert_eq!(code, 0, "{said}");
     }
-    let (code, said) = node.cli(&["volume", "create", "safe", "--size", "64MiB", "--copies", "2"]);
+    let (code, said) = node.cli(&["volume", "create", "safe", "--size", "64MiB", "--replicas", "2"]);
     assert_eq!(code, 0, "{said}");
     node.target("vm", &["safe"]);
     write(&mut node.connect("vm"), 0, 0xD7);

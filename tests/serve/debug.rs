@@ -126,9 +126,9 @@ fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
     done(&node, &["snapshot", "create", "db@a"]);
     let (code, said) = node.cli(&["volume", "clone", "db@a", "copy"]);
     assert!(code != 0 && said.contains("stored data is damaged: "), "{code} {said}");
-    let attention = node.client.status().unwrap().attention;
+    let warnings = node.client.status().unwrap().warnings;
     let is_named = |said: &String| said.starts_with("group db takes no more writes: stored data is damaged");
-    assert!(attention.iter().any(is_named), "{attention:?}");
+    assert!(warnings.iter().any(is_named), "{warnings:?}");
     assert_ne!(host.write(1, 0, &[9; 4096]), Status::SUCCESS);
     assert_eq!(host.write(2, 8, &[9; 4096]), Status::SUCCESS);
     assert!(host.read(2, 0, 4096) == [7; 4096] && host.read(2, 8, 4096) == [9; 4096]);
@@ -163,8 +163,8 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
     let node = place.start();
     let deadline = std::time::Instant::now() + PATIENCE;
     let said = loop {
-        let attention = node.client.status().unwrap().attention;
-        if let Some(said) = attention.into_iter().find(|said| said.contains("db")) {
+        let warnings = node.client.status().unwrap().warnings;
+        if let Some(said) = warnings.into_iter().find(|said| said.contains("db")) {
             break said;
         }
         assert!(std::time::Instant::now() < deadline, "scrubbing found nothing");
@@ -184,13 +184,13 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
     }
     let scrubbed = loop {
         let scrub = node.client.status().unwrap().scrub.expect("there is a group to scrub");
-        if scrub.ended_age_ms.is_some() {
+        if scrub.last_pass_age_ms.is_some() {
             break scrub;
         }
         assert!(std::time::Instant::now() < deadline, "{scrub:?}");
         std::thread::sleep(std::time::Duration::from_millis(50));
     };
-    assert_eq!((scrubbed.running, scrubbed.damaged), (false, 1));
-    assert_eq!(node.client.group("db").unwrap().scrub.map(|scrub| scrub.damaged), Some(1));
+    assert_eq!((scrubbed.running, scrubbed.corruptions), (false, 1));
+    assert_eq!(node.client.group("db").unwrap().scrub.map(|scrub| scrub.corruptions), Some(1));
     node.stop();
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use ashlar_cluster::api::RefusalKind;
+use ashlar_cluster::api::ApiErrorKind;
 use ashlar_cluster::state::Backing;
 
 use super::node::{Place, volume};
@@ -17,7 +17,7 @@ fn a_volume_without_a_device_is_refused_with_the_way_out() {
         assert!(said.contains(part), "{part} in {said}");
     }
     let refused = node.client.create_volume(&volume("db", Backing::Log { thick: true }, Some(1 << 30)));
-    assert_eq!(refused.unwrap_err().refusal.kind, RefusalKind::Conflict);
+    assert_eq!(refused.unwrap_err().detail.kind, ApiErrorKind::Conflict);
     assert!(node.client.volumes().unwrap().volumes.is_empty());
     node.assert_well();
 }
@@ -49,14 +49,14 @@ fn a_device_of_the_configuration_that_cannot_be_added_needs_attention() {
     fs::write(place.config(), format!("{text}[[device]]\npath = {gone:?}\n")).unwrap();
     let mut node = place.start();
     let deadline = std::time::Instant::now() + super::node::PATIENCE;
-    let attention = loop {
-        let attention = node.client.status().unwrap().attention;
-        if !attention.is_empty() || std::time::Instant::now() > deadline {
-            break attention;
+    let warnings = loop {
+        let warnings = node.client.status().unwrap().warnings;
+        if !warnings.is_empty() || std::time::Instant::now() > deadline {
+            break warnings;
         }
         std::thread::sleep(std::time::Duration::from_millis(5));
     };
-    assert!(attention.len() == 1 && attention[0].contains("none/disk was not added"), "{attention:?}");
+    assert!(warnings.len() == 1 && warnings[0].contains("none/disk was not added"), "{warnings:?}");
     assert!(node.client.devices().unwrap().devices.is_empty());
     node.assert_well();
     node.stop();
@@ -73,9 +73,9 @@ fn an_nvme_controller_is_an_image_by_its_address() {
         "{said}"
     );
     let wrong = volume("db", Backing::Image { path: "pci:ff".into() }, None);
-    let refusal = node.client.create_volume(&wrong).unwrap_err().refusal;
-    assert_eq!(refusal.kind, RefusalKind::Invalid);
-    assert!(refusal.why.contains("not a PCI address"), "{refusal:?}");
+    let refusal = node.client.create_volume(&wrong).unwrap_err().detail;
+    assert_eq!(refusal.kind, ApiErrorKind::Invalid);
+    assert!(refusal.cause.contains("not a PCI address"), "{refusal:?}");
     assert!(node.client.volumes().unwrap().volumes.is_empty());
     node.assert_well();
 }

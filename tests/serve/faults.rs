@@ -34,8 +34,8 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     assert!(code == 0 && said.contains(&bytes(MIB / 2)) && said.contains(&bytes(MIB)), "{said}");
     let (code, said) = node.cli(&["volume", "show", "gone"]);
     assert!(code == 0 && said.contains("there is no such file"), "{said}");
-    let attention = node.client.status().unwrap().attention;
-    assert!(attention.iter().any(|line| line.contains("shrunk")), "{attention:?}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("shrunk")), "{warnings:?}");
     let mut host = node.connect("vm");
     let block = host.controller.namespace(3).unwrap().block_bytes;
     assert_eq!(host.write(3, 0, &vec![3; block as usize]), Status::SUCCESS);

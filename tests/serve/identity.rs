@@ -66,8 +66,8 @@ fn assert_filled(node: &Node, count: u32) {
     }
 }
 
-fn attention(node: &Node) -> String {
-    node.client.status().unwrap().attention.join("\n")
+fn warnings(node: &Node) -> String {
+    node.client.status().unwrap().warnings.join("\n")
 }
 
 #[track_caller]
@@ -93,7 +93,7 @@ fn devices_and_images_that_exchanged_names_are_followed() {
         swap(one, other);
     }
     let node = place.start();
-    assert_eq!(attention(&node), "");
+    assert_eq!(warnings(&node), "");
     assert_filled(&node, 3);
     assert_eq!(node.client.device(text(&b)).unwrap().id, first);
     assert_eq!(node.client.volume("d").unwrap().backing, Backing::Image { path: text(&a).into() });
@@ -154,10 +154,10 @@ fn a_configured_file_is_not_created_where_a_missing_device_may_appear() {
     fs::rename(&old, &away).unwrap();
     configure(&place, &[&new]);
     let node = place.start();
-    assert!(attention(&node).contains("may be the missing device") && !new.exists());
+    assert!(warnings(&node).contains("may be the missing device") && !new.exists());
     fs::rename(&away, &new).unwrap();
     assert_filled(&node, 1);
-    node.wait_until("nothing needs attention", || attention(&node).is_empty());
+    node.wait_until("nothing needs attention", || warnings(&node).is_empty());
 }
 
 #[test]
@@ -176,13 +176,13 @@ fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
     configure(&place, &[&a, &b]);
     let node = place.start();
     assert_filled(&node, 1);
-    assert!(attention(&node).contains("is a copy of device"), "{}", attention(&node));
+    assert!(warnings(&node).contains("is a copy of device"), "{}", warnings(&node));
     node.stop();
     // Now neither file is the original.
     fs::rename(&b, place.path("original")).unwrap();
     copy(&place.path("original"), &b);
     let node = place.start();
-    assert!(attention(&node).contains("cannot be told apart"), "{}", attention(&node));
+    assert!(warnings(&node).contains("cannot be told apart"), "{}", warnings(&node));
     done(&node, &["device", "add", text(&b)]);
     assert_filled(&node, 1);
 }
@@ -202,7 +202,7 @@ fn an_outdated_copy_at_a_former_path_does_not_replace_a_late_device() {
     fs::rename(&away, &old).unwrap();
     fs::rename(&new, &away).unwrap();
     let node = place.start();
-    assert!(attention(&node).contains("outdated copy"), "{}", attention(&node));
+    assert!(warnings(&node).contains("outdated copy"), "{}", warnings(&node));
     fs::rename(&away, &new).unwrap();
     assert_filled(&node, 1);
 }
@@ -218,7 +218,7 @@ fn a_replacement_at_the_path_of_a_missing_device_does_not_keep_it_out() {
     fs::rename(&path, &away).unwrap();
     place.image("disk", GIB);
     let node = place.start();
-    let said = attention(&node);
+    let said = warnings(&node);
     assert!(said.contains("another disk is there now") && !said.contains("--force"), "{said}");
     done(&node, &["device", "add", text(&path)]);
     done(&node, &["device", "add", text(&away)]);
@@ -243,7 +243,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         block_size_bytes: Some(4096),
         read_only: false,
         compression: None,
-        copies: None,
+        replicas: None,
         lanes: None,
         limits: QosLimits::default(),
         lazy: false,
@@ -264,14 +264,14 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     fs::rename(&image, &away).unwrap();
     copy(&away, &image);
     let node = place.start();
-    assert!(attention(&node).contains("volume reopen lab --image"), "{}", attention(&node));
+    assert!(warnings(&node).contains("volume reopen lab --image"), "{}", warnings(&node));
     assert_refused(&node, &["volume", "reopen", "lab", "--yes"], "another disk is there now");
     assert_refused(&node, &["volume", "create", "twin", "--image", text(&away)], "disk of volume lab");
     done(&node, &["volume", "reopen", "lab", "--image", text(&image), "--yes"]);
     assert_filled(&node, 1);
     assert_refused(&node, &["volume", "reopen", "lab", "--image", text(&away), "--yes"], "in use");
     node.stop();
-    assert_eq!(attention(&place.start()), "");
+    assert_eq!(warnings(&place.start()), "");
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn an_image_that_is_not_raw_is_refused_unless_forced() {
     }
     done(&node, &["volume", "create", "v", "--image", text(&image), "--force"]);
     node.stop();
-    assert_eq!(attention(&place.start()), "");
+    assert_eq!(warnings(&place.start()), "");
 }
 
 #[test]
@@ -302,11 +302,11 @@ fn configured_devices_that_are_late_are_reported_and_then_added() {
     let config = fs::read_to_string(place.config()).unwrap();
     fs::write(place.config(), format!("{config}[[device]]\npath = {disk:?}\n")).unwrap();
     let node = place.start();
-    assert_eq!(attention(&node).matches("was not added").count(), 2, "{}", attention(&node));
+    assert_eq!(warnings(&node).matches("was not added").count(), 2, "{}", warnings(&node));
     create_and_fill(&node);
     fs::create_dir(place.path("mount")).unwrap();
     fs::rename(place.image("arriving", GIB), &disk).unwrap();
-    node.wait_until("nothing needs attention", || attention(&node).is_empty());
+    node.wait_until("nothing needs attention", || warnings(&node).is_empty());
     assert_eq!(node.client.devices().unwrap().devices.len(), 3);
 }
 

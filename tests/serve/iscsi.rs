@@ -1,7 +1,7 @@
 //! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
 
 use ashlar_cluster::api::{
-    ChapMode, ChapRequest, CreateHostRequest, RefusalKind, UpdateTargetRequest, UpdateVolumeRequest,
+    ApiErrorKind, ChapMode, ChapRequest, CreateHostRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_cluster::state::ChapSecret;
 use ashlar_nvmeof::wire::Status;
@@ -252,7 +252,7 @@ fn a_denied_host_is_cut_off() {
     let node = serve(&place, None);
     let _initiator = login(&node, WIN1, "vm").unwrap();
     let error = node.client.delete_host("win1").unwrap_err();
-    assert_eq!(error.refusal.kind, RefusalKind::InUse);
+    assert_eq!(error.detail.kind, ApiErrorKind::InUse);
     node.client.deny_host("vm", "win1").unwrap();
     node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
     assert_eq!(login(&node, WIN1, "vm").err(), Some(NOT_AUTHORIZED));

@@ -202,8 +202,8 @@ fn a_target_is_served_where_it_listens() {
     Host::connect(&at(bound[1])).unwrap();
     let elsewhere = listen(&["127.0.0.3:1".parse().unwrap()]);
     assert_eq!(elsewhere.nvme_addresses, []);
-    let attention = node.client.status().unwrap().attention;
-    assert!(attention.iter().any(|line| line.contains("target vm")), "{attention:?}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("target vm")), "{warnings:?}");
     node.stop();
 }
 

@@ -54,7 +54,7 @@ fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
         hosts.push(host);
     }
     node.wait_until("status warns", || {
-        node.client.status().unwrap().attention.iter().any(|line| line.contains("NVMe/TCP uses"))
+        node.client.status().unwrap().warnings.iter().any(|line| line.contains("NVMe/TCP uses"))
     });
     assert_eq!(hosts[0].read(1, 0, 512), [7; 512]);
     node.image("disk", &place.image("disk.raw", MIB));
@@ -103,7 +103,7 @@ fn buffers_and_memory_volumes_fit_a_memory_limit() {
     let status = node.client.status().unwrap();
     assert!(status.node.reduced_limits.iter().any(|line| line.contains("memory.buffers is")), "{status:?}");
     assert!(
-        status.attention.iter().any(|line| line.contains("old") && line.contains("does not fit")),
+        status.warnings.iter().any(|line| line.contains("old") && line.contains("does not fit")),
         "{status:?}"
     );
     serve_memory_volume(&node);
@@ -144,7 +144,7 @@ fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
     let iscsi = client.status().unwrap().node.iscsi_listen[0].to_string();
     assert!(Initiator::login(&iscsi, "iqn.2020-01.test:a", Some("iqn.2020-01.test:none")).is_err());
     client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
-    assert_eq!(client.status().unwrap().attention, [""; 0]);
+    assert_eq!(client.status().unwrap().warnings, [""; 0]);
 
     kill_process(pid(child.0.id()), Signal::TERM).unwrap();
     let deadline = Instant::now() + PATIENCE;

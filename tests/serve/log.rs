@@ -6,7 +6,7 @@ use std::io::Read;
 use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::{
-    AttachVolumeRequest, Backing, DeviceState, OperationState, RefusalKind, UpdateVolumeRequest, VolumeView,
+    ApiErrorKind, AttachVolumeRequest, Backing, DeviceState, OperationState, UpdateVolumeRequest, VolumeView,
 };
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
@@ -144,7 +144,7 @@ fn snapshots_clones_and_restores_hold_what_they_should() {
     });
     node.stop();
     let node = place.start();
-    assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
+    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     create(&node, "vm/boot");
 }
 
@@ -190,7 +190,7 @@ fn space_is_told_and_falls() {
     let space = || node.client.volume("db").unwrap().space;
     wait_until("what was written is not counted", || space().logical_bytes == Some(64 * BLOCK as u64));
     let now = space();
-    assert!(now.stored_bytes < now.logical_bytes && now.compressed_bytes > Some(0), "{now:?}");
+    assert!(now.stored_bytes < now.logical_bytes && now.compression_saved_bytes > Some(0), "{now:?}");
     let said = done(&node, &["volume", "list"]);
     assert!(said.contains("256 KiB"), "{said}");
     let (status, _) = host.call(io::write_zeroes(1, 0, 48), Data::None, &[]);
@@ -230,7 +230,7 @@ fn a_device_is_emptied_and_taken_out_under_use() {
     // The disk is not needed any more.
     fs::remove_file(first).unwrap();
     let node = place.start();
-    assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
+    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     let mut host = node.connect("t");
     host.assert_has(1, 7, 0x77);
     host.assert_has(1, 255, 255);
@@ -255,8 +255,8 @@ fn a_disk_that_holds_something_is_taken_only_when_told() {
     let (code, said) = node.cli(&["device", "add", "/nowhere/disk"]);
     assert!(code == 3 && said.contains("/nowhere"), "{code} {said}");
     let thick = volume("thick", Backing::Log { thick: true }, Some(GIB << 10));
-    let refusal = node.client.create_volume(&thick).unwrap_err().refusal;
-    assert!(matches!(refusal.kind, RefusalKind::NoSpace | RefusalKind::Invalid), "{refusal:?}");
+    let refusal = node.client.create_volume(&thick).unwrap_err().detail;
+    assert!(matches!(refusal.kind, ApiErrorKind::NoSpace | ApiErrorKind::Invalid), "{refusal:?}");
     assert_eq!(node.client.volumes().unwrap().volumes.len(), 1);
 }
 
@@ -286,13 +286,13 @@ fn the_devices_of_the_configuration_are_added_once() {
     let mut node = place.start();
     let fault = node.client.volume("db").unwrap().fault;
     assert!(fault.is_some(), "{fault:?}");
-    let attention = node.client.status().unwrap().attention;
-    assert!(attention.iter().any(|line| line.contains("disk0")), "{attention:?}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("disk0")), "{warnings:?}");
     node.assert_well();
     // The device is used again as soon as it reappears.
     fs::rename(&away, &path).unwrap();
     wait_until("the device is not taken back", || node.client.volume("db").unwrap().fault.is_none());
-    assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
+    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     node.stop();
 
     // It can also be brought back with `device add`.
@@ -373,7 +373,7 @@ fn copy_state(place: &Place, from: &str, to: &str) {
 }
 
 fn is_older(node: &Node) -> bool {
-    node.client.status().unwrap().attention.iter().any(|line| line.contains("control state is older"))
+    node.client.status().unwrap().warnings.iter().any(|line| line.contains("control state is older"))
 }
 
 #[test]
@@ -414,7 +414,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     // With the newest control state restored, nothing has been lost.
     copy_state(&place, "newest", "control.redb");
     let node = place.start();
-    assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
+    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 0, 0xA0), (2, 1, 0xB1), (3, 80 * MIB / BLOCK as u64, 0xC2), (4, 2, 0xD3)] {
         host.assert_has(nsid, lba, fill);
@@ -444,7 +444,7 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     let mut command = place.command();
     command.arg("--drop-newer");
     let node = place.start_as(command);
-    assert_eq!(node.client.status().unwrap().attention, Vec::<String>::new());
+    assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     node.connect("t").assert_has(1, 0, 0xA0);
     node.stop();
     copy_state(&place, "newest", "control.redb");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_cluster::api::{Backing, CreateVolumeRequest, RefusalKind, UpdateVolumeRequest};
+use ashlar_cluster::api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_perf::client::HostOptions;
 
 use super::initiator::Initiator;
@@ -60,12 +60,12 @@ fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
     assert_eq!((created.size_bytes, created.rounded_up_from_bytes), (4096, Some(1)));
     let resize = |size_bytes| {
         let request = UpdateVolumeRequest { size_bytes: Some(size_bytes), ..Default::default() };
-        let resized = node.client.update_volume("b", &request).map_err(|error| error.refusal.kind)?;
+        let resized = node.client.update_volume("b", &request).map_err(|error| error.detail.kind)?;
         Ok((resized.size_bytes, resized.rounded_up_from_bytes))
     };
     assert_eq!(resize(4097), Ok((8192, Some(4097))));
     assert_eq!(resize(4097), Ok((8192, Some(4097))), "a repeated request is no attempt to shrink");
-    assert_eq!(resize(u64::MAX), Err(RefusalKind::Invalid));
+    assert_eq!(resize(u64::MAX), Err(ApiErrorKind::Invalid));
 }
 
 #[test]
@@ -80,8 +80,8 @@ fn a_group_is_refused_once_the_devices_have_no_fence_for_it() {
     for group in 0..4032 / 16 {
         create(&format!("g{group}"), Some(16)).unwrap();
     }
-    let refusal = create("more", None).unwrap_err().refusal;
-    assert!(refusal.kind == RefusalKind::Limit && refusal.why.contains("4033 lanes"), "{refusal:?}");
+    let refusal = create("more", None).unwrap_err().detail;
+    assert!(refusal.kind == ApiErrorKind::Limit && refusal.cause.contains("4033 lanes"), "{refusal:?}");
     create("g0/more", None).unwrap();
     node.client.delete_volume("g1").unwrap();
     create("more", None).unwrap();

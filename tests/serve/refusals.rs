@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use ashlar_cluster::api::{CreateVolumeRequest, RefusalKind};
+use ashlar_cluster::api::{ApiErrorKind, CreateVolumeRequest};
 use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 
@@ -58,8 +58,8 @@ fn an_address_that_no_interface_has_is_reported_and_the_others_are_served() {
     // An address from the documentation range (RFC 5737), which no machine has.
     place.configure(&["127.0.0.1:0", "192.0.2.1:4420"], "127.0.0.1:0");
     let node = place.start();
-    let attention = node.client.status().unwrap().attention.join("\n");
-    assert_says(&attention, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
+    let warnings = node.client.status().unwrap().warnings.join("\n");
+    assert_says(&warnings, &["NVMe/TCP", "192.0.2.1:4420", "no such address"]);
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["ram"]);
     node.connect("vm").controller.namespace(1).unwrap();
@@ -259,6 +259,6 @@ fn a_name_that_is_taken_is_4() {
     let node = place.start();
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     let again = node.client.create_volume(&volume("ram", Backing::Null, Some(MIB))).unwrap_err();
-    assert_eq!((again.refusal.kind, again.exit_code), (RefusalKind::Exists, 4));
+    assert_eq!((again.detail.kind, again.exit_code), (ApiErrorKind::Exists, 4));
     node.stop();
 }

@@ -97,7 +97,7 @@ fn what_is_told_of_space_adds_up_and_metrics_say_the_same() {
     for (name, number) in [("vm/a", None), ("vm/b", None), ("db", None), ("wide", Some(2))] {
         let mut request = volume(name, Backing::Log { thick: false }, Some(64 << 20));
         request.block_size_bytes = Some(BLOCK as u32);
-        (request.copies, request.lanes) = (number, number);
+        (request.replicas, request.lanes) = (number, number);
         node.client.create_volume(&request).unwrap();
     }
     done(&node, &["group", "set", "db", "--compress", "lz4"]);

@@ -17,7 +17,7 @@ fn add_device(place: &Place, node: &Node, name: &str, size: &str) {
 
 fn create(node: &Node, name: &str, replicas: u8, lanes: u8) {
     let mut request = volume(name, Backing::Log { thick: false }, Some(64 << 20));
-    (request.block_size_bytes, request.copies, request.lanes) =
+    (request.block_size_bytes, request.replicas, request.lanes) =
         (Some(BLOCK as u32), Some(replicas), Some(lanes));
     node.client.create_volume(&request).unwrap();
 }
@@ -27,7 +27,7 @@ fn used_bytes(node: &Node) -> u64 {
 }
 
 fn warnings(node: &Node) -> String {
-    node.client.status().unwrap().attention.join("\n")
+    node.client.status().unwrap().warnings.join("\n")
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn everything_works_on_a_group_that_was_never_written() {
     for (nsid, lba) in [(1, 30_000), (3, 512)] {
         assert_eq!(host.write(nsid, lba, &[7; BLOCK]), Status::SUCCESS);
     }
-    assert!(node.client.volume("vm/a").unwrap().space.compressed_bytes > Some(0));
+    assert!(node.client.volume("vm/a").unwrap().space.compression_saved_bytes > Some(0));
     done(&node, &["snapshot", "create", "snap@empty"]);
     done(&node, &["volume", "clone", "snap@empty/snap", "clone"]);
     done(&node, &["volume", "create", "mixed/thick", "--size", "16MiB", "--thick"]);
@@ -129,7 +129,7 @@ fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
         Some(host.write(nsid, 0, &[7; BLOCK])).filter(|status| *status != Status::SUCCESS)
     });
     assert_eq!((failed, was_warned), (Some(Status::CAPACITY_EXCEEDED), true));
-    assert_eq!(node.client.status().unwrap().capacity.stale_bytes, 0);
+    assert_eq!(node.client.status().unwrap().capacity.reclaimable_bytes, 0);
     drop(host);
     node.stop();
 

@@ -23,13 +23,13 @@ pub struct CheckView {
     /// State of that operation.
     pub state: OperationState,
     /// True if no unrepaired corruption was found and the check has not failed.
-    pub sound: bool,
+    pub healthy: bool,
     /// Statistics per group.
     pub groups: Vec<CheckedGroupView>,
     /// The corruptions found.
-    pub damages: Vec<DamageView>,
+    pub corruptions: Vec<CorruptionView>,
     /// Number of further corruptions that are not listed.
-    pub more_damages: u64,
+    pub unlisted_corruptions: u64,
 }
 
 /// Check statistics of one group.
@@ -46,14 +46,14 @@ pub struct CheckedGroupView {
     pub read_bytes: u64,
     /// Number of segments whose live-data count was verified. Segments that changed during the check are
     /// skipped.
-    pub counted_segments: u64,
+    pub verified_segments: u64,
 }
 
 /// One corruption found by a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct DamageView {
+pub struct CorruptionView {
     /// Human-readable description and suggested action.
-    pub what: String,
+    pub description: String,
     /// The group.
     pub group: String,
     /// The affected volume; null if only its snapshots remain or the data belongs to no volume.
@@ -73,7 +73,7 @@ pub struct DamageView {
     /// The segment.
     pub segment: Option<u32>,
     /// Offset in the segment, in bytes.
-    pub byte: Option<u32>,
+    pub offset_bytes: Option<u32>,
     /// Whether the data was repaired from another replica.
-    pub mended: bool,
+    pub repaired: bool,
 }

@@ -27,7 +27,7 @@ pub struct ReactorLoadView {
     /// Nanoseconds spent polling without finding work. The CPU appears busy but has spare capacity.
     pub polling_ns: u64,
     /// Nanoseconds asleep.
-    pub asleep_ns: u64,
+    pub sleep_ns: u64,
     /// Number of host connections that the reactor currently serves.
     pub connections: u64,
 }
@@ -53,21 +53,22 @@ pub struct LatencyView {
     /// Sum of all latencies, in microseconds.
     pub total_us: u64,
     /// Buckets in order of increasing latency.
-    pub counts: Vec<LatencyCountView>,
+    pub buckets: Vec<LatencyBucketView>,
 }
 
 /// One bucket of a latency histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LatencyCountView {
+pub struct LatencyBucketView {
     /// Exclusive upper bound, in microseconds. Latencies in the bucket are at least 2/3 of this value.
-    pub below_us: u64,
+    pub upper_bound_us: u64,
     /// Number of operations in the bucket.
     pub count: u64,
 }
 
 impl From<&LatencyHistogram> for LatencyView {
     fn from(latencies: &LatencyHistogram) -> Self {
-        let counts = latencies.iter().map(|(below_us, count)| LatencyCountView { below_us, count });
-        Self { total_us: latencies.total_us(), counts: counts.collect() }
+        let buckets =
+            latencies.iter().map(|(upper_bound_us, count)| LatencyBucketView { upper_bound_us, count });
+        Self { total_us: latencies.total_us(), buckets: buckets.collect() }
     }
 }

@@ -10,8 +10,8 @@ mod scrub;
 mod storage;
 mod views;
 
-pub use check::{CheckRequest, CheckView, CheckedGroupView, DamageView};
-pub use load::{LatencyCountView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
+pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
+pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
 pub use requests::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
     CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,
@@ -19,15 +19,17 @@ pub use requests::{
 };
 pub use scrub::ScrubView;
 pub use storage::{
-    AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceList, DeviceRoad, DeviceRoute,
-    DeviceSpaceView, DeviceView, DiffView, ExtentView, GroupList, OperationList, OperationState,
-    OperationView, RestoreSnapshotRequest, SnapshotList, SnapshotView, SnapshotVolumeView, SpaceView,
-    UpdateGroupRequest, VolumeGroupView,
+    AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, OperationList, OperationState, OperationView,
+    RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, SpaceView,
+    UpdateGroupRequest,
 };
 pub use views::{
-    AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, ErrorView, GroupView,
-    Health, HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView,
-    TargetList, TargetView, VolumeList, VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
+    HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
+    TargetView, VolumeList, VolumeView,
 };
 
-pub use crate::state::{AnaState, Backing, Compression, DeviceState, QosChange, QosLimits, RefusalKind};
+pub use crate::state::{
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, QosChange, QosLimits,
+};

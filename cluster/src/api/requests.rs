@@ -33,7 +33,7 @@ pub struct CreateVolumeRequest {
     /// Replica count of the volume's group, 1 to 3; by default that of the existing group, otherwise 1.
     /// Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copies: Option<u8>,
+    pub replicas: Option<u8>,
     /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
     /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]

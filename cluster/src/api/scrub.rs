@@ -14,17 +14,17 @@ pub struct ScrubView {
     /// Total bytes of the current pass; 0 if no pass is running.
     pub total_bytes: u64,
     /// Milliseconds since the last pass ended; null if none has ended since node startup.
-    pub ended_age_ms: Option<u64>,
+    pub last_pass_age_ms: Option<u64>,
     /// Number of known corruptions that the current or previous pass found and that still exist.
-    pub damaged: u64,
+    pub corruptions: u64,
 }
 
 impl ScrubView {
     /// Merges the status of another group. The more recently ended pass counts as the last one.
     #[must_use]
     pub fn with_group(self, other: Self) -> Self {
-        let ended_age_ms = self.ended_age_ms.into_iter().chain(other.ended_age_ms).min();
-        Self { ended_age_ms, ..self.with_lane(other) }
+        let last_pass_age_ms = self.last_pass_age_ms.into_iter().chain(other.last_pass_age_ms).min();
+        Self { last_pass_age_ms, ..self.with_lane(other) }
     }
 
     /// Merges the status of another lane of the same group. A pass is complete only once it has ended in all
@@ -35,8 +35,11 @@ impl ScrubView {
             running: self.running || other.running,
             done_bytes: self.done_bytes + other.done_bytes,
             total_bytes: self.total_bytes + other.total_bytes,
-            ended_age_ms: self.ended_age_ms.zip(other.ended_age_ms).map(|(one, other)| one.min(other)),
-            damaged: self.damaged + other.damaged,
+            last_pass_age_ms: self
+                .last_pass_age_ms
+                .zip(other.last_pass_age_ms)
+                .map(|(one, other)| one.min(other)),
+            corruptions: self.corruptions + other.corruptions,
         }
     }
 }
@@ -47,12 +50,12 @@ mod tests {
 
     #[test]
     fn a_group_is_done_with_its_last_lane_and_a_node_has_the_last_of_its_groups() {
-        let rests = |ended_age_ms| ScrubView { ended_age_ms, damaged: 1, ..ScrubView::default() };
+        let rests = |last_pass_age_ms| ScrubView { last_pass_age_ms, corruptions: 1, ..ScrubView::default() };
         let runs = ScrubView { running: true, done_bytes: 3, total_bytes: 9, ..rests(None) };
-        let both = ScrubView { damaged: 2, ..runs };
+        let both = ScrubView { corruptions: 2, ..runs };
         assert_eq!(rests(Some(5)).with_lane(runs), both);
-        assert_eq!(rests(Some(5)).with_lane(rests(Some(7))).ended_age_ms, Some(5));
-        assert_eq!(rests(Some(5)).with_group(runs), ScrubView { ended_age_ms: Some(5), ..both });
-        assert_eq!(rests(Some(5)).with_group(rests(Some(7))).ended_age_ms, Some(5));
+        assert_eq!(rests(Some(5)).with_lane(rests(Some(7))).last_pass_age_ms, Some(5));
+        assert_eq!(rests(Some(5)).with_group(runs), ScrubView { last_pass_age_ms: Some(5), ..both });
+        assert_eq!(rests(Some(5)).with_group(rests(Some(7))).last_pass_age_ms, Some(5));
     }
 }

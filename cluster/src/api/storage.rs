@@ -18,7 +18,7 @@ pub struct SpaceView {
     /// Stored data that snapshots or clones also reference.
     pub shared_bytes: Option<u64>,
     /// Space saved by compression.
-    pub compressed_bytes: Option<u64>,
+    pub compression_saved_bytes: Option<u64>,
     /// Device space used. For a group: all replicas, including headers and space that compaction has not yet
     /// reclaimed. For a volume: all replicas of its exclusive data.
     pub physical_bytes: Option<u64>,
@@ -42,7 +42,7 @@ pub struct DeviceSpaceView {
 /// The I/O backend of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum DeviceRoad {
+pub enum DeviceBackend {
     /// io_uring on a file.
     File,
     /// io_uring on the block device.
@@ -55,11 +55,11 @@ pub enum DeviceRoad {
 
 /// The backend in use for a device, with the fallback reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeviceRoute {
+pub struct SelectedBackend {
     /// The I/O backend.
-    pub road: DeviceRoad,
+    pub backend: DeviceBackend,
     /// Why a more direct backend is not used, if one exists.
-    pub detour: Option<String>,
+    pub fallback_reason: Option<String>,
 }
 
 /// A contiguous byte range of a volume.
@@ -103,10 +103,10 @@ pub struct DeviceView {
     pub space: DeviceSpaceView,
     /// The I/O backend; absent while the device is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub road: Option<DeviceRoad>,
+    pub backend: Option<DeviceBackend>,
     /// Why a more direct backend is not used; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub detour: Option<String>,
+    pub fallback_reason: Option<String>,
     /// Why the device failed or is currently unusable; absent if it is healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
@@ -137,14 +137,14 @@ fn one() -> u8 {
 
 /// A volume group: the unit of snapshots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct VolumeGroupView {
+pub struct GroupView {
     /// Name.
     pub name: String,
     /// How blocks are compressed.
     pub compression: Compression,
     /// Number of replicas, each on a different device.
     #[serde(default = "one")]
-    pub copies: u8,
+    pub replicas: u8,
     /// Number of reactors that its log-structured volumes are striped over.
     #[serde(default = "one")]
     pub lanes: u8,
@@ -168,7 +168,7 @@ pub struct VolumeGroupView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupList {
     /// The groups.
-    pub groups: Vec<VolumeGroupView>,
+    pub groups: Vec<GroupView>,
 }
 
 /// A snapshot to create.
@@ -292,7 +292,7 @@ pub struct OperationView {
     /// Number.
     pub id: u64,
     /// Human-readable description, e.g. `drain device /dev/nvme1n1`.
-    pub what: String,
+    pub description: String,
     /// Current state.
     pub state: OperationState,
     /// When it began, in milliseconds since 1970 UTC.

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::{DeviceRoad, ScrubView, SpaceView};
-use crate::state::{AnaState, Backing, QosLimits, Refusal};
+use super::{DeviceBackend, ScrubView, SpaceView};
+use crate::state::{AnaState, ApiError, Backing, QosLimits};
 
 /// Lifecycle phase of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -71,7 +71,7 @@ pub struct StatusView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
     /// Warnings, one sentence each; empty if there are none.
-    pub attention: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// A node.
@@ -145,7 +145,7 @@ pub struct CapacityView {
     /// Reclaimable part of the used bytes: overwritten, deleted or unmapped data that compaction frees on
     /// demand.
     #[serde(default)]
-    pub stale_bytes: u64,
+    pub reclaimable_bytes: u64,
 }
 
 /// A volume.
@@ -187,10 +187,10 @@ pub struct VolumeView {
     pub attached: Vec<AttachmentView>,
     /// The I/O backend of its image; absent if it has no image or the image is not open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub road: Option<DeviceRoad>,
+    pub backend: Option<DeviceBackend>,
     /// Why a more direct backend is not used; absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub detour: Option<String>,
+    pub fallback_reason: Option<String>,
     /// Host I/O counters since node startup; absent while the volume is not served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub io: Option<IoCountersView>,
@@ -278,7 +278,7 @@ pub struct TargetView {
     #[schema(value_type = Vec<String>)]
     pub iscsi_addresses: Vec<SocketAddr>,
     /// Volume groups with a volume attached, and the state of their paths.
-    pub groups: Vec<GroupView>,
+    pub groups: Vec<AnaGroupView>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
     /// Number of transport connections of hosts.
@@ -305,7 +305,7 @@ pub struct NamespaceView {
 
 /// A volume group as hosts see it through a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GroupView {
+pub struct AnaGroupView {
     /// Name of the group.
     pub group: String,
     /// ANA group id in this target, 1 to 2048.
@@ -423,8 +423,5 @@ pub struct HostList {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ErrorBody {
     /// The error.
-    pub error: ErrorView,
+    pub error: ApiError,
 }
-
-/// An error: the request, the cause, what was preserved, and the suggested action.
-pub type ErrorView = Refusal;

@@ -6,12 +6,12 @@ use axum::http::StatusCode;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::optional;
 use crate::api::{CheckRequest, CheckView, ErrorBody, OperationView};
 use crate::service::{ControlHandle, check_view, operation_view};
-use crate::state::{Action, Name, Operation, OperationKind, Refusal, RefusalKind};
+use crate::state::{Action, ApiError, ApiErrorKind, Name, Operation, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(begin)).routes(routes!(show))
@@ -22,7 +22,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 /// Reads every replica of every block and verifies its checksum. Returns the operation. If the same check is
 /// already running, no second one is started.
 #[utoipa::path(
-    post, path = "/v1/checks", operation_id = "begin_check",
+    post, path = "/v1/checks", operation_id = "start_check",
     tag = "operations", request_body = CheckRequest,
     responses(
         (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
@@ -32,7 +32,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn begin(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CheckRequest>,
-) -> Result<(StatusCode, Json<OperationView>), ApiError> {
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let group = optional(request.group.as_deref(), Name::parse, "verify a group")?;
     let done = control.submit(Action::CheckGroups { group: group.clone() }).await?;
     let live = control.live(&done.state).await;
@@ -54,11 +54,11 @@ async fn begin(
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(number): ApiPath<u64>,
-) -> Result<Json<CheckView>, ApiError> {
+) -> Result<Json<CheckView>, HttpError> {
     let what = format!("show what operation {number} found");
     // Read the state before the results, so that a check reported as ended has complete results.
     let state = control.state();
-    let operation = state.find_operation(number).map_err(|reason| reason.refuse(what.clone()))?;
+    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     let Some(found) = control.node().storage().checked(number).await else {
         let why = match operation.kind {
             OperationKind::CheckGroups { .. } => {
@@ -66,8 +66,8 @@ async fn show(
             }
             _ => "it does not verify anything",
         };
-        return Err(Refusal::new(RefusalKind::NotFound, what, why)
-            .next("`ashlar debug check` verifies anew")
+        return Err(ApiError::new(ApiErrorKind::NotFound, what, why)
+            .hint("`ashlar debug check` verifies anew")
             .into());
     };
     Ok(Json(check_view(&state, operation, &found)))

@@ -9,11 +9,11 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use crate::api::{AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView};
 use crate::service::{ControlHandle, device_view, operation_view};
-use crate::state::{self, Action, DeviceState, Refusal, RefusalKind};
+use crate::state::{self, Action, ApiError, ApiErrorKind, DeviceState};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -24,12 +24,12 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 /// Looks up a device by UUID or path.
-fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state::Device, Refusal> {
+fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state::Device, ApiError> {
     let found = match Uuid::parse_str(text) {
-        Ok(id) => state.find_device(id).map_err(|reason| reason.refuse(what))?,
+        Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
         Err(_) => state.device_at(text).ok_or_else(|| {
-            Refusal::new(RefusalKind::NotFound, what, format!("this node has no device {text}"))
-                .next("`ashlar device list` shows what there is")
+            ApiError::new(ApiErrorKind::NotFound, what, format!("this node has no device {text}"))
+                .hint("`ashlar device list` shows what there is")
         })?,
     };
     Ok(found)
@@ -58,7 +58,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(device): ApiPath<String>,
-) -> Result<Json<DeviceView>, ApiError> {
+) -> Result<Json<DeviceView>, HttpError> {
     let state = control.state();
     let found = find(&state, &device, &format!("show device {device}"))?;
     let live = control.live(&state).await;
@@ -77,7 +77,7 @@ async fn show(
 async fn add(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<AddDeviceRequest>,
-) -> Result<(StatusCode, Json<DeviceView>), ApiError> {
+) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
     let AddDeviceRequest { path, size_bytes, force } = request;
     let (id, done) = control.add_device(path, size_bytes, force).await?;
     let live = control.live(&done.state).await;
@@ -115,7 +115,7 @@ async fn remove(
     State(control): State<ControlHandle>,
     ApiPath(device): ApiPath<String>,
     ApiQuery(params): ApiQuery<RemoveParams>,
-) -> Result<Response, ApiError> {
+) -> Result<Response, HttpError> {
     let state = control.state();
     let found = find(&state, &device, &format!("remove device {device}"))?;
     let id = found.id;
@@ -162,10 +162,10 @@ async fn list_operations(State(control): State<ControlHandle>) -> Json<Operation
 async fn show_operation(
     State(control): State<ControlHandle>,
     ApiPath(number): ApiPath<u64>,
-) -> Result<Json<OperationView>, ApiError> {
+) -> Result<Json<OperationView>, HttpError> {
     let state = control.state();
     let found = state.find_operation(number);
-    let operation = found.map_err(|reason| reason.refuse(format!("show operation {number}")))?;
+    let operation = found.map_err(|reason| reason.into_error(format!("show operation {number}")))?;
     let live = control.live(&state).await;
     Ok(Json(operation_view(&live, operation)))
 }
@@ -182,19 +182,19 @@ async fn show_operation(
 async fn stop_operation(
     State(control): State<ControlHandle>,
     ApiPath(number): ApiPath<u64>,
-) -> Result<(StatusCode, Json<OperationView>), ApiError> {
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let what = format!("stop operation {number}");
     let state = control.state();
-    let operation = state.find_operation(number).map_err(|reason| reason.refuse(what.clone()))?;
+    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     if operation.is_running() {
         if !operation.kind.can_stop() {
             let why = "what it has begun has to be brought to its end";
-            return Err(Refusal::new(RefusalKind::Conflict, what, why).into());
+            return Err(ApiError::new(ApiErrorKind::Conflict, what, why).into());
         }
         control.node().storage().stop_check(number).await;
     }
     let state = control.state();
     let live = control.live(&state).await;
-    let operation = state.find_operation(number).map_err(|reason| reason.refuse(what))?;
+    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what))?;
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }

@@ -5,31 +5,31 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use crate::api::ErrorBody;
-use crate::state::Refusal;
+use crate::state::ApiError;
 
 /// An error response.
 #[derive(Debug)]
-pub struct ApiError {
+pub struct HttpError {
     status: StatusCode,
-    refusal: Refusal,
+    error: ApiError,
 }
 
-impl ApiError {
+impl HttpError {
     /// Creates an error with an explicit status, for cases where the status of its kind is too coarse.
-    pub fn with_status(status: StatusCode, refusal: Refusal) -> Self {
-        ApiError { status, refusal }
+    pub fn with_status(status: StatusCode, error: ApiError) -> Self {
+        HttpError { status, error }
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        let status = StatusCode::from_u16(refusal.kind.http_status()).expect("every kind has a valid status");
-        ApiError { status, refusal }
+impl From<ApiError> for HttpError {
+    fn from(error: ApiError) -> Self {
+        let status = StatusCode::from_u16(error.kind.http_status()).expect("every kind has a valid status");
+        HttpError { status, error }
     }
 }
 
-impl IntoResponse for ApiError {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        (self.status, Json(ErrorBody { error: self.refusal })).into_response()
+        (self.status, Json(ErrorBody { error: self.error })).into_response()
     }
 }

@@ -9,9 +9,9 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::{StatusCode, header, request::Parts};
 use serde::de::DeserializeOwned;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::slots::Slot;
-use crate::state::{Refusal, RefusalKind};
+use crate::state::{ApiError, ApiErrorKind};
 
 /// Maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
@@ -23,13 +23,14 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct ApiJson<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
-    type Rejection = ApiError;
+    type Rejection = HttpError;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", request.method(), request.uri().path());
         let bad = |status, why: String| {
-            let refusal = Refusal::new(RefusalKind::Invalid, what.clone(), why).next("see /v1/openapi.json");
-            Err(ApiError::with_status(status, refusal))
+            let refusal =
+                ApiError::new(ApiErrorKind::Invalid, what.clone(), why).hint("see /v1/openapi.json");
+            Err(HttpError::with_status(status, refusal))
         };
         // CSRF protection: a web page can send other content types to this port without a CORS preflight.
         if !is_json(request.headers()) {
@@ -98,16 +99,16 @@ fn is_json(headers: &axum::http::HeaderMap) -> bool {
 pub struct ApiPath<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for ApiPath<T> {
-    type Rejection = ApiError;
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", parts.method, parts.uri.path());
         match Path::<T>::from_request_parts(parts, state).await {
             Ok(Path(value)) => Ok(ApiPath(value)),
             Err(
                 e @ (PathRejection::FailedToDeserializePathParams(_) | PathRejection::MissingPathParams(_)),
-            ) => Err(Refusal::new(RefusalKind::Invalid, what, e.body_text()).into()),
-            Err(e) => Err(Refusal::new(RefusalKind::Failed, what, e.body_text()).into()),
+            ) => Err(ApiError::new(ApiErrorKind::Invalid, what, e.body_text()).into()),
+            Err(e) => Err(ApiError::new(ApiErrorKind::Failed, what, e.body_text()).into()),
         }
     }
 }
@@ -117,16 +118,16 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for ApiPath
 pub struct ApiQuery<T>(pub T);
 
 impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for ApiQuery<T> {
-    type Rejection = ApiError;
+    type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", parts.method, parts.uri.path());
         match Query::<T>::from_request_parts(parts, state).await {
             Ok(Query(value)) => Ok(ApiQuery(value)),
             Err(QueryRejection::FailedToDeserializeQueryString(e)) => {
-                Err(Refusal::new(RefusalKind::Invalid, what, cause(&e)).into())
+                Err(ApiError::new(ApiErrorKind::Invalid, what, cause(&e)).into())
             }
-            Err(e) => Err(Refusal::new(RefusalKind::Invalid, what, e.body_text()).into()),
+            Err(e) => Err(ApiError::new(ApiErrorKind::Invalid, what, e.body_text()).into()),
         }
     }
 }

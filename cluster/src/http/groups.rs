@@ -5,12 +5,12 @@ use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::parse;
-use crate::api::{ErrorBody, GroupList, UpdateGroupRequest, VolumeGroupView};
+use crate::api::{ErrorBody, GroupList, GroupView, UpdateGroupRequest};
 use crate::service::{ControlHandle, volume_group_view};
-use crate::state::{Action, Name, Refusal, RefusalKind};
+use crate::state::{Action, ApiError, ApiErrorKind, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update))
@@ -28,9 +28,9 @@ async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     Json(GroupList { groups: groups.collect() })
 }
 
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<VolumeGroupView>, ApiError> {
+async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
     let state = control.state();
-    let group = state.find_group(name).map_err(|reason| reason.refuse(what))?;
+    let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
     let live = control.live(&state).await;
     Ok(Json(volume_group_view(&state, &live, name, group)))
 }
@@ -40,12 +40,12 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<V
     get, path = "/v1/groups/{name}", operation_id = "show_group",
     tag = "groups",
     params(("name" = String, Path, description = "Name of the group")),
-    responses((status = 200, body = VolumeGroupView), (status = 404, body = ErrorBody))
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
 )]
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<Json<VolumeGroupView>, ApiError> {
+) -> Result<Json<GroupView>, HttpError> {
     let what = format!("show group {name}");
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
@@ -56,7 +56,7 @@ async fn show(
     tag = "groups", request_body = UpdateGroupRequest,
     params(("name" = String, Path, description = "Name of the group")),
     responses(
-        (status = 200, body = VolumeGroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 200, body = GroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody)
     )
 )]
@@ -64,11 +64,11 @@ async fn update(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateGroupRequest>,
-) -> Result<Json<VolumeGroupView>, ApiError> {
+) -> Result<Json<GroupView>, HttpError> {
     let what = format!("change group {name}");
     let group = parse(Name::parse(&name), &what)?;
     if request == UpdateGroupRequest::default() {
-        return Err(Refusal::new(RefusalKind::Invalid, what, "the request changes nothing").into());
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }
     let action = Action::SetGroupPolicy { group: group.clone(), compression: request.compression };
     control.submit(action).await?;

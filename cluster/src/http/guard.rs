@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::slots::Slot;
 use crate::patience::answered_within;
 use crate::service::ControlHandle;
-use crate::state::{Refusal, RefusalKind};
+use crate::state::{ApiError, ApiErrorKind};
 
 /// State of the middleware.
 #[derive(Clone)]
@@ -31,8 +31,8 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
         let why = format!("the request is addressed to {host:?}, which is no name of this node");
         let next = "ask by the node's address; or, if that is a name of it, add it to `names` in [api] of the \
                     configuration and restart the node";
-        let refusal = Refusal::new(RefusalKind::Invalid, what, why).next(next);
-        ApiError::with_status(StatusCode::MISDIRECTED_REQUEST, refusal).into_response()
+        let refusal = ApiError::new(ApiErrorKind::Invalid, what, why).hint(next);
+        HttpError::with_status(StatusCode::MISDIRECTED_REQUEST, refusal).into_response()
     } else if let Some(Err(overloaded)) =
         slot.as_ref().map(|slot| slot.begin_work(&what, request.uri().path()))
     {
@@ -43,12 +43,12 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
             Ok(response) => response,
             Err(_) => {
                 let why = format!("there was no answer within {} s", timeout.as_secs());
-                ApiError::from(
-                    Refusal::new(RefusalKind::Unavailable, what, why)
-                        .not_lost(
+                HttpError::from(
+                    ApiError::new(ApiErrorKind::Unavailable, what, why)
+                        .impact(
                             "a change that was asked for may still be made; what was there before is kept",
                         )
-                        .next("look at what is there before asking again"),
+                        .hint("look at what is there before asking again"),
                 )
                 .into_response()
             }

@@ -7,12 +7,12 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse};
 use crate::api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
 use crate::service::{ControlHandle, host_view};
-use crate::state::{Action, Chap, ChapUser, Iqn, Name, NewHost, Nqn, Refusal, RefusalKind};
+use crate::state::{Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, Nqn};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -21,9 +21,9 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(set_chap, clear_chap))
 }
 
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<HostView>, ApiError> {
+async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<HostView>, HttpError> {
     let state = control.state();
-    let host = state.find_host(name).map_err(|reason| reason.refuse(what))?;
+    let host = state.find_host(name).map_err(|reason| reason.into_error(what))?;
     let live = control.live(&state).await;
     Ok(Json(host_view(&state, &live, host)))
 }
@@ -49,7 +49,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<Json<HostView>, ApiError> {
+) -> Result<Json<HostView>, HttpError> {
     let what = format!("show host {name}");
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
@@ -63,7 +63,7 @@ async fn show(
 async fn create(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CreateHostRequest>,
-) -> Result<(StatusCode, Json<HostView>), ApiError> {
+) -> Result<(StatusCode, Json<HostView>), HttpError> {
     let what = format!("add host {}", request.name);
     let name = parse(Name::parse(&request.name), &what)?;
     let user = optional(request.chap_user.as_deref(), ChapUser::parse, &what)?;
@@ -73,7 +73,7 @@ async fn create(
         (None, mutual) => {
             let field = if mutual.is_some() { "mutual_chap_secret" } else { "chap_user" };
             let why = format!("`{field}` was given without `chap_secret`");
-            return Err(Refusal::new(RefusalKind::Invalid, what, why).next("give both").into());
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).hint("give both").into());
         }
     };
     let new = NewHost {
@@ -102,7 +102,7 @@ async fn update(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateHostRequest>,
-) -> Result<Json<HostView>, ApiError> {
+) -> Result<Json<HostView>, HttpError> {
     let what = format!("change host {name}");
     let host = parse(Name::parse(&name), &what)?;
     let nqn = optional(request.nqn.as_deref(), Nqn::parse, &what)?;
@@ -111,7 +111,7 @@ async fn update(
         // Validate the limits before the name is set, because their error states that nothing was changed.
         let state = control.state();
         let limits = state.find_host(&host).and_then(|found| found.limits.changed(&request.limits));
-        limits.map_err(|reason| reason.refuse(&what))?;
+        limits.map_err(|reason| reason.into_error(&what))?;
         control.submit(Action::NameHost { host: host.clone(), nqn, iqn }).await?;
     }
     control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
@@ -128,7 +128,7 @@ async fn update(
 async fn delete(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let host = parse(Name::parse(&name), &format!("remove host {name}"))?;
     control.submit(Action::DeleteHost { host }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -146,14 +146,14 @@ async fn set_chap(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<ChapRequest>,
-) -> Result<Json<HostView>, ApiError> {
+) -> Result<Json<HostView>, HttpError> {
     let what = format!("change the CHAP credentials of host {name}");
     let host = parse(Name::parse(&name), &what)?;
     let ChapRequest { chap_secret: secret, mutual_chap_secret: mutual, chap_user } = request;
     let user = optional(chap_user.as_deref(), ChapUser::parse, &what)?;
     if secret.is_none() && mutual.is_none() && user.is_none() {
         let why = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
-        return Err(Refusal::new(RefusalKind::Invalid, what, why).into());
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
     }
     control.submit(Action::SetChap { host: host.clone(), secret, mutual, user }).await?;
     view(&control, &host, &what).await
@@ -168,7 +168,7 @@ async fn set_chap(
 async fn clear_chap(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let host = parse(Name::parse(&name), &format!("turn CHAP off for host {name}"))?;
     control.submit(Action::ClearChap { host }).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -41,8 +41,8 @@ use utoipa::openapi::RefOr;
 use utoipa_axum::router::OpenApiRouter;
 
 use crate::service::ControlHandle;
-use crate::state::{NameError, Refusal, RefusalKind};
-use error::ApiError;
+use crate::state::{ApiError, ApiErrorKind, NameError};
+use error::HttpError;
 
 pub use extract::BODY_BYTES_MAX;
 pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
@@ -123,21 +123,21 @@ fn router(control: ControlHandle, names: Arc<[String]>) -> Router {
         .with_state(control)
 }
 
-async fn no_such_path(method: Method, uri: Uri) -> ApiError {
-    Refusal::new(RefusalKind::NotFound, format!("{method} {}", uri.path()), "there is no such path")
-        .next("see /v1/openapi.json")
+async fn no_such_path(method: Method, uri: Uri) -> HttpError {
+    ApiError::new(ApiErrorKind::NotFound, format!("{method} {}", uri.path()), "there is no such path")
+        .hint("see /v1/openapi.json")
         .into()
 }
 
-async fn no_such_method(method: Method, uri: Uri) -> ApiError {
+async fn no_such_method(method: Method, uri: Uri) -> HttpError {
     let why = "that path does not take this method";
-    let refusal = Refusal::new(RefusalKind::Invalid, format!("{method} {}", uri.path()), why);
-    ApiError::with_status(StatusCode::METHOD_NOT_ALLOWED, refusal.next("see /v1/openapi.json"))
+    let refusal = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), why);
+    HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, refusal.hint("see /v1/openapi.json"))
 }
 
 /// Returns the parsed name, or converts its parse error to an error for the request `what`.
-fn parse<T>(name: Result<T, NameError>, what: &str) -> Result<T, Refusal> {
-    name.map_err(|e| Refusal::new(RefusalKind::Invalid, what, e.to_string()))
+fn parse<T>(name: Result<T, NameError>, what: &str) -> Result<T, ApiError> {
+    name.map_err(|e| ApiError::new(ApiErrorKind::Invalid, what, e.to_string()))
 }
 
 /// Parses an optional name, with errors as in [`parse`].
@@ -145,6 +145,6 @@ fn optional<T>(
     text: Option<&str>,
     parser: impl Fn(&str) -> Result<T, NameError>,
     what: &str,
-) -> Result<Option<T>, Refusal> {
+) -> Result<Option<T>, ApiError> {
     text.map(|text| parse(parser(text), what)).transpose()
 }

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep};
 use super::router;
 use super::slots::{Slot, Slots};
 use crate::service::ControlPlane;
-use crate::state::{Refusal, RefusalKind};
+use crate::state::{ApiError, ApiErrorKind};
 
 /// Maximum number of concurrent connections, given enough file descriptors and memory.
 pub const CONNECTIONS_MAX: usize = 256;
@@ -76,23 +76,23 @@ pub fn shutdown() -> (ShutdownTrigger, Shutdown) {
 /// # Errors
 ///
 /// Explains why the address cannot be bound. The kind is `InUse` if the port is taken.
-pub fn bind(address: SocketAddr) -> Result<TcpListener, Refusal> {
+pub fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
     TcpListener::bind(address).map_err(|e| {
         let what = format!("serve the API on {address}");
         match e.kind() {
             io::ErrorKind::AddrInUse => {
-                Refusal::new(RefusalKind::InUse, what, "another program listens there").next(format!(
+                ApiError::new(ApiErrorKind::InUse, what, "another program listens there").hint(format!(
                     "stop it (`ss -ltnp sport = :{}` shows it), or set [api] listen",
                     address.port()
                 ))
             }
             io::ErrorKind::AddrNotAvailable => {
-                Refusal::new(RefusalKind::Invalid, what, "this machine has no such address")
-                    .next("`ip address` shows those it has; set [api] listen to one of them")
+                ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
+                    .hint("`ip address` shows those it has; set [api] listen to one of them")
             }
-            io::ErrorKind::PermissionDenied => Refusal::new(RefusalKind::Failed, what, "permission denied")
-                .next("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
-            _ => Refusal::new(RefusalKind::Failed, what, e.to_string()),
+            io::ErrorKind::PermissionDenied => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
+                .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
+            _ => ApiError::new(ApiErrorKind::Failed, what, e.to_string()),
         }
     })
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::error::ApiError;
-use crate::state::{Refusal, RefusalKind};
+use super::error::HttpError;
+use crate::state::{ApiError, ApiErrorKind};
 
 /// How long a connection may wait for its client before it can be evicted.
 const GRACE: Duration = Duration::from_millis(50);
@@ -92,13 +92,13 @@ impl Slot {
     ///
     /// # Errors
     /// 503 if too many requests are in progress.
-    pub fn begin_work(&self, what: &str, path: &str) -> Result<(), ApiError> {
+    pub fn begin_work(&self, what: &str, path: &str) -> Result<(), HttpError> {
         let mut table = self.slots.lock();
         let working = table.entries.values().filter(|entry| entry.waiting_since.is_none()).count();
         if working >= self.slots.capacity * 3 / 4 && !ALWAYS_SERVED.contains(&path) {
             let why = format!("the API is overloaded: {working} requests are in progress");
-            let refusal = Refusal::new(RefusalKind::Unavailable, what, why).not_lost("nothing was changed");
-            return Err(refusal.next("retry later, with fewer requests at a time").into());
+            let refusal = ApiError::new(ApiErrorKind::Unavailable, what, why).impact("nothing was changed");
+            return Err(refusal.hint("retry later, with fewer requests at a time").into());
         }
         table.entries.entry(self.id).and_modify(|entry| entry.waiting_since = None);
         Ok(())

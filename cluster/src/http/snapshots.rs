@@ -13,7 +13,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::{optional, parse};
 use crate::api::{
@@ -22,7 +22,7 @@ use crate::api::{
 };
 use crate::service::{ControlHandle, DiffQuery, Done, SnapshotSpace, snapshot_view, volume_view};
 use crate::state::{
-    Action, Group, Name, NewClone, Refusal, RefusalKind, Snapshot, SnapshotName, SnapshotVolumeName,
+    Action, ApiError, ApiErrorKind, Group, Name, NewClone, Snapshot, SnapshotName, SnapshotVolumeName,
     VolumeId, VolumeName,
 };
 
@@ -58,12 +58,12 @@ struct ListParams {
 async fn list(
     State(control): State<ControlHandle>,
     ApiQuery(params): ApiQuery<ListParams>,
-) -> Result<Json<SnapshotList>, ApiError> {
+) -> Result<Json<SnapshotList>, HttpError> {
     let what = "list snapshots";
     let only = optional(params.group.as_deref(), Name::parse, what)?;
     let state = control.state();
     if let Some(name) = &only {
-        state.find_group(name).map_err(|reason| reason.refuse(what))?;
+        state.find_group(name).map_err(|reason| reason.into_error(what))?;
     }
     let end = Instant::now() + SPACE_TIMEOUT;
     let is_listed = |(name, group): &(&Name, &Group)| {
@@ -98,8 +98,8 @@ async fn view(
     state: &std::sync::Arc<crate::state::State>,
     name: &SnapshotName,
     what: &str,
-) -> Result<Json<SnapshotView>, ApiError> {
-    let (group, snapshot) = state.find_snapshot(name).map_err(|reason| reason.refuse(what))?;
+) -> Result<Json<SnapshotView>, HttpError> {
+    let (group, snapshot) = state.find_snapshot(name).map_err(|reason| reason.into_error(what))?;
     let space = space(control, group, vec![snapshot.id], Instant::now() + SPACE_TIMEOUT).await;
     Ok(Json(snapshot_view(state, &name.group, snapshot, space.get(&snapshot.id))))
 }
@@ -114,7 +114,7 @@ async fn view(
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<Json<SnapshotView>, ApiError> {
+) -> Result<Json<SnapshotView>, HttpError> {
     let what = format!("show snapshot {name}");
     let name = parse(SnapshotName::parse(&name), &what)?;
     view(&control, &control.state(), &name, &what).await
@@ -132,7 +132,7 @@ async fn show(
 async fn create(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CreateSnapshotRequest>,
-) -> Result<(StatusCode, Json<SnapshotView>), ApiError> {
+) -> Result<(StatusCode, Json<SnapshotView>), HttpError> {
     let what = format!("create snapshot {}", request.name);
     let name = parse(SnapshotName::parse(&request.name), &what)?;
     let done = control.submit(Action::CreateSnapshot { snapshot: name.clone(), id: None }).await?;
@@ -149,7 +149,7 @@ async fn create(
 async fn delete(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let snapshot = parse(SnapshotName::parse(&name), &format!("delete snapshot {name}"))?;
     control.submit(Action::DeleteSnapshot { snapshot }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -160,9 +160,9 @@ fn engine_ids(
     control: &ControlHandle,
     name: &SnapshotName,
     what: &str,
-) -> Result<(crate::state::GroupId, u64), ApiError> {
+) -> Result<(crate::state::GroupId, u64), HttpError> {
     let state = control.state();
-    let found = state.find_snapshot(name).map_err(|reason| reason.refuse(what))?;
+    let found = state.find_snapshot(name).map_err(|reason| reason.into_error(what))?;
     Ok((state.groups()[&name.group].id, found.1.id))
 }
 
@@ -177,13 +177,13 @@ async fn restore(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<RestoreSnapshotRequest>,
-) -> Result<Json<SnapshotView>, ApiError> {
+) -> Result<Json<SnapshotView>, HttpError> {
     let what = format!("restore snapshot {name}");
     let name = parse(SnapshotName::parse(&name), &what)?;
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &name, &what)?;
     let prepared = control.node().storage().prepare_restore(group, snapshot).await;
-    prepared.map_err(|reason| reason.refuse(&what))?;
+    prepared.map_err(|reason| reason.into_error(&what))?;
     let action = Action::RestoreSnapshot { snapshot: name.clone(), force: request.force };
     let done = control.submit(action).await?;
     view(&control, &done.state, &name, &what).await
@@ -218,9 +218,9 @@ async fn diff(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiQuery(params): ApiQuery<DiffParams>,
-) -> Result<Json<DiffView>, ApiError> {
+) -> Result<Json<DiffView>, HttpError> {
     let what = format!("compare with snapshot {name}");
-    let invalid = |why: String| Refusal::new(RefusalKind::Invalid, what.clone(), why);
+    let invalid = |why: String| ApiError::new(ApiErrorKind::Invalid, what.clone(), why);
     let from = SnapshotVolumeName {
         snapshot: parse(SnapshotName::parse(&name), &what)?,
         volume: optional(params.volume.as_deref(), Name::parse, &what)?,
@@ -231,7 +231,7 @@ async fn diff(
         return Err(invalid(format!("extents_max is 1 to {EXTENTS_MAX}, not {extents_max}")).into());
     }
     let state = control.state();
-    let refuse = |reason: crate::state::Reason| reason.refuse(what.clone());
+    let refuse = |reason: crate::state::Reason| reason.into_error(what.clone());
     let (earlier, volume) = state.find_in_snapshot(&from).map_err(refuse)?;
     let later = match &to {
         None => None,
@@ -245,7 +245,7 @@ async fn diff(
     {
         let why =
             format!("{}@{} is no later snapshot that holds {}", from.snapshot.group, later.name, volume.name);
-        return Err(invalid(why).next("name the earlier snapshot first").into());
+        return Err(invalid(why).hint("name the earlier snapshot first").into());
     }
     let query = DiffQuery {
         group: state.groups()[&from.snapshot.group].id,
@@ -277,7 +277,7 @@ async fn diff(
 async fn clone(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CloneVolumeRequest>,
-) -> Result<(StatusCode, Json<VolumeView>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("clone {} to volume {}", request.from, request.name);
     let from = parse(SnapshotVolumeName::parse(&request.from), &what)?;
     let name = parse(VolumeName::parse(&request.name), &what)?;
@@ -289,7 +289,7 @@ async fn clone(
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &from.snapshot, &what)?;
     let settled = control.node().storage().settle_snapshot(group, snapshot).await;
-    settled.map_err(|reason| reason.refuse(&what))?;
+    settled.map_err(|reason| reason.into_error(&what))?;
     let id = VolumeId(Uuid::new_v4());
     let Done { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
     let live = control.live(&state).await;

@@ -10,7 +10,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::{optional, parse};
 use crate::api::{
@@ -18,7 +18,7 @@ use crate::api::{
     TargetView, UpdateTargetRequest,
 };
 use crate::service::{ControlHandle, target_view};
-use crate::state::{Action, Iqn, Name, NewTarget, Nqn, Refusal, RefusalKind, VolumeName};
+use crate::state::{Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, Nqn, VolumeName};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -32,9 +32,9 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 /// Returns the current view of a target, or an error for the request `what`.
-async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<TargetView>, ApiError> {
+async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<TargetView>, HttpError> {
     let state = control.state();
-    let target = state.find_target(name).map_err(|reason| reason.refuse(what))?;
+    let target = state.find_target(name).map_err(|reason| reason.into_error(what))?;
     let live = control.live(&state).await;
     Ok(Json(target_view(&state, &live, target)))
 }
@@ -60,7 +60,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<Json<TargetView>, ApiError> {
+) -> Result<Json<TargetView>, HttpError> {
     let what = format!("show target {name}");
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
@@ -76,7 +76,7 @@ async fn show(
 async fn create(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CreateTargetRequest>,
-) -> Result<(StatusCode, Json<TargetView>), ApiError> {
+) -> Result<(StatusCode, Json<TargetView>), HttpError> {
     let what = format!("create target {}", request.name);
     let name = parse(Name::parse(&request.name), &what)?;
     let iqn = optional(request.iqn.as_deref(), Iqn::parse, &what)?;
@@ -105,14 +105,14 @@ async fn update(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateTargetRequest>,
-) -> Result<Json<TargetView>, ApiError> {
+) -> Result<Json<TargetView>, HttpError> {
     let what = format!("change target {name}");
     let target = parse(Name::parse(&name), &what)?;
     // Set the addresses before the access control, so that no host is admitted if they are rejected.
     match request {
         UpdateTargetRequest { any_host: None, listen: None } => {
             let why = "the request changes nothing";
-            return Err(Refusal::new(RefusalKind::Invalid, what, why).into());
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
         }
         UpdateTargetRequest { any_host, listen } => {
             if let Some(listen) = listen {
@@ -147,7 +147,7 @@ async fn delete(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiQuery(params): ApiQuery<DeleteParams>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let target = parse(Name::parse(&name), &format!("delete target {name}"))?;
     control.submit(Action::DeleteTarget { target, force: params.force }).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -167,7 +167,7 @@ async fn attach(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<AttachVolumeRequest>,
-) -> Result<(StatusCode, Json<TargetView>), ApiError> {
+) -> Result<(StatusCode, Json<TargetView>), HttpError> {
     let what = format!("attach volume {} to target {name}", request.volume);
     let target = parse(Name::parse(&name), &what)?;
     let volume = parse(VolumeName::parse(&request.volume), &what)?;
@@ -188,7 +188,7 @@ async fn attach(
 async fn detach(
     State(control): State<ControlHandle>,
     ApiPath((name, volume)): ApiPath<(String, String)>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let what = format!("detach volume {volume} from target {name}");
     let target = parse(Name::parse(&name), &what)?;
     let volume = parse(VolumeName::parse(&volume), &what)?;
@@ -209,7 +209,7 @@ async fn allow(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<AllowHostRequest>,
-) -> Result<Json<TargetView>, ApiError> {
+) -> Result<Json<TargetView>, HttpError> {
     let what = format!("allow host {} on target {name}", request.host);
     let target = parse(Name::parse(&name), &what)?;
     let host = parse(Name::parse(&request.host), &what)?;
@@ -230,7 +230,7 @@ async fn allow(
 async fn deny(
     State(control): State<ControlHandle>,
     ApiPath((name, host)): ApiPath<(String, String)>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let what = format!("deny host {host} on target {name}");
     let target = parse(Name::parse(&name), &what)?;
     let host = parse(Name::parse(&host), &what)?;
@@ -253,7 +253,7 @@ async fn set_ana_state(
     State(control): State<ControlHandle>,
     ApiPath((name, group)): ApiPath<(String, String)>,
     ApiJson(request): ApiJson<AnaStateRequest>,
-) -> Result<Json<TargetView>, ApiError> {
+) -> Result<Json<TargetView>, HttpError> {
     let what = format!("set group {group} of target {name}");
     let target = parse(Name::parse(&name), &what)?;
     let group = parse(Name::parse(&group), &what)?;

@@ -7,7 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::error::ApiError;
+use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::parse;
 use crate::api::{
@@ -15,7 +15,7 @@ use crate::api::{
 };
 use crate::service::{ControlHandle, Done, volume_view};
 use crate::state::{
-    Action, Backing, NewVolume, Reason, Refusal, RefusalKind, VolumeId, VolumeName, round_up_to_block,
+    Action, ApiError, ApiErrorKind, Backing, NewVolume, Reason, VolumeId, VolumeName, round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -25,7 +25,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(reopen))
 }
 
-async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json<VolumeView>, ApiError> {
+async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json<VolumeView>, HttpError> {
     let live = control.live(&done.state).await;
     let volume = done.state.volumes().get(&id).expect("the state that was answered with holds the volume");
     Ok(Json(volume_view(&done.state, &live, volume)))
@@ -59,11 +59,11 @@ async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<Json<VolumeView>, ApiError> {
+) -> Result<Json<VolumeView>, HttpError> {
     let what = format!("show volume {name}");
     let name = parse(VolumeName::parse(&name), &what)?;
     let state = control.state();
-    let volume = state.find_volume(&name).map_err(|reason| reason.refuse(what))?;
+    let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
     let live = control.live(&state).await;
     Ok(Json(volume_view(&state, &live, volume)))
 }
@@ -80,7 +80,7 @@ async fn show(
 async fn create(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CreateVolumeRequest>,
-) -> Result<(StatusCode, Json<VolumeView>), ApiError> {
+) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("create volume {}", request.name);
     let size_bytes = match request.backing {
         // An image keeps its actual size, without rounding.
@@ -96,7 +96,7 @@ async fn create(
         block_size_bytes: request.block_size_bytes,
         read_only: request.read_only,
         compression: request.compression,
-        copies: request.copies,
+        replicas: request.replicas,
         lanes: request.lanes,
         limits: request.limits,
         force: request.force,
@@ -121,7 +121,7 @@ async fn update(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(request): ApiJson<UpdateVolumeRequest>,
-) -> Result<Json<VolumeView>, ApiError> {
+) -> Result<Json<VolumeView>, HttpError> {
     let what = format!("change volume {name}");
     let volume = parse(VolumeName::parse(&name), &what)?;
     let requested_bytes = request.size_bytes;
@@ -140,12 +140,12 @@ async fn update(
         }
         _ => {
             let why = "a request changes one of the size, the name and the limits of a volume";
-            return Err(Refusal::new(RefusalKind::Invalid, what, why).into());
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
         }
     };
     // Look up the id first, because a rename invalidates the name.
     let found = control.state().find_volume(&volume).map(|volume| volume.id);
-    let id = found.map_err(|reason: Reason| reason.refuse(action.describe()))?;
+    let id = found.map_err(|reason: Reason| reason.into_error(action.describe()))?;
     let done = control.submit(action).await?;
     Ok(note_rounding(view(&control, &done, id).await?, requested_bytes))
 }
@@ -161,13 +161,13 @@ async fn reopen(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
     ApiJson(ReopenVolumeRequest { image }): ApiJson<ReopenVolumeRequest>,
-) -> Result<Json<VolumeView>, ApiError> {
+) -> Result<Json<VolumeView>, HttpError> {
     let what = format!("serve volume {name} again");
     let name = parse(VolumeName::parse(&name), &what)?;
-    let id = control.state().find_volume(&name).map_err(|reason| reason.refuse(what))?.id;
+    let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
     if let Some(path) = image {
         let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
-        located.map_err(|refusal| Refusal { what: format!("serve volume {name} again"), ..refusal })?;
+        located.map_err(|refusal| ApiError { request: format!("serve volume {name} again"), ..refusal })?;
     }
     let done = control.submit(Action::ReopenVolume { volume: id }).await?;
     view(&control, &done, id).await
@@ -183,7 +183,7 @@ async fn reopen(
 async fn delete(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode, HttpError> {
     let volume = parse(VolumeName::parse(&name), &format!("delete volume {name}"))?;
     control.submit(Action::DeleteVolume { volume }).await?;
     Ok(StatusCode::NO_CONTENT)

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::{ControlHandle, DiskContents, Done};
-use crate::state::{Action, DeviceState, DiskIdentity, NewDevice, Refusal};
+use crate::state::{Action, ApiError, DeviceState, DiskIdentity, NewDevice};
 
 impl ControlHandle {
     /// Puts the disk at `path` to use, and returns the id of its device.
@@ -18,7 +18,7 @@ impl ControlHandle {
         path: String,
         size_bytes: Option<u64>,
         force: bool,
-    ) -> Result<(Uuid, Done), Refusal> {
+    ) -> Result<(Uuid, Done), ApiError> {
         let (state, storage) = (self.state(), self.node().storage());
         let faults = storage.report().await.faults;
         let is_missing =

@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::api::{CheckView, CheckedGroupView, DamageView, OperationState};
+use crate::api::{CheckView, CheckedGroupView, CorruptionView, OperationState};
 use crate::state::{Group, GroupId, Name, Operation, State, VolumeId};
 
 /// What was verified of a group, and what was found.
@@ -17,7 +17,7 @@ pub struct CheckedGroup {
     /// Bytes that were read, of all copies.
     pub read_bytes: u64,
     /// Segments whose counts were judged.
-    pub counted_segments: u64,
+    pub verified_segments: u64,
     /// What is damaged.
     pub damages: Vec<Damaged>,
     /// How much more is.
@@ -51,10 +51,10 @@ pub(crate) fn check_view(state: &State, operation: &Operation, found: &[CheckedG
     let mut view = CheckView {
         operation: operation.id,
         state: OperationState::of(operation),
-        sound: true,
+        healthy: true,
         groups: Vec::new(),
-        damages: Vec::new(),
-        more_damages: 0,
+        corruptions: Vec::new(),
+        unlisted_corruptions: 0,
     };
     for checked in found {
         // One that was deleted meanwhile has nothing that could be damaged.
@@ -64,24 +64,24 @@ pub(crate) fn check_view(state: &State, operation: &Operation, found: &[CheckedG
             blocks: checked.blocks,
             pages: checked.pages,
             read_bytes: checked.read_bytes,
-            counted_segments: checked.counted_segments,
+            verified_segments: checked.verified_segments,
         });
-        view.damages.extend(checked.damages.iter().map(|damage| damage_view(state, name, group, damage)));
-        view.more_damages += checked.more_damages;
+        view.corruptions.extend(checked.damages.iter().map(|damage| damage_view(state, name, group, damage)));
+        view.unlisted_corruptions += checked.more_damages;
     }
-    let is_damaged = view.more_damages > 0 || view.damages.iter().any(|damage| !damage.mended);
-    view.sound = !is_damaged && view.state != OperationState::Failed;
+    let is_damaged = view.unlisted_corruptions > 0 || view.corruptions.iter().any(|damage| !damage.repaired);
+    view.healthy = !is_damaged && view.state != OperationState::Failed;
     view
 }
 
-fn damage_view(state: &State, name: &Name, group: &Group, damage: &Damaged) -> DamageView {
+fn damage_view(state: &State, name: &Name, group: &Group, damage: &Damaged) -> CorruptionView {
     let volume = damage.volume.and_then(|id| state.volumes().get(&id)).map(|volume| volume.name.to_string());
     let snapshot = damage.snapshot.map(|id| match group.snapshots.get(&id) {
         Some(snapshot) => format!("{name}@{}", snapshot.name),
         None => format!("{name}@ (deleted)"),
     });
-    let mut view = DamageView {
-        what: String::new(),
+    let mut view = CorruptionView {
+        description: String::new(),
         group: name.to_string(),
         volume,
         snapshot,
@@ -91,15 +91,15 @@ fn damage_view(state: &State, name: &Name, group: &Group, damage: &Damaged) -> D
         device: damage.slot.map(|(device, _)| device),
         slot: damage.slot.map(|(_, slot)| slot),
         segment: damage.place.map(|(segment, _)| segment),
-        byte: damage.place.map(|(_, byte)| byte),
-        mended: damage.mended,
+        offset_bytes: damage.place.map(|(_, byte)| byte),
+        repaired: damage.mended,
     };
-    view.what = sentence(state, &view, &damage.what);
+    view.description = sentence(state, &view, &damage.what);
     view
 }
 
 /// Where it is, for hosts and on which device, what is wrong, and what to do.
-fn sentence(state: &State, view: &DamageView, what: &str) -> String {
+fn sentence(state: &State, view: &CorruptionView, what: &str) -> String {
     let mut text = match (&view.volume, &view.snapshot) {
         (Some(volume), None) => format!("volume {volume}"),
         (Some(volume), Some(snapshot)) if view.in_volume => {
@@ -120,10 +120,10 @@ fn sentence(state: &State, view: &DamageView, what: &str) -> String {
             state.devices().get(&device).map_or_else(|| device.to_string(), |device| device.path.clone());
         text += &format!(" on {path}, slot {slot}");
     }
-    if let (Some(segment), Some(byte)) = (view.segment, view.byte) {
+    if let (Some(segment), Some(byte)) = (view.segment, view.offset_bytes) {
         text += &format!(" (segment {segment}, byte {byte})");
     }
-    text += match (view.mended, view.first_block.is_some(), view.in_volume) {
+    text += match (view.repaired, view.first_block.is_some(), view.in_volume) {
         (true, ..) => "; it was made again from another copy",
         (_, true, true) => ". Write it again, or restore it from a snapshot or a copy; the rest is served",
         (_, true, false) => ". The volume as it is does not have it",

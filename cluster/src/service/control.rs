@@ -13,7 +13,7 @@ use super::metrics::ControlMetrics;
 use super::{Live, Node, storage};
 use crate::api::Phase;
 use crate::state::{
-    Action, Backing, Command, DEVICE_BYTES_MIN, Event, Name, Refusal, RefusalKind, State, Target, VolumeId,
+    Action, ApiError, ApiErrorKind, Backing, Command, DEVICE_BYTES_MIN, Event, Name, State, Target, VolumeId,
 };
 use crate::store::{Store, StoreError};
 
@@ -37,7 +37,7 @@ pub struct Done {
 /// Stands for one more than the generation that is saved when the action's turn comes.
 const NEXT_GENERATION: u64 = 0;
 
-type Reply = oneshot::Sender<Result<Done, Refusal>>;
+type Reply = oneshot::Sender<Result<Done, ApiError>>;
 
 struct Job {
     action: Action,
@@ -52,9 +52,9 @@ struct Job {
 /// # Errors
 ///
 /// A refusal that names the file; nothing was overwritten.
-pub fn open(path: &Path, name: &Name, portals: &[SocketAddr]) -> Result<(Store, State), Refusal> {
+pub fn open(path: &Path, name: &Name, portals: &[SocketAddr]) -> Result<(Store, State), ApiError> {
     let what = format!("open the control state in {}", path.display());
-    let (mut store, mut state) = Store::open(path).map_err(|e| e.refuse(&what, true))?;
+    let (mut store, mut state) = Store::open(path).map_err(|e| e.to_api_error(&what, true))?;
     let name = match state.node() {
         None => Some(Action::InitNode { id: Uuid::new_v4(), name: name.clone() }),
         Some(node) if node.name != *name => Some(Action::RenameNode { name: name.clone() }),
@@ -65,7 +65,7 @@ pub fn open(path: &Path, name: &Name, portals: &[SocketAddr]) -> Result<(Store, 
         let command = Command { time_ms: now_ms(), action };
         let before = state.clone();
         state.apply(&command)?;
-        store.append(&command, &before, &state).map_err(|e| e.refuse(&what, false))?;
+        store.append(&command, &before, &state).map_err(|e| e.to_api_error(&what, false))?;
     }
     Ok((store, state))
 }
@@ -101,7 +101,7 @@ impl ControlHandle {
     ///
     /// Works in any executor: nothing here needs tokio's runtime. A future that is dropped does not
     /// take back an action that is already in the queue.
-    pub async fn submit(&self, action: Action) -> Result<Done, Refusal> {
+    pub async fn submit(&self, action: Action) -> Result<Done, ApiError> {
         let what = action.describe();
         let (reply, answer) = oneshot::channel();
         let is_save = matches!(action, Action::SetReservation { .. } | Action::NoteLane { .. });
@@ -117,7 +117,7 @@ impl ControlHandle {
     /// Saves of one volume are kept in the order in which they were asked for, also when the future of
     /// an earlier one was dropped. They do not wait for what people ask for. Works in any executor, in
     /// every phase of the node.
-    pub async fn save_reservation(&self, volume: VolumeId, blob: Vec<u8>) -> Result<(), Refusal> {
+    pub async fn save_reservation(&self, volume: VolumeId, blob: Vec<u8>) -> Result<(), ApiError> {
         self.submit(Action::SetReservation { volume, generation: NEXT_GENERATION, blob }).await.map(drop)
     }
 
@@ -150,8 +150,8 @@ impl ControlHandle {
             Ok(live) => live,
             Err(_) => {
                 let seconds = LIVE_TIMEOUT.as_secs();
-                let attention = vec![format!("the data path did not answer within {seconds} s")];
-                Live { attention, ..Live::default() }
+                let warnings = vec![format!("the data path did not answer within {seconds} s")];
+                Live { warnings, ..Live::default() }
             }
         }
     }
@@ -180,9 +180,9 @@ impl ControlHandle {
     }
 }
 
-fn stopped(what: String) -> Refusal {
-    Refusal::new(RefusalKind::Unavailable, what, "the node is stopping")
-        .next("ask again when the node is back, or ask another node")
+fn stopped(what: String) -> ApiError {
+    ApiError::new(ApiErrorKind::Unavailable, what, "the node is stopping")
+        .hint("ask again when the node is back, or ask another node")
 }
 
 /// The control task, before it runs.
@@ -253,7 +253,7 @@ impl ControlPlane {
     }
 
     /// Counts, logs and answers.
-    fn answer(&self, what: &str, label: &'static str, reply: Reply, result: Result<Done, Refusal>) {
+    fn answer(&self, what: &str, label: &'static str, reply: Reply, result: Result<Done, ApiError>) {
         self.handle.metrics.count_action(label, result.as_ref().err().map(|refusal| refusal.kind));
         match &result {
             Ok(done) if done.events.is_empty() => tracing::debug!(what, "nothing to change"),
@@ -262,13 +262,15 @@ impl ControlPlane {
                 tracing::debug!(what, change = done.state.applied(), "control state changed");
             }
             Ok(done) => tracing::info!(what, change = done.state.applied(), "control state changed"),
-            Err(refusal) => tracing::warn!(what, kind = refusal.kind.as_str(), why = refusal.why, "refused"),
+            Err(refusal) => {
+                tracing::warn!(what, kind = refusal.kind.as_str(), why = refusal.cause, "refused")
+            }
         }
         // Whoever asked may have gone away; the action stands all the same.
         let _ = reply.send(result);
     }
 
-    async fn carry_out(&mut self, mut action: Action, for_startup: bool) -> Result<Done, Refusal> {
+    async fn carry_out(&mut self, mut action: Action, for_startup: bool) -> Result<Done, ApiError> {
         self.check_phase(&action, for_startup)?;
         let before = self.handle.state();
         // What the state machine refuses anyway must not make the node open or grow a file first.
@@ -277,7 +279,7 @@ impl ControlPlane {
         if events.is_empty() {
             return Ok(Done { state: before, events: events.into() });
         }
-        before.admit(&action).map_err(|reason| reason.refuse(action.describe()))?;
+        before.admit(&action).map_err(|reason| reason.into_error(action.describe()))?;
         if let Action::AttachVolume { target, nsid: nsid @ None, .. } = &mut action {
             *nsid = before.targets().get(target).and_then(Target::next_number);
         }
@@ -336,14 +338,14 @@ impl ControlPlane {
 
     /// A node that starts or stops takes no changes from people; what the node itself has to say, and hosts'
     /// reservations, are kept until the last command is answered.
-    fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), Refusal> {
+    fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
         let own = matches!(
             action,
             Action::CatchUp { .. }
                 | Action::FailDevice { .. }
                 | Action::GrowDevice { .. }
                 | Action::FinishOperation { .. }
-                | Action::RebuildCopies
+                | Action::RebuildReplicas
         );
         if own {
             return Ok(());
@@ -354,12 +356,12 @@ impl ControlPlane {
             Phase::Starting => "the node is starting",
             Phase::Draining => "the node is stopping",
         };
-        Err(Refusal::new(RefusalKind::Unavailable, action.describe(), why)
-            .next("ask again when `ashlar status` says ready"))
+        Err(ApiError::new(ApiErrorKind::Unavailable, action.describe(), why)
+            .hint("ask again when `ashlar status` says ready"))
     }
 
     /// Applies `command` to a copy of the state, makes it durable, and puts the copy in force.
-    async fn keep(&mut self, command: &Command) -> Result<Done, Refusal> {
+    async fn keep(&mut self, command: &Command) -> Result<Done, ApiError> {
         let before = self.handle.state();
         let (after, events) = apply_to_copy(&before, command)?;
         if events.is_empty() {
@@ -378,7 +380,7 @@ impl ControlPlane {
         &mut self,
         what: String,
         act: impl FnOnce(&mut Store) -> Result<(), StoreError> + Send + 'static,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ApiError> {
         let Some(mut store) = self.store.take() else { return Err(stopped(what)) };
         // On a thread of its own: a slow disk must not keep `/healthz` from answering.
         let acted = tokio::task::spawn_blocking(move || {
@@ -386,11 +388,11 @@ impl ControlPlane {
             (store, result)
         });
         let Ok((store, result)) = acted.await else {
-            return Err(Refusal::new(RefusalKind::Failed, what, "the store has failed")
-                .next("restart the node: it checks the control state when it starts"));
+            return Err(ApiError::new(ApiErrorKind::Failed, what, "the store has failed")
+                .hint("restart the node: it checks the control state when it starts"));
         };
         self.store = Some(store);
-        result.map_err(|e| e.refuse(what, false))
+        result.map_err(|e| e.to_api_error(what, false))
     }
 }
 
@@ -399,7 +401,7 @@ fn next_generation(state: &State, volume: VolumeId) -> u64 {
     saved.map_or(0, |reservation| reservation.generation) + 1
 }
 
-fn apply_to_copy(state: &State, command: &Command) -> Result<(State, Vec<Event>), Refusal> {
+fn apply_to_copy(state: &State, command: &Command) -> Result<(State, Vec<Event>), ApiError> {
     let mut copy = state.clone();
     let events = copy.apply(command)?;
     Ok((copy, events))

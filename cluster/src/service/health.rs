@@ -26,7 +26,7 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
         || has_fewer_devices_than(1)
     {
         Health::Unavailable
-    } else if live.storage.degraded.contains_key(&group.id) || has_fewer_devices_than(group.policy.copies) {
+    } else if live.storage.degraded.contains_key(&group.id) || has_fewer_devices_than(group.policy.replicas) {
         Health::Degraded
     } else {
         Health::Ok
@@ -66,7 +66,7 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
             warnings.push(format!(
                 "group {name} is degraded: {bytes} bytes of its data have fewer than {} replicas. Reconnect the \
                  missing device, or add another: `ashlar device add PATH`",
-                group.policy.copies
+                group.policy.replicas
             ));
         }
     }

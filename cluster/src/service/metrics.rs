@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 
-use crate::state::RefusalKind;
+use crate::state::ApiErrorKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ActionLabels {
@@ -41,8 +41,8 @@ impl ControlMetrics {
         metrics
     }
 
-    pub(crate) fn count_action(&self, action: &'static str, refusal: Option<RefusalKind>) {
-        let outcome = refusal.map_or("done", RefusalKind::as_str);
+    pub(crate) fn count_action(&self, action: &'static str, refusal: Option<ApiErrorKind>) {
+        let outcome = refusal.map_or("done", ApiErrorKind::as_str);
         self.actions.get_or_create(&ActionLabels { action, outcome }).inc();
     }
 

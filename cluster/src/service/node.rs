@@ -11,7 +11,7 @@ use ashlar_env::counts::VolumeCounts;
 
 use super::{LiveStorage, Storage};
 use crate::api::{Phase, ReactorLoadView};
-use crate::state::{Action, Event, Name, Refusal, State, VolumeId};
+use crate::state::{Action, ApiError, Event, Name, State, VolumeId};
 
 /// A boxed future that may be sent between threads.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -100,7 +100,7 @@ pub struct Live {
     /// What goes on in the storage engine.
     pub storage: LiveStorage,
     /// What else needs attention, one sentence each.
-    pub attention: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 /// The node: devices, reactors, targets. Implemented by the binary.
@@ -121,7 +121,7 @@ pub trait Node: Send + Sync + 'static {
         &'a self,
         state: &'a Arc<State>,
         action: &'a mut Action,
-    ) -> BoxFuture<'a, Result<(), Refusal>>;
+    ) -> BoxFuture<'a, Result<(), ApiError>>;
 
     /// A prepared action will not be carried out, and `state` stays: whatever was opened for it can be closed.
     fn abandoned<'a>(&'a self, state: &'a Arc<State>, action: &'a Action) -> BoxFuture<'a, ()>;

@@ -29,9 +29,9 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::{BoxFuture, CheckedGroup};
-use crate::api::{DeviceRoute, DeviceSpaceView, ExtentView, ScrubView, SpaceView};
+use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use crate::state::{
-    Action, DiskIdentity, Event, GroupId, Growth, NewDevice, Policy, Reason, Refusal, RefusalKind, State,
+    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, Growth, NewDevice, Policy, Reason, State,
     Volume, VolumeId,
 };
 
@@ -55,7 +55,7 @@ pub struct LogVolume {
     pub size_bytes: u64,
     /// Logical block size in bytes: 512 or 4096.
     pub block_size_bytes: u32,
-    /// Whether its whole size is reserved at once; refused with [`NoSpace`](crate::state::RefusalKind::NoSpace) where
+    /// Whether its whole size is reserved at once; refused with [`NoSpace`](crate::state::ApiErrorKind::NoSpace) where
     /// it does not fit.
     pub thick: bool,
 }
@@ -123,7 +123,7 @@ pub struct LiveStorage {
     /// Space by device.
     pub devices: BTreeMap<Uuid, DeviceSpaceView>,
     /// How a device or image that is open is reached, by the identity of the device or volume.
-    pub routes: BTreeMap<Uuid, DeviceRoute>,
+    pub routes: BTreeMap<Uuid, SelectedBackend>,
     /// Why a device cannot be used, by device.
     pub faults: BTreeMap<Uuid, String>,
     /// Progress by operation.
@@ -137,7 +137,7 @@ pub struct LiveStorage {
     /// How far scrubbing has come, by group.
     pub scrubs: BTreeMap<GroupId, ScrubView>,
     /// What takes space on devices and is of no use any more, in bytes: compaction gives it back when it is needed.
-    pub stale_bytes: u64,
+    pub reclaimable_bytes: u64,
     /// What part of the devices' space hosts can still fill, in percent, where that is low.
     pub low_space_percent: Option<u8>,
 }
@@ -201,7 +201,7 @@ pub trait Storage: Send + Sync {
     /// active again in `state`; and the groups that can be served now. One that is in use stays so.
     fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
         let _ = (state, device);
-        Box::pin(async { Err(Reason::new(RefusalKind::Conflict, "it is in use")) })
+        Box::pin(async { Err(Reason::new(ApiErrorKind::Conflict, "it is in use")) })
     }
 
     /// Whether the other devices can take what `device` holds of the groups of `state`.
@@ -297,7 +297,7 @@ pub(super) async fn prepare(
     before: &State,
     after: &State,
     action: &mut Action,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let what = action.describe();
     let done = match action {
         Action::AddDevice(new) => storage.add_device(after, new).await,
@@ -327,7 +327,7 @@ pub(super) async fn prepare(
     if done.is_ok() && after.growth() != before.growth() {
         storage.expect_growth().await;
     }
-    done.map_err(|reason| reason.refuse(what))
+    done.map_err(|reason| reason.into_error(what))
 }
 
 fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
@@ -373,13 +373,13 @@ pub(super) async fn abandon(storage: &dyn Storage, after: &State, action: &Actio
 }
 
 /// Why `action` was not kept, with what the engine cannot take back.
-pub(super) fn tell(refusal: Refusal, action: &Action) -> Refusal {
+pub(super) fn tell(refusal: ApiError, action: &Action) -> ApiError {
     match action {
         Action::RestoreSnapshot { snapshot, .. } => refusal
-            .not_lost(format!(
+            .impact(format!(
                 "the volumes hold what {snapshot} does; what was written to them since is gone, but their sizes are not known yet"
             ))
-            .next("see to it that the node can write its data directory, then ask for the same again"),
+            .hint("see to it that the node can write its data directory, then ask for the same again"),
         _ => refusal,
     }
 }

@@ -2,9 +2,7 @@
 
 use super::health::group_health;
 use super::{Live, SnapshotSpace};
-use crate::api::{
-    DeviceView, OperationState, OperationView, SnapshotView, SnapshotVolumeView, VolumeGroupView,
-};
+use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
 use crate::state::{Device, Group, Name, Operation, OperationKind, Snapshot, State};
 
 /// The reply about one device.
@@ -19,20 +17,20 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         state: device.state,
         added_ms: device.added_ms,
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
-        road: route.map(|route| route.road),
-        detour: route.and_then(|route| route.detour.clone()),
+        backend: route.map(|route| route.backend),
+        fallback_reason: route.and_then(|route| route.fallback_reason.clone()),
         fault: device.failure.clone().or_else(|| live.storage.faults.get(&device.id).cloned()),
         operation: state.operations().values().find(drains).map(|operation| operation.id),
     }
 }
 
 /// The reply about one group.
-pub fn volume_group_view(state: &State, live: &Live, name: &Name, group: &Group) -> VolumeGroupView {
+pub fn volume_group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).collect();
-    VolumeGroupView {
+    GroupView {
         name: name.to_string(),
         compression: group.policy.compression,
-        copies: group.policy.copies,
+        replicas: group.policy.replicas,
         lanes: group.policy.lanes,
         health: group_health(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
@@ -71,16 +69,16 @@ pub fn snapshot_view(
 
 /// The reply about one operation.
 pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
-    let what = match &operation.kind {
+    let description = match &operation.kind {
         OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
-        OperationKind::RebuildCopies {} => "make missing copies".to_owned(),
+        OperationKind::RebuildReplicas {} => "make missing copies".to_owned(),
         OperationKind::CheckGroups { group: Some(group) } => format!("verify group {group}"),
         OperationKind::CheckGroups { group: None } => "verify all groups".to_owned(),
     };
     let progress = live.storage.operations.get(&operation.id);
     OperationView {
         id: operation.id,
-        what,
+        description,
         state: OperationState::of(operation),
         started_ms: operation.started_ms,
         ended_ms: operation.ended_ms,

@@ -3,9 +3,9 @@
 use super::health::{group_warnings, node_health};
 use super::{Live, LiveTarget};
 use crate::api::{
-    AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, GroupView, HostView, IoCountersView,
-    LoadView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView, VolumeLoadView,
-    VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView,
+    IoCountersView, LoadView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
+    VolumeLoadView, VolumeView,
 };
 use crate::state::{Host, State, Target, Volume};
 
@@ -35,8 +35,8 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
             .into_iter()
             .map(|(target, nsid)| AttachmentView { target: target.to_string(), nsid })
             .collect(),
-        road: route.map(|route| route.road),
-        detour: route.and_then(|route| route.detour.clone()),
+        backend: route.map(|route| route.backend),
+        fallback_reason: route.and_then(|route| route.fallback_reason.clone()),
         io: live.io.get(&volume.id).map(IoCountersView::from),
         fault: live.faults.get(&volume.id).cloned(),
     }
@@ -57,7 +57,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             volume_id: id.0,
             size_bytes: volume.size_bytes,
         });
-        groups.entry(group.clone()).or_insert_with(|| GroupView {
+        groups.entry(group.clone()).or_insert_with(|| AnaGroupView {
             ana_group_id: target.ana_group_id(&state.groups()[&group]),
             state: target.ana_state(&group),
             group: group.to_string(),
@@ -201,19 +201,19 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
                 .active_devices()
                 .map(|device| live.storage.devices.get(&device.id).and_then(|space| space.used_bytes))
                 .sum(),
-            stale_bytes: live.storage.stale_bytes,
+            reclaimable_bytes: live.storage.reclaimable_bytes,
         },
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
-        attention: attention(state, live),
+        warnings: warnings(state, live),
     }
 }
 
 /// What an operator should look at, one sentence each.
-fn attention(state: &State, live: &Live) -> Vec<String> {
-    let mut attention = live.attention.clone();
+fn warnings(state: &State, live: &Live) -> Vec<String> {
+    let mut warnings = live.warnings.clone();
     for (id, fault) in &live.faults {
         if let Some(volume) = state.volumes().get(id) {
-            attention.push(format!("volume {} cannot be served: {fault}", volume.name));
+            warnings.push(format!("volume {} cannot be served: {fault}", volume.name));
         }
     }
     for device in state.devices().values() {
@@ -221,24 +221,24 @@ fn attention(state: &State, live: &Live) -> Vec<String> {
         if let Some(fault) = fault
             && device.is_open()
         {
-            attention.push(format!("device {} cannot be used: {fault}", device.path));
+            warnings.push(format!("device {} cannot be used: {fault}", device.path));
         }
     }
     if let Some(percent) = live.storage.low_space_percent {
-        attention.push(format!(
+        warnings.push(format!(
             "space is low: {percent} % of the devices is free, and writes to thin volumes fail when nothing is. Add a device: \
              `ashlar device add PATH`; or delete snapshots and volumes that nobody needs"
         ));
     }
-    attention.extend(group_warnings(state, live));
+    warnings.extend(group_warnings(state, live));
     for target in state.targets().values() {
         let lets_in = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !lets_in {
             let name = &target.name;
-            attention.push(format!(
+            warnings.push(format!(
                 "target {name} lets no host in; `ashlar target allow {name} HOST` changes that"
             ));
         }
     }
-    attention
+    warnings
 }

@@ -3,7 +3,7 @@
 //! They are not rules of [`State::apply`], because the command log of an earlier release may exceed them and
 //! must still replay.
 
-use super::{Action, Reason, RefusalKind, State};
+use super::{Action, ApiErrorKind, Reason, State};
 
 /// Maximum number of SCSI target ports of a node. Reservations identify ports by a 16-bit relative
 /// identifier.
@@ -25,7 +25,7 @@ fn check_ports(targets: usize, portals: usize) -> Result<(), Reason> {
     }
     let why =
         format!("{targets} targets on {portals} iSCSI portals need more than {TARGET_PORTS_MAX} SCSI ports");
-    Err(Reason::new(RefusalKind::Limit, why).next("attach the volumes to an existing target, or delete one"))
+    Err(Reason::new(ApiErrorKind::Limit, why).hint("attach the volumes to an existing target, or delete one"))
 }
 
 #[cfg(test)]
@@ -42,6 +42,6 @@ mod tests {
         let create = Action::CreateTarget(new_target("d"));
         assert_eq!(State { portals: Clone::clone(&portals), ..state.clone() }.admit(&create), Ok(()));
         run(&mut state, [Action::CreateTarget(new_target("c"))]);
-        assert_eq!(State { portals, ..state }.admit(&create).unwrap_err().kind, RefusalKind::Limit);
+        assert_eq!(State { portals, ..state }.admit(&create).unwrap_err().kind, ApiErrorKind::Limit);
     }
 }

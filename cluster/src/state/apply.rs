@@ -1,6 +1,6 @@
 //! The single entry point for state changes.
 
-use super::{Action, Command, Event, Name, NodeIdentity, Reason, Refusal, RefusalKind, State};
+use super::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
 
 /// Result of a rule: the events of its change, or the reason for rejecting it.
 ///
@@ -12,8 +12,8 @@ impl State {
     ///
     /// A command whose effect is already in place succeeds without events. On error the state is unchanged,
     /// including [`State::applied`].
-    pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, Refusal> {
-        let events = self.dispatch(command).map_err(|reason| reason.refuse(command.action.describe()))?;
+    pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
+        let events = self.dispatch(command).map_err(|reason| reason.into_error(command.action.describe()))?;
         self.applied += 1;
         self.grow(&events);
         debug_assert_eq!(self.check(), Ok(()), "after {command:?}");
@@ -28,7 +28,7 @@ impl State {
             Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
             Action::CatchUp { growth } => self.catch_up(*growth),
             Action::ClearChap { host } => self.clear_chap(host),
-            Action::CheckGroups { group } => self.begin_check(group.as_ref(), time_ms),
+            Action::CheckGroups { group } => self.start_check(group.as_ref(), time_ms),
             Action::CloneVolume(new) => self.clone_volume(new, time_ms),
             Action::CreateSnapshot { snapshot, id } => self.create_snapshot(snapshot, *id, time_ms),
             Action::CreateHost(new) => self.create_host(new, time_ms),
@@ -50,7 +50,7 @@ impl State {
             Action::InitNode { id, name } => {
                 if let Some(node) = &self.node {
                     return Err(Reason::new(
-                        RefusalKind::Exists,
+                        ApiErrorKind::Exists,
                         format!("the node has an identity: {}", node.name),
                     ));
                 }
@@ -59,7 +59,7 @@ impl State {
             }
             Action::NoteLane { group, lane, note } => self.note_lane(*group, *lane, note),
             Action::NotePortals { listen } => self.note_portals(listen),
-            Action::RebuildCopies => self.rebuild_copies(time_ms),
+            Action::RebuildReplicas => self.rebuild_replicas(time_ms),
             Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
             Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),
             Action::LoseDevice { device } => self.lose_device(*device),
@@ -90,7 +90,7 @@ impl State {
 
     fn rename_node(&mut self, name: &Name) -> Outcome {
         let Some(node) = &mut self.node else {
-            return Err(Reason::new(RefusalKind::NotFound, "the node has no identity yet"));
+            return Err(Reason::new(ApiErrorKind::NotFound, "the node has no identity yet"));
         };
         if node.name == *name {
             return Ok(Vec::new());
@@ -108,10 +108,10 @@ impl State {
 
 /// Builds a not-found error that suggests the closest existing name.
 pub(super) fn no_such<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
-    let reason = Reason::new(RefusalKind::NotFound, format!("there is no {what} {name}"));
+    let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
     match nearest(name, existing) {
-        Some(near) => reason.next(format!("did you mean {near}?")),
-        None => reason.next(format!("`ashlar {what} list` shows what there is")),
+        Some(near) => reason.hint(format!("did you mean {near}?")),
+        None => reason.hint(format!("`ashlar {what} list` shows what there is")),
     }
 }
 
@@ -156,9 +156,9 @@ mod tests {
         let mut state = State::default();
         let init = command(Action::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") });
         let refusal = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
-        assert_eq!(refusal.kind, RefusalKind::NotFound);
+        assert_eq!(refusal.kind, ApiErrorKind::NotFound);
         assert_eq!(state.apply(&init).unwrap(), [Event::NodeNamed { name: name("a") }]);
-        assert_eq!(state.apply(&init).unwrap_err().kind, RefusalKind::Exists);
+        assert_eq!(state.apply(&init).unwrap_err().kind, ApiErrorKind::Exists);
         assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap().len(), 1);
         assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap(), []);
         assert_eq!(state.node().unwrap().id, uuid::Uuid::from_u128(1));
@@ -172,6 +172,6 @@ mod tests {
         assert_eq!(edit_distance("", "abc"), 3);
         assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
         assert_eq!(nearest("db", ["vmware"].into_iter()), None);
-        assert!(no_such("volume", "dbb", ["db"].into_iter()).next.contains("did you mean db?"));
+        assert!(no_such("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
     }
 }

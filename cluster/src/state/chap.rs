@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::apply::Outcome;
 use super::model::Host;
 use super::name::{IQN_BYTES_MAX, Iqn, NameError, parsed_text, quoted, text_newtype};
-use super::{Event, Name, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, Name, Reason, State};
 
 /// Minimum secret length in characters: 96 bits, as required by RFC 7143, section 9.2.1.
 pub const CHAP_SECRET_CHARS_MIN: usize = 12;
@@ -126,14 +126,14 @@ impl Host {
 pub(super) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
     if !has_iqn {
         let why = "CHAP belongs to iSCSI, and the host has no IQN";
-        return Err(Reason::new(RefusalKind::Invalid, why).next(
+        return Err(Reason::new(ApiErrorKind::Invalid, why).hint(
             "give the initiator's name: ashlar host set NAME --iqn IQN; on Linux, /etc/iscsi/initiatorname.iscsi holds it",
         ));
     }
     // One secret for both directions would allow a reflection attack.
     if chap.mutual.as_ref() == Some(&chap.secret) {
         let why = "the secrets of the two directions are the same";
-        return Err(Reason::new(RefusalKind::Invalid, why).next("give each direction a secret of its own"));
+        return Err(Reason::new(ApiErrorKind::Invalid, why).hint("give each direction a secret of its own"));
     }
     Ok(())
 }
@@ -150,12 +150,12 @@ impl State {
         let before = host.chap.as_ref();
         let Some(secret) = secret.or(before.map(|chap| &chap.secret)) else {
             if mutual.is_none() {
-                return Err(Reason::new(RefusalKind::Invalid, "the host has no CHAP secret")
-                    .next(format!("ashlar host rotate {name} --chap --chap-user USER")));
+                return Err(Reason::new(ApiErrorKind::Invalid, "the host has no CHAP secret")
+                    .hint(format!("ashlar host rotate {name} --chap --chap-user USER")));
             }
             let why = "the host has no CHAP secret, and mutual CHAP needs one in each direction";
-            return Err(Reason::new(RefusalKind::Invalid, why)
-                .next(format!("ashlar host rotate {name} --chap --mutual")));
+            return Err(Reason::new(ApiErrorKind::Invalid, why)
+                .hint(format!("ashlar host rotate {name} --chap --mutual")));
         };
         let mutual = mutual.or(before.and_then(|chap| chap.mutual.as_ref()));
         let user = user.or(before.and_then(|chap| chap.user.as_ref()));

@@ -46,7 +46,7 @@ impl State {
             check_geometry(volume.size_bytes, volume.block_size_bytes)
                 .and_then(|()| check_backing(&volume.backing))
                 .and_then(|()| check_limits(&volume.limits))
-                .map_err(|reason| format!("volume {name}: {}", reason.why))?;
+                .map_err(|reason| format!("volume {name}: {}", reason.cause))?;
             if let super::Backing::Image { path } = &volume.backing {
                 ensure(volume.displaced || images.insert(path), || {
                     format!("volume {name}: another volume serves {path}")
@@ -75,9 +75,9 @@ impl State {
             ensure(ids.insert(host.id), || format!("host {name} shares its identity"))?;
             if let Some(chap) = &host.chap {
                 check_chap(host.iqn.is_some(), chap)
-                    .map_err(|reason| format!("host {name}: {}", reason.why))?;
+                    .map_err(|reason| format!("host {name}: {}", reason.cause))?;
             }
-            check_limits(&host.limits).map_err(|reason| format!("host {name}: {}", reason.why))?;
+            check_limits(&host.limits).map_err(|reason| format!("host {name}: {}", reason.cause))?;
             let of_host = [host.nqn.as_ref().map(|n| n.as_str()), host.iqn.as_ref().map(|n| n.as_str())];
             ensure(of_host.iter().any(Option::is_some), || format!("host {name} has neither NQN nor IQN"))?;
             for qualified in of_host.into_iter().flatten() {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::check::ensure;
 use super::device::check_device;
-use super::group::{COPIES_MAX, Group, LANES_MAX, check_spread};
+use super::group::{Group, LANES_MAX, REPLICAS_MAX, check_spread};
 use super::operation::{OPERATIONS_ENDED_MAX, OperationKind};
 use super::volume::check_geometry;
 use super::{DeviceState, Name, Snapshot, State};
@@ -17,8 +17,8 @@ impl State {
         for (name, group) in &self.groups {
             ensure(group.id.0 != 0, || format!("group {name} has no identity"))?;
             ensure(ids.insert(group.id), || format!("group {name} shares its identity"))?;
-            ensure((1..=COPIES_MAX).contains(&group.policy.copies), || {
-                format!("group {name} has {} copies", group.policy.copies)
+            ensure((1..=REPLICAS_MAX).contains(&group.policy.replicas), || {
+                format!("group {name} has {} replicas", group.policy.replicas)
             })?;
             ensure((1..=LANES_MAX).contains(&group.policy.lanes), || {
                 format!("group {name} has {} lanes", group.policy.lanes)
@@ -28,7 +28,7 @@ impl State {
             })?;
             for volume in self.volumes_of(name) {
                 check_spread(&volume.backing, volume.size_bytes, group.policy.lanes)
-                    .map_err(|reason| format!("volume {}: {}", volume.name, reason.why))?;
+                    .map_err(|reason| format!("volume {}: {}", volume.name, reason.cause))?;
             }
             self.check_snapshots(name, group)?;
         }
@@ -41,7 +41,7 @@ impl State {
             let path = &device.path;
             ensure(*id == device.id, || format!("device {path} is filed under another identity"))?;
             check_device(path, device.size_bytes)
-                .map_err(|reason| format!("device {path}: {}", reason.why))?;
+                .map_err(|reason| format!("device {path}: {}", reason.cause))?;
             ensure(device.displaced || paths.insert(path), || format!("two devices are {path}"))?;
             ensure(!device.claims_path() || self.image_at(path).is_none(), || {
                 format!("device {path} is served as an image, too")
@@ -99,7 +99,7 @@ impl State {
             ensure(volume.group() == *group && volume.backing.is_log(), || {
                 format!("volume {} is no log-structured volume of the group", volume.name)
             })?;
-            check_geometry(*size_bytes, volume.block_size_bytes).map_err(|reason| reason.why)?;
+            check_geometry(*size_bytes, volume.block_size_bytes).map_err(|reason| reason.cause)?;
         }
         Ok(())
     }

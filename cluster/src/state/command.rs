@@ -49,8 +49,8 @@ pub struct NewVolume {
     pub compression: Option<Compression>,
     /// Replica count of the group; by default that of the existing group, otherwise 1. Log-structured volumes
     /// only.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub copies: Option<u8>,
+    #[serde(rename = "copies", default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
     /// Number of reactors that the group is striped over; by default that of the existing group, otherwise 1.
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -323,7 +323,8 @@ pub enum Action {
         group: Option<Name>,
     },
     /// Start rebuilding missing replicas. Submitted by the node.
-    RebuildCopies,
+    #[serde(rename = "rebuild_copies")]
+    RebuildReplicas,
     /// Remove the record of an empty device. With `force`, remove a failed device and abandon data that has
     /// no other replica.
     RemoveDevice {
@@ -480,7 +481,7 @@ impl Action {
             Action::NameHost { host, .. } => format!("give host {host} another name"),
             Action::NoteLane { group, .. } => format!("keep the state of the log of group {:016x}", group.0),
             Action::NotePortals { .. } => "keep where the node listens for iSCSI hosts".to_owned(),
-            Action::RebuildCopies => "make the copies that are missing".to_owned(),
+            Action::RebuildReplicas => "make the replicas that are missing".to_owned(),
             Action::RemoveDevice { device, .. } => format!("remove device {device}"),
             Action::ReopenDevice { device, .. } => format!("take device {device} back"),
             Action::ReopenVolume { volume } => format!("serve volume {volume} again"),
@@ -541,7 +542,7 @@ impl Action {
             Action::NameHost { .. } => "name_host",
             Action::NoteLane { .. } => "note_lane",
             Action::NotePortals { .. } => "note_portals",
-            Action::RebuildCopies => "rebuild_copies",
+            Action::RebuildReplicas => "rebuild_replicas",
             Action::RemoveDevice { .. } => "remove_device",
             Action::ReopenDevice { .. } => "reopen_device",
             Action::ReopenVolume { .. } => "reopen_volume",

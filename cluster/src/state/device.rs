@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::apply::Outcome;
 use super::model::{Backing, IMAGE_PATH_BYTES_MAX};
 use super::operation::OperationKind;
-use super::{DiskIdentity, Event, Group, Name, NewDevice, Reason, RefusalKind, State, Volume};
+use super::{ApiErrorKind, DiskIdentity, Event, Group, Name, NewDevice, Reason, State, Volume};
 
 /// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -109,7 +109,7 @@ pub fn is_same_disk(one: &str, other: &str) -> bool {
 
 /// Validates a device's path and size without accessing the device.
 pub(super) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
-    let invalid = |why: String| Err(Reason::new(RefusalKind::Invalid, why));
+    let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
         return invalid(
             "the path of a device must be absolute or a PCI address, of at most 4096 bytes, and without a zero byte".into(),
@@ -130,8 +130,8 @@ pub(super) fn shortened(why: &str) -> String {
 impl State {
     pub(crate) fn find_device(&self, id: Uuid) -> Result<&Device, Reason> {
         self.devices.get(&id).ok_or_else(|| {
-            Reason::new(RefusalKind::NotFound, format!("there is no device {id}"))
-                .next("`ashlar device list` shows what there is")
+            Reason::new(ApiErrorKind::NotFound, format!("there is no device {id}"))
+                .hint("`ashlar device list` shows what there is")
         })
     }
 
@@ -154,15 +154,15 @@ impl State {
     /// Checks that no open device and no volume uses the disk at `path`.
     pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
         if self.device_at(path).is_some_and(Device::claims_path) {
-            return Err(Reason::new(RefusalKind::InUse, format!("{path} is a device of this node"))
-                .next("leave --image out: the volume is then kept on the devices"));
+            return Err(Reason::new(ApiErrorKind::InUse, format!("{path} is a device of this node"))
+                .hint("leave --image out: the volume is then kept on the devices"));
         }
         if let Some(volume) = self.image_at(path) {
             return Err(Reason::new(
-                RefusalKind::InUse,
+                ApiErrorKind::InUse,
                 format!("volume {} serves {path} already", volume.name),
             )
-            .next("two users of one disk would overwrite each other; attach that volume, or choose another disk"));
+            .hint("two users of one disk would overwrite each other; attach that volume, or choose another disk"));
         }
         Ok(())
     }
@@ -189,31 +189,31 @@ impl State {
     pub(super) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         if self.devices.contains_key(&new.id) {
             let why = format!("a device with the identity {} exists", new.id);
-            return Err(Reason::new(RefusalKind::Exists, why));
+            return Err(Reason::new(ApiErrorKind::Exists, why));
         }
         if self.devices.len() >= DEVICES_MAX {
             let why = format!("there are {DEVICES_MAX} devices, the most there can be");
-            return Err(Reason::new(RefusalKind::Limit, why));
+            return Err(Reason::new(ApiErrorKind::Limit, why));
         }
         let Some(size_bytes) = new.size_bytes else {
-            return Err(Reason::new(RefusalKind::Invalid, "no size was given")
-                .next("say how large the file is to be, e.g. --size 100GiB"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
+                .hint("say how large the file is to be, e.g. --size 100GiB"));
         };
         check_device(&new.path, size_bytes)?;
         let before = self.device_at(&new.path).filter(|device| !device.displaced);
         let before = before.map(|device| (device.id, device.is_open()));
         if let Some((_, true)) = before {
             return Err(Reason::new(
-                RefusalKind::Exists,
+                ApiErrorKind::Exists,
                 format!("{} is a device of this node already", new.path),
             ));
         }
         if let Some(volume) = self.image_at(&new.path) {
             return Err(Reason::new(
-                RefusalKind::InUse,
+                ApiErrorKind::InUse,
                 format!("volume {} serves {} as it is", volume.name, new.path),
             )
-            .next("a disk is either a device or an image; choose another one"));
+            .hint("a disk is either a device or an image; choose another one"));
         }
         if let Some((removed, false)) = before {
             self.devices.remove(&removed);
@@ -247,7 +247,7 @@ impl State {
         match device.state {
             DeviceState::Draining => return Ok(Vec::new()),
             DeviceState::Removed => {
-                return Err(Reason::new(RefusalKind::Conflict, "it holds nothing any more"));
+                return Err(Reason::new(ApiErrorKind::Conflict, "it holds nothing any more"));
             }
             DeviceState::Active | DeviceState::Failed => {}
         }
@@ -258,10 +258,10 @@ impl State {
             let next = "add another device first: ashlar device add PATH";
             return Err(if device.state == DeviceState::Failed {
                 let why = format!("{why}, and {}", self.lost_with_a_device());
-                Reason::new(RefusalKind::InUse, why)
-                    .next(format!("{next}; only if the disk is beyond repair, --force abandons its data"))
+                Reason::new(ApiErrorKind::InUse, why)
+                    .hint(format!("{next}; only if the disk is beyond repair, --force abandons its data"))
             } else {
-                Reason::new(RefusalKind::InUse, why).next(next)
+                Reason::new(ApiErrorKind::InUse, why).hint(next)
             });
         }
         let operation = self.begin(OperationKind::DrainDevice { device: id, path }, time_ms);
@@ -313,7 +313,7 @@ impl State {
     /// Brings a device back online. With `again`, a failed device becomes active.
     pub(super) fn reopen_device(&mut self, id: Uuid, again: bool) -> Outcome {
         if !self.find_device(id)?.is_open() {
-            return Err(Reason::new(RefusalKind::Conflict, "it was removed, and holds nothing"));
+            return Err(Reason::new(ApiErrorKind::Conflict, "it was removed, and holds nothing"));
         }
         let device = self.devices.get_mut(&id).expect("found above");
         if again && device.state == DeviceState::Failed {
@@ -326,7 +326,7 @@ impl State {
     fn lost_with_a_device(&self) -> String {
         const NAMED_MAX: usize = 5;
         let groups: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
-        let single: Vec<_> = groups.iter().filter(|group| self.groups[*group].policy.copies == 1).collect();
+        let single: Vec<_> = groups.iter().filter(|group| self.groups[*group].policy.replicas == 1).collect();
         if single.is_empty() {
             return "what its groups have on it may not have been made again elsewhere yet".to_owned();
         }
@@ -352,16 +352,16 @@ impl State {
             }
             DeviceState::Failed => {
                 let why = format!("it failed, and {}", self.lost_with_a_device());
-                Err(Reason::new(RefusalKind::InUse, why).next(
+                Err(Reason::new(ApiErrorKind::InUse, why).hint(
                     "without --force, `ashlar device remove` first moves the readable data to other devices; only \
                      if the disk is beyond repair, --force abandons its data",
                 ))
             }
             DeviceState::Active | DeviceState::Draining => Err(Reason::new(
-                RefusalKind::InUse,
+                ApiErrorKind::InUse,
                 format!("it is {}, and what it holds must be moved first", state.as_str()),
             )
-            .next("`ashlar device remove` moves it; `ashlar operation list` shows how far it is")),
+            .hint("`ashlar device remove` moves it; `ashlar operation list` shows how far it is")),
         }
     }
 }

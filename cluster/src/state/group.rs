@@ -10,7 +10,7 @@ use super::apply::{Outcome, no_such};
 use super::model::VolumeId;
 use super::name::{Name, VolumeName};
 use super::snapshot::Snapshot;
-use super::{Backing, Event, NewVolume, Reason, RefusalKind, State, Volume};
+use super::{ApiErrorKind, Backing, Event, NewVolume, Reason, State, Volume};
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,9 +74,9 @@ pub struct Policy {
     /// How blocks are compressed.
     #[serde(default)]
     pub compression: Compression,
-    /// Number of replicas, 1 to [`COPIES_MAX`]. Fixed when the group is created.
-    #[serde(default = "one", skip_serializing_if = "is_one")]
-    pub copies: u8,
+    /// Number of replicas, 1 to [`REPLICAS_MAX`]. Fixed when the group is created.
+    #[serde(rename = "copies", default = "one", skip_serializing_if = "is_one")]
+    pub replicas: u8,
     /// Number of reactors that log-structured volumes are striped over, 1 to [`LANES_MAX`]. Fixed when the
     /// group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
@@ -84,7 +84,7 @@ pub struct Policy {
 }
 
 /// Maximum replica count of a group.
-pub const COPIES_MAX: u8 = 3;
+pub const REPLICAS_MAX: u8 = 3;
 /// Maximum number of lanes in a group.
 pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
@@ -99,7 +99,7 @@ fn is_one(number: &u8) -> bool {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { compression: Compression::default(), copies: 1, lanes: 1 }
+        Self { compression: Compression::default(), replicas: 1, lanes: 1 }
     }
 }
 
@@ -174,54 +174,57 @@ impl State {
 
     /// Checks that a new volume's options are compatible with its group's policy.
     pub(super) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
-        self.check_copies(new)?;
+        self.check_replicas(new)?;
         self.check_lanes(new)?;
         let Some(compression) = new.compression else { return Ok(()) };
         if !new.backing.is_log() {
-            return Err(Reason::new(RefusalKind::Invalid, "only log-structured volumes can be compressed")
-                .next("leave the compression out"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be compressed")
+                .hint("leave the compression out"));
         }
         let name = new.name.group();
         match self.groups.get(&name) {
             Some(group) if group.policy.compression != compression => Err(Reason::new(
-                RefusalKind::Conflict,
+                ApiErrorKind::Conflict,
                 format!(
                     "group {name} is there, and its compression is {}",
                     group.policy.compression.as_str()
                 ),
             )
-            .next(format!("`ashlar group set {name} --compress {}` changes it", compression.as_str()))),
+            .hint(format!("`ashlar group set {name} --compress {}` changes it", compression.as_str()))),
             _ => Ok(()),
         }
     }
 
     /// Checks that a new volume's group has, or can be created with, the requested replica count.
-    fn check_copies(&self, new: &NewVolume) -> Result<(), Reason> {
-        let Some(copies) = new.copies else { return Ok(()) };
+    fn check_replicas(&self, new: &NewVolume) -> Result<(), Reason> {
+        let Some(replicas) = new.replicas else { return Ok(()) };
         if !new.backing.is_log() {
-            return Err(Reason::new(RefusalKind::Invalid, "only log-structured volumes are kept in copies")
-                .next("leave the number of copies out"));
+            return Err(Reason::new(
+                ApiErrorKind::Invalid,
+                "only log-structured volumes are kept in replicas",
+            )
+            .hint("leave the number of replicas out"));
         }
-        if !(1..=COPIES_MAX).contains(&copies) {
-            let why = format!("there can be 1 to {COPIES_MAX} copies, not {copies}");
-            return Err(Reason::new(RefusalKind::Invalid, why));
+        if !(1..=REPLICAS_MAX).contains(&replicas) {
+            let why = format!("there can be 1 to {REPLICAS_MAX} replicas, not {replicas}");
+            return Err(Reason::new(ApiErrorKind::Invalid, why));
         }
         let name = new.name.group();
-        let has = self.groups.get(&name).map(|group| group.policy.copies);
-        if let Some(has) = has.filter(|has| *has != copies) {
+        let has = self.groups.get(&name).map(|group| group.policy.replicas);
+        if let Some(has) = has.filter(|has| *has != replicas) {
             return Err(Reason::new(
-                RefusalKind::Conflict,
-                format!("group {name} is there with {has} copies, and their number is fixed"),
+                ApiErrorKind::Conflict,
+                format!("group {name} is there with {has} replicas, and their number is fixed"),
             )
-            .next("leave the number of copies out, or choose another group"));
+            .hint("leave the number of replicas out, or choose another group"));
         }
         let devices = self.active_devices().count();
-        if has.is_none() && devices < usize::from(copies) {
+        if has.is_none() && devices < usize::from(replicas) {
             return Err(Reason::new(
-                RefusalKind::Conflict,
-                format!("{copies} copies need as many devices, and {devices} can be used"),
+                ApiErrorKind::Conflict,
+                format!("{replicas} replicas need as many devices, and {devices} can be used"),
             )
-            .next("add devices with `ashlar device add PATH`, or ask for fewer copies"));
+            .hint("add devices with `ashlar device add PATH`, or ask for fewer replicas"));
         }
         Ok(())
     }
@@ -234,19 +237,19 @@ impl State {
         if let Some(lanes) = new.lanes {
             if !new.backing.is_log() {
                 return Err(Reason::new(
-                    RefusalKind::Invalid,
+                    ApiErrorKind::Invalid,
                     "only log-structured volumes are spread over lanes",
                 )
-                .next("leave the number of lanes out"));
+                .hint("leave the number of lanes out"));
             }
             if !(1..=LANES_MAX).contains(&lanes) {
                 let why = format!("there can be 1 to {LANES_MAX} lanes, not {lanes}");
-                return Err(Reason::new(RefusalKind::Invalid, why));
+                return Err(Reason::new(ApiErrorKind::Invalid, why));
             }
             if let Some(has) = has.filter(|has| *has != lanes) {
                 let why = format!("group {name} is there with {has} lanes, and their number is fixed");
-                return Err(Reason::new(RefusalKind::Conflict, why)
-                    .next("leave the number of lanes out, or choose another group"));
+                return Err(Reason::new(ApiErrorKind::Conflict, why)
+                    .hint("leave the number of lanes out, or choose another group"));
             }
         }
         let lanes = has.or(new.lanes).unwrap_or(1);
@@ -310,11 +313,11 @@ pub(super) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Res
     }
     let why =
         format!("its group is spread over {lanes} lanes, and each volume has at least {least} bytes then");
-    Err(Reason::new(RefusalKind::Invalid, why).next("make it larger, or put it into another group"))
+    Err(Reason::new(ApiErrorKind::Invalid, why).hint("make it larger, or put it into another group"))
 }
 
 /// Builds the error for an operation that requires a group with a log-structured volume.
 fn no_log_volume(group: &Name) -> Reason {
-    Reason::new(RefusalKind::Conflict, format!("group {group} has no log-structured volume"))
-        .next("images, memory and null volumes are served as they are; `ashlar volume create NAME --size SIZE` makes a log-structured one")
+    Reason::new(ApiErrorKind::Conflict, format!("group {group} has no log-structured volume"))
+        .hint("images, memory and null volumes are served as they are; `ashlar volume create NAME --size SIZE` makes a log-structured one")
 }

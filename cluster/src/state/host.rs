@@ -5,7 +5,7 @@ use super::chap::check_chap;
 use super::limits::check_limits;
 use super::model::{HOSTS_MAX, Host};
 use super::name::DISCOVERY_NQN;
-use super::{Event, Iqn, Name, NewHost, Nqn, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, Iqn, Name, NewHost, Nqn, Reason, State};
 
 impl State {
     pub(crate) fn find_host(&self, name: &Name) -> Result<&Host, Reason> {
@@ -18,11 +18,11 @@ impl State {
     fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
         if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
             return Err(Reason::new(
-                RefusalKind::Invalid,
+                ApiErrorKind::Invalid,
                 "that NQN belongs to every discovery subsystem, not to a host",
             ));
         }
-        let exists = |why: String| Err(Reason::new(RefusalKind::Exists, why));
+        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
         for other in self.hosts.values() {
             if let Some(nqn) = nqn.filter(|nqn| other.nqn.as_ref() == Some(nqn)) {
                 return exists(format!("host {} has the NQN {nqn}", other.name));
@@ -46,8 +46,8 @@ impl State {
         let has = host.nqn.as_ref().filter(|_| nqn.is_some()).map(ToString::to_string);
         let has = has.or_else(|| host.iqn.as_ref().filter(|_| iqn.is_some()).map(ToString::to_string));
         if let Some(has) = has {
-            return Err(Reason::new(RefusalKind::Conflict, format!("its name is {has}"))
-                .next("add the other one as a host of its own: ashlar host add"));
+            return Err(Reason::new(ApiErrorKind::Conflict, format!("its name is {has}"))
+                .hint("add the other one as a host of its own: ashlar host add"));
         }
         self.check_names(nqn, iqn)?;
         let host = self.hosts.get_mut(name).expect("found above");
@@ -57,22 +57,22 @@ impl State {
     }
 
     pub(super) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
-        let exists = |why: String| Err(Reason::new(RefusalKind::Exists, why));
+        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
         if self.hosts.contains_key(&new.name) {
             return exists("a host of that name exists".into());
         }
         if self.hosts.len() >= HOSTS_MAX {
             return Err(Reason::new(
-                RefusalKind::Limit,
+                ApiErrorKind::Limit,
                 format!("there are {HOSTS_MAX} hosts, the most there can be"),
             ));
         }
         if new.nqn.is_none() && new.iqn.is_none() {
             return Err(Reason::new(
-                RefusalKind::Invalid,
+                ApiErrorKind::Invalid,
                 "neither an NQN nor an IQN was given, so it could not be told apart",
             )
-            .next("on Linux, /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi hold them"));
+            .hint("on Linux, /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi hold them"));
         }
         self.check_names(new.nqn.as_ref(), new.iqn.as_ref())?;
         if let Some(chap) = &new.chap {
@@ -100,8 +100,8 @@ impl State {
     pub(super) fn delete_host(&mut self, name: &Name) -> Outcome {
         self.find_host(name)?;
         if let Some(target) = self.targets.values().find(|target| target.access.hosts.contains(name)) {
-            return Err(Reason::new(RefusalKind::InUse, format!("target {} allows it", target.name))
-                .next(format!("ashlar target deny {} {name}", target.name)));
+            return Err(Reason::new(ApiErrorKind::InUse, format!("target {} allows it", target.name))
+                .hint(format!("ashlar target deny {} {name}", target.name)));
         }
         self.hosts.remove(name);
         Ok(vec![Event::HostDeleted { host: name.clone() }])
@@ -121,10 +121,10 @@ impl State {
         self.find_host(host)?;
         if !self.target_mut(target).access.hosts.remove(host) {
             return Err(Reason::new(
-                RefusalKind::NotFound,
+                ApiErrorKind::NotFound,
                 format!("host {host} is not on the target's list"),
             )
-            .next(format!("ashlar target show {target}")));
+            .hint(format!("ashlar target show {target}")));
         }
         Ok(self.access_changed(target))
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::Outcome;
 use super::group::GroupId;
-use super::{Event, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, Reason, State};
 
 /// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
@@ -80,7 +80,7 @@ impl State {
         let mut record = before.clone().unwrap_or_default();
         let taken_over = |epoch: u64| {
             let why = format!("epoch {epoch} has taken over from {}", record.epoch);
-            Err(Reason::new(RefusalKind::Conflict, why))
+            Err(Reason::new(ApiErrorKind::Conflict, why))
         };
         match note {
             LaneNote::Written => {
@@ -103,7 +103,7 @@ impl State {
             LaneNote::Seal { segment, seal } => {
                 if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
                     let why = format!("{LANE_SEALS_MAX} ends of segments wait for a checkpoint");
-                    return Err(Reason::new(RefusalKind::Limit, why));
+                    return Err(Reason::new(ApiErrorKind::Limit, why));
                 }
                 record.epoch = seal.epoch;
                 record.seals.insert(*segment, *seal);
@@ -133,7 +133,7 @@ mod tests {
         LaneSeal { epoch, length: 4096, without: 2, next: 8, next_shards: 1 }
     }
 
-    fn note(state: &mut State, note: LaneNote) -> Result<usize, RefusalKind> {
+    fn note(state: &mut State, note: LaneNote) -> Result<usize, ApiErrorKind> {
         let action = Action::NoteLane { group: GroupId(7), lane: 0, note };
         state.apply(&command(action)).map(|events| events.len()).map_err(|refusal| refusal.kind)
     }
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(note(&mut state, LaneNote::Seal { segment: 6, seal: seal(4) }), Ok(1));
         assert_eq!(
             note(&mut state, LaneNote::Seal { segment: 7, seal: seal(3) }),
-            Err(RefusalKind::Conflict)
+            Err(ApiErrorKind::Conflict)
         );
         let checkpoint = LaneNote::Checkpoint { epoch: 4, checkpoint: 9, begins: 6 };
         assert_eq!(note(&mut state, checkpoint), Ok(1));

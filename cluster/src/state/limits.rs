@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::apply::Outcome;
 use super::model::VolumeId;
-use super::{Event, Name, Reason, RefusalKind, State, VolumeName};
+use super::{ApiErrorKind, Event, Name, Reason, State, VolumeName};
 
 /// Maximum value of an IOPS limit or its burst size.
 pub const LIMIT_IOS_MAX: u64 = 1_000_000_000;
@@ -103,10 +103,10 @@ pub(super) fn check_limits(limits: &QosLimits) -> Result<(), Reason> {
         ),
     ];
     for (what, option, max, burst, least, most) in pairs {
-        let invalid = |why| Reason::new(RefusalKind::Invalid, why);
+        let invalid = |why| Reason::new(ApiErrorKind::Invalid, why);
         if burst.is_some() && max.is_none() {
             return Err(invalid(format!("a burst of {what} was given, and {what} is not limited"))
-                .next(format!("give {option}, too")));
+                .hint(format!("give {option}, too")));
         }
         for (value, of) in [(max, "limit"), (burst, "burst")] {
             if let Some(value) = value.filter(|value| !(least..=most).contains(value)) {

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::apply::Outcome;
 use super::device::is_same_disk;
 use super::volume::check_backing;
-use super::{Backing, Event, Reason, RefusalKind, State, VolumeId};
+use super::{ApiErrorKind, Backing, Event, Reason, State, VolumeId};
 
 /// Maximum number of former paths recorded per device.
 const FORMER_PATHS_MAX: usize = 8;
@@ -91,7 +91,7 @@ impl State {
         }
         self.locations().find(|location| location.disk == disk).ok_or_else(|| {
             Reason::new(
-                RefusalKind::NotFound,
+                ApiErrorKind::NotFound,
                 format!("there is no device or volume with the identity {disk}"),
             )
         })
@@ -177,7 +177,7 @@ mod tests {
         let mut state = State::default();
         let new = Action::AddDevice(NewDevice { id: id_of("new"), ..new_device("/a") });
         run(&mut state, [Action::AddDevice(new_device("/a"))]);
-        assert_eq!(state.apply(&command(new.clone())).unwrap_err().kind, RefusalKind::Exists);
+        assert_eq!(state.apply(&command(new.clone())).unwrap_err().kind, ApiErrorKind::Exists);
         run(&mut state, [Action::DisplaceDisk { disk: id_of("/a") }, new]);
         assert_eq!((state.devices().len(), state.device_at("/a").unwrap().id), (2, id_of("new")));
     }

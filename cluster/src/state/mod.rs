@@ -1,7 +1,7 @@
 //! The control state as a pure state machine.
 //!
 //! [`State::apply`] turns a state and a [`Command`] into the next state and the [`Event`]s that describe the
-//! change, or returns a [`Refusal`] and leaves the state unchanged. This module uses no clock, randomness,
+//! change, or returns a [`ApiError`] and leaves the state unchanged. This module uses no clock, randomness,
 //! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
 //! can verify that.
 
@@ -13,6 +13,7 @@ mod check;
 mod check_storage;
 mod command;
 mod device;
+mod error;
 mod event;
 mod group;
 mod growth;
@@ -25,7 +26,6 @@ mod model;
 mod name;
 mod operation;
 mod port;
-mod refusal;
 mod snapshot;
 mod snapshot_name;
 mod target;
@@ -52,8 +52,9 @@ pub use chap::{
 };
 pub use command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
 pub use device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk};
+pub use error::{ApiError, ApiErrorKind, Reason};
 pub use event::Event;
-pub use group::{COPIES_MAX, Compression, Group, GroupId, LANES_MAX, Policy};
+pub use group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
 pub use growth::Growth;
 pub use lane::{LANE_SEALS_MAX, LaneNote, LaneRecord, LaneSeal};
 pub use limits::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOS_MAX, QosChange, QosLimits};
@@ -69,7 +70,6 @@ pub use name::{
 };
 pub use operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
 pub use port::PortNumbers;
-pub use refusal::{Reason, Refusal, RefusalKind};
 pub use snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, in_group};
 pub use snapshot_name::{SnapshotName, SnapshotVolumeName};
 use target::DeletedTarget;

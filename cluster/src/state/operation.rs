@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 use super::apply::Outcome;
 use super::device::shortened;
-use super::{Event, Name, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, Name, Reason, State};
 
 /// Maximum number of ended operations that are retained.
 pub const OPERATIONS_ENDED_MAX: usize = 100;
@@ -22,7 +22,8 @@ pub enum OperationKind {
         path: String,
     },
     /// Rebuilds missing replicas.
-    RebuildCopies {},
+    #[serde(rename = "rebuild_copies")]
+    RebuildReplicas {},
     /// Reads and verifies the data of groups.
     CheckGroups {
         /// The group's name at the start of the check; `None` for all groups.
@@ -35,7 +36,7 @@ impl OperationKind {
     pub fn drained(&self) -> Option<Uuid> {
         match self {
             Self::DrainDevice { device, .. } => Some(*device),
-            Self::RebuildCopies {} | Self::CheckGroups { .. } => None,
+            Self::RebuildReplicas {} | Self::CheckGroups { .. } => None,
         }
     }
 
@@ -78,7 +79,7 @@ impl State {
             } else {
                 format!("there is no operation {id}")
             };
-            Reason::new(RefusalKind::NotFound, why).next("`ashlar operation list` shows what there is")
+            Reason::new(ApiErrorKind::NotFound, why).hint("`ashlar operation list` shows what there is")
         })
     }
 
@@ -92,20 +93,20 @@ impl State {
     }
 
     /// Starts rebuilding missing replicas, unless a rebuild is already running.
-    pub(super) fn rebuild_copies(&mut self, time_ms: u64) -> Outcome {
+    pub(super) fn rebuild_replicas(&mut self, time_ms: u64) -> Outcome {
         let rebuilds = |operation: &Operation| {
-            operation.is_running() && operation.kind == OperationKind::RebuildCopies {}
+            operation.is_running() && operation.kind == OperationKind::RebuildReplicas {}
         };
         if self.operations.values().any(rebuilds) {
             return Ok(Vec::new());
         }
-        let operation = self.begin(OperationKind::RebuildCopies {}, time_ms);
+        let operation = self.begin(OperationKind::RebuildReplicas {}, time_ms);
         Ok(vec![Event::RebuildBegan { operation }])
     }
 
     /// Starts a check of one group or all groups, unless it is already running. Only one check may run at a
     /// time, because concurrent checks would slow down each other and host I/O.
-    pub(super) fn begin_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
+    pub(super) fn start_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
         let id = match group {
             Some(name) => Some(self.find_group(name)?.id),
             None => None,
@@ -114,7 +115,7 @@ impl State {
             && !self.volumes_of(name).any(|volume| volume.backing.is_log())
         {
             let why = "it has no log-structured volume: only these have checksums";
-            return Err(Reason::new(RefusalKind::Invalid, why));
+            return Err(Reason::new(ApiErrorKind::Invalid, why));
         }
         let kind = OperationKind::CheckGroups { group: group.cloned() };
         let mut running = self.operations.values().filter(|operation| operation.is_running());
@@ -124,7 +125,7 @@ impl State {
             let next = format!("wait for its end, or end it: `ashlar operation stop {}`", other.id);
             return match other.kind == kind {
                 true => Ok(Vec::new()),
-                false => Err(Reason::new(RefusalKind::Conflict, "another check goes on").next(next)),
+                false => Err(Reason::new(ApiErrorKind::Conflict, "another check goes on").hint(next)),
             };
         }
         let operation = self.begin(kind, time_ms);

@@ -10,7 +10,7 @@ use super::limits::QosLimits;
 use super::model::{Backing, Volume, VolumeId};
 use super::name::{Name, VolumeName};
 use super::snapshot_name::{SnapshotName, SnapshotVolumeName};
-use super::{Event, NewClone, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, NewClone, Reason, State};
 
 /// Maximum number of snapshots per group.
 pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
@@ -92,16 +92,16 @@ impl State {
             None => {
                 let names = held().map(|volume| format!("{}/{}", from.snapshot, in_group(&volume.name)));
                 return Err(Reason::new(
-                    RefusalKind::Invalid,
+                    ApiErrorKind::Invalid,
                     format!("the snapshot holds {} volumes", snapshot.volumes.len()),
                 )
-                .next(format!("name one of them: {}", some(names.collect()))));
+                .hint(format!("name one of them: {}", some(names.collect()))));
             }
         };
         let volume = found.ok_or_else(|| {
             let names = held().map(|volume| in_group(&volume.name).to_owned()).collect();
-            Reason::new(RefusalKind::NotFound, format!("{} holds no such volume", from.snapshot))
-                .next(format!("it holds {}", some(names)))
+            Reason::new(ApiErrorKind::NotFound, format!("{} holds no such volume", from.snapshot))
+                .hint(format!("it holds {}", some(names)))
         })?;
         Ok((snapshot, volume))
     }
@@ -116,30 +116,30 @@ impl State {
     pub(super) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
         let group = self.find_group(&name.group)?;
         if group.snapshot(&name.snapshot).is_some() {
-            return Err(Reason::new(RefusalKind::Exists, "a snapshot of that name exists")
-                .next("choose another name, or delete the snapshot first"));
+            return Err(Reason::new(ApiErrorKind::Exists, "a snapshot of that name exists")
+                .hint("choose another name, or delete the snapshot first"));
         }
         if group.snapshots.len() >= SNAPSHOTS_PER_GROUP_MAX {
             return Err(Reason::new(
-                RefusalKind::Limit,
+                ApiErrorKind::Limit,
                 format!("the group has {SNAPSHOTS_PER_GROUP_MAX} snapshots, the most there can be"),
             )
-            .next("delete some that are no longer needed"));
+            .hint("delete some that are no longer needed"));
         }
         if let Some(other) = self.volumes_of(&name.group).find(|volume| !volume.backing.is_log()) {
             return Err(Reason::new(
-                RefusalKind::Conflict,
+                ApiErrorKind::Conflict,
                 format!(
                     "volume {} is served as it is, and only log-structured volumes have snapshots",
                     other.name
                 ),
             )
-            .next("keep such volumes in a group of their own"));
+            .hint("keep such volumes in a group of their own"));
         }
         let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
         let Some(id) = id.filter(|id| *id > last) else {
             return Err(Reason::new(
-                RefusalKind::Failed,
+                ApiErrorKind::Failed,
                 format!("the engine numbered it {id:?}, which is not above {last}"),
             ));
         };
@@ -157,10 +157,10 @@ impl State {
         if let Some(first) = clones.first() {
             let next = format!("delete the clones first: ashlar volume delete {first}");
             return Err(Reason::new(
-                RefusalKind::InUse,
+                ApiErrorKind::InUse,
                 format!("volumes were cloned from it: {}", some(clones)),
             )
-            .next(next));
+            .hint(next));
         }
         self.groups.get_mut(&name.group).expect("found above").snapshots.remove(&id);
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
@@ -176,10 +176,10 @@ impl State {
             .collect();
         if !later.is_empty() {
             return Err(Reason::new(
-                RefusalKind::Conflict,
+                ApiErrorKind::Conflict,
                 format!("later snapshots are in the way: {}", some(later)),
             )
-            .next(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
+            .hint(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
         }
         let attached = volumes.keys().find_map(|volume| {
             let (target, _) = *self.attachments(*volume).first()?;
@@ -189,10 +189,10 @@ impl State {
             && !force
         {
             return Err(Reason::new(
-                RefusalKind::InUse,
+                ApiErrorKind::InUse,
                 format!("volume {volume} is attached to target {target}, and hosts would see it change under them"),
             )
-            .next(format!(
+            .hint(format!(
                 "ashlar target detach {target} {volume}; or unmount it on every host and ask again with --force"
             )));
         }
@@ -208,10 +208,10 @@ impl State {
         let group = &new.from.snapshot.group;
         if new.name.group() != *group {
             return Err(Reason::new(
-                RefusalKind::Conflict,
+                ApiErrorKind::Conflict,
                 format!("a clone shares blocks with its snapshot, so it stays in group {group}"),
             )
-            .next(format!("call it {group}/{}", in_group(&new.name))));
+            .hint(format!("call it {group}/{}", in_group(&new.name))));
         }
         self.check_new(new.id, &new.name)?;
         let clone = Volume {
@@ -242,7 +242,7 @@ impl State {
         let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();
         let Some(first) = names.first() else { return Ok(()) };
         let next = format!("delete them first: ashlar snapshot delete {first}");
-        Err(Reason::new(RefusalKind::InUse, format!("snapshots hold it: {}", some(names))).next(next))
+        Err(Reason::new(ApiErrorKind::InUse, format!("snapshots hold it: {}", some(names))).hint(next))
     }
 }
 

@@ -12,7 +12,7 @@ use super::model::{
     SERIAL_CHARS, TARGETS_MAX, Target,
 };
 use super::name::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
-use super::{Event, Name, NewTarget, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
 
 /// Maximum number of deleted targets that are remembered.
 pub(super) const DELETED_TARGETS_MAX: usize = 1024;
@@ -40,13 +40,13 @@ fn serial(id: Uuid) -> String {
 fn check_listen(listen: &BTreeSet<SocketAddr>) -> Result<(), Reason> {
     if listen.len() > LISTEN_PER_TARGET_MAX {
         return Err(Reason::new(
-            RefusalKind::Limit,
+            ApiErrorKind::Limit,
             format!("{} listen addresses were given, the most is {LISTEN_PER_TARGET_MAX}", listen.len()),
         ));
     }
     if let Some(bad) = listen.iter().find(|addr| addr.port() == 0) {
-        return Err(Reason::new(RefusalKind::Invalid, format!("listen address {bad} has no port"))
-            .next("NVMe/TCP's port is 4420, iSCSI's 3260"));
+        return Err(Reason::new(ApiErrorKind::Invalid, format!("listen address {bad} has no port"))
+            .hint("NVMe/TCP's port is 4420, iSCSI's 3260"));
     }
     Ok(())
 }
@@ -64,23 +64,23 @@ impl State {
     }
 
     pub(super) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
-        let exists = |why: String| Err(Reason::new(RefusalKind::Exists, why));
+        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
         if self.targets.contains_key(&new.name) {
             return exists("a target of that name exists".into());
         }
         if self.targets.len() >= TARGETS_MAX {
             return Err(Reason::new(
-                RefusalKind::Limit,
+                ApiErrorKind::Limit,
                 format!("there are {TARGETS_MAX} targets, the most there can be"),
             ));
         }
         let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
         let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::legacy_of_target(&new.name));
         if nqn.as_str() == DISCOVERY_NQN {
-            return Err(Reason::new(RefusalKind::Invalid, "that NQN belongs to every discovery subsystem"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN belongs to every discovery subsystem"));
         }
         if new.id.is_nil() {
-            return Err(Reason::new(RefusalKind::Invalid, "the nil UUID is no identity"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "the nil UUID is no identity"));
         }
         let serial = serial(new.id);
         for other in self.targets.values() {
@@ -89,7 +89,7 @@ impl State {
             }
             if other.iqn == iqn {
                 let why = format!("target {} has the IQN {iqn}", other.name);
-                return Err(Reason::new(RefusalKind::Exists, why).next("choose another IQN with --iqn"));
+                return Err(Reason::new(ApiErrorKind::Exists, why).hint("choose another IQN with --iqn"));
             }
             if other.id == new.id || other.serial == serial {
                 return exists(format!("target {} has that identity", other.name));
@@ -131,8 +131,8 @@ impl State {
             } else {
                 format!("volume {volume} and {others} more are")
             };
-            return Err(Reason::new(RefusalKind::InUse, format!("{which} attached to it"))
-                .next(format!("ashlar target detach {name} {volume}, or delete with --force")));
+            return Err(Reason::new(ApiErrorKind::InUse, format!("{which} attached to it"))
+                .hint(format!("ashlar target detach {name} {volume}, or delete with --force")));
         }
         let target = self.targets.remove(name).expect("found above");
         self.remember_deleted(&target);
@@ -176,16 +176,16 @@ impl State {
         let target = self.find_target(target_name)?;
         if let Some(present) = target.nsid_of(volume) {
             return if nsid.is_none_or(|wanted| wanted == present) {
-                Err(Reason::new(RefusalKind::Exists, format!("it is attached already, as number {present}")))
+                Err(Reason::new(ApiErrorKind::Exists, format!("it is attached already, as number {present}")))
             } else {
-                Err(Reason::new(RefusalKind::InUse, format!("it is attached already, as number {present}"))
-                    .next("detach it first to give it another number"))
+                Err(Reason::new(ApiErrorKind::InUse, format!("it is attached already, as number {present}"))
+                    .hint("detach it first to give it another number"))
             };
         }
         let nsid = match nsid {
             Some(wanted) if !(1..=NAMESPACES_PER_TARGET_MAX).contains(&wanted) => {
                 return Err(Reason::new(
-                    RefusalKind::Invalid,
+                    ApiErrorKind::Invalid,
                     format!("the number must be from 1 to {NAMESPACES_PER_TARGET_MAX}, not {wanted}"),
                 ));
             }
@@ -193,16 +193,16 @@ impl State {
                 if let Some(other) = target.namespaces.get(&wanted) {
                     let other = &self.volumes[other].name;
                     return Err(Reason::new(
-                        RefusalKind::InUse,
+                        ApiErrorKind::InUse,
                         format!("number {wanted} is volume {other}"),
                     )
-                    .next("choose another number, or leave it out for one that is free"));
+                    .hint("choose another number, or leave it out for one that is free"));
                 }
                 wanted
             }
             None => target.free_number(0).ok_or_else(|| {
                 Reason::new(
-                    RefusalKind::Limit,
+                    ApiErrorKind::Limit,
                     format!("the target has {NAMESPACES_PER_TARGET_MAX} volumes, the most there can be"),
                 )
             })?,
@@ -222,10 +222,10 @@ impl State {
         let volume = self.find_volume(name)?.id;
         let Some(nsid) = self.find_target(target_name)?.nsid_of(volume) else {
             return Err(Reason::new(
-                RefusalKind::NotFound,
+                ApiErrorKind::NotFound,
                 format!("volume {name} is not attached to target {target_name}"),
             )
-            .next(format!("ashlar target show {target_name}")));
+            .hint(format!("ashlar target show {target_name}")));
         };
         let unflushed = !self.has_cache(self.find_target(target_name)?);
         let target = self.target_mut(target_name);
@@ -247,10 +247,10 @@ impl State {
         let target = self.find_target(target_name)?;
         if !self.has_group(target, group) {
             return Err(Reason::new(
-                RefusalKind::NotFound,
+                ApiErrorKind::NotFound,
                 format!("target {target_name} has no volume of group {group}"),
             )
-            .next(format!("ashlar target show {target_name}")));
+            .hint(format!("ashlar target show {target_name}")));
         }
         if target.ana_state(group) == state {
             return Ok(Vec::new());

@@ -24,7 +24,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         block_size_bytes: None,
         read_only: false,
         compression: None,
-        copies: None,
+        replicas: None,
         lanes: None,
         limits: QosLimits::default(),
         lazy: false,
@@ -104,12 +104,12 @@ pub fn run(state: &mut State, actions: impl IntoIterator<Item = Action>) -> Vec<
 }
 
 /// Applies an action that must be refused, and checks that the state is untouched.
-pub fn refused(state: &mut State, action: Action) -> Refusal {
+pub fn refused(state: &mut State, action: Action) -> ApiError {
     let before = state.clone();
     let refusal = state.apply(&command(action.clone())).expect_err("must be refused");
     assert_eq!(*state, before, "{action:?} was refused and changed the state");
-    assert_eq!(refusal.what, action.describe());
-    assert!(!refusal.why.is_empty());
+    assert_eq!(refusal.request, action.describe());
+    assert!(!refusal.cause.is_empty());
     refusal
 }
 

@@ -9,15 +9,15 @@ use super::model::{
     VolumeId,
 };
 use super::name::VolumeName;
-use super::{Event, NewVolume, Reason, RefusalKind, State};
+use super::{ApiErrorKind, Event, NewVolume, Reason, State};
 
 /// Logical block sizes in bytes that a volume may have.
 pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
 
 /// Builds the error for creating a log-structured volume on a node without devices.
 pub fn no_device() -> Reason {
-    Reason::new(RefusalKind::Conflict, "this node has no device for log-structured volumes")
-        .next("add one with `ashlar device add PATH`, or serve an existing disk as it is with --image")
+    Reason::new(ApiErrorKind::Conflict, "this node has no device for log-structured volumes")
+        .hint("add one with `ashlar device add PATH`, or serve an existing disk as it is with --image")
 }
 
 /// Rounds `size_bytes` up to a multiple of the block size (by default 512 bytes). Returns it unchanged if the
@@ -29,7 +29,7 @@ pub fn round_up_to_block(size_bytes: u64, block_size_bytes: Option<u32>) -> u64 
 
 /// Checks a volume's geometry.
 pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(), Reason> {
-    let invalid = |why: String| Err(Reason::new(RefusalKind::Invalid, why));
+    let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !BLOCK_SIZES_BYTES.contains(&block_size_bytes) {
         return invalid(format!("the block size must be 512 or 4096 bytes, not {block_size_bytes}"));
     }
@@ -50,7 +50,7 @@ pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(
 /// Validates an image's path without accessing the disk.
 pub(super) fn check_backing(backing: &Backing) -> Result<(), Reason> {
     let Backing::Image { path } = backing else { return Ok(()) };
-    let invalid = |why: &str| Err(Reason::new(RefusalKind::Invalid, why));
+    let invalid = |why: &str| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !is_absolute(path) {
         return invalid(
             "the path of the image must be absolute, or a PCI address behind `pci:`: it is the node that opens it",
@@ -76,8 +76,8 @@ impl State {
         check_backing(&new.backing)?;
         self.check_place(&new.backing)?;
         let Some(size_bytes) = new.size_bytes else {
-            return Err(Reason::new(RefusalKind::Invalid, "no size was given")
-                .next("say how large, e.g. --size 1GiB"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
+                .hint("say how large, e.g. --size 1GiB"));
         };
         let block_size_bytes = new.block_size_bytes.unwrap_or(BLOCK_SIZES_BYTES[0]);
         check_geometry(size_bytes, block_size_bytes)?;
@@ -86,7 +86,7 @@ impl State {
 
         let policy = Policy {
             compression: new.compression.unwrap_or_default(),
-            copies: new.copies.unwrap_or(Policy::default().copies),
+            replicas: new.replicas.unwrap_or(Policy::default().replicas),
             lanes: new.lanes.unwrap_or(Policy::default().lanes),
         };
         let lazy = new.lazy && new.backing == Backing::Log { thick: false };
@@ -116,15 +116,15 @@ impl State {
     /// Checks that a volume of this name and identity can be added.
     pub(super) fn check_new(&self, id: VolumeId, name: &VolumeName) -> Result<(), Reason> {
         if self.volume_names.contains_key(name) {
-            return Err(Reason::new(RefusalKind::Exists, "a volume of that name exists")
-                .next("choose another name, or use the volume that is there"));
+            return Err(Reason::new(ApiErrorKind::Exists, "a volume of that name exists")
+                .hint("choose another name, or use the volume that is there"));
         }
         if self.volumes.contains_key(&id) {
-            return Err(Reason::new(RefusalKind::Exists, format!("a volume with the identity {id} exists")));
+            return Err(Reason::new(ApiErrorKind::Exists, format!("a volume with the identity {id} exists")));
         }
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Reason::new(
-                RefusalKind::Limit,
+                ApiErrorKind::Limit,
                 format!("there are {VOLUMES_MAX} volumes, the most there can be"),
             ));
         }
@@ -155,10 +155,10 @@ impl State {
         }
         if size_bytes < size_bytes_before && !allow_shrink {
             return Err(Reason::new(
-                RefusalKind::Conflict,
+                ApiErrorKind::Conflict,
                 format!("the volume has {size_bytes_before} bytes, and making it smaller would lose what is beyond the new end"),
             )
-            .next("shrink the file system first, then ask again with --allow-shrink"));
+            .hint("shrink the file system first, then ask again with --allow-shrink"));
         }
         self.volumes.get_mut(&id).expect("found above").size_bytes = size_bytes;
         Ok(vec![Event::VolumeResized { volume: id, backing, size_bytes_before, size_bytes }])
@@ -171,24 +171,24 @@ impl State {
         }
         if self.volume_names.contains_key(to) {
             return Err(
-                Reason::new(RefusalKind::Exists, "a volume of that name exists").next("choose another name")
+                Reason::new(ApiErrorKind::Exists, "a volume of that name exists").hint("choose another name")
             );
         }
         let (group, group_to) = (name.group(), to.group());
         if group != group_to {
             if self.volumes_of(&group).count() > 1 {
                 return Err(Reason::new(
-                    RefusalKind::Conflict,
+                    ApiErrorKind::Conflict,
                     format!("group {group} has other volumes, and a volume cannot leave its group"),
                 )
-                .next(format!("choose a name in the group: {group}/NAME")));
+                .hint(format!("choose a name in the group: {group}/NAME")));
             }
             if self.groups.contains_key(&group_to) {
                 return Err(Reason::new(
-                    RefusalKind::Exists,
+                    ApiErrorKind::Exists,
                     format!("there is a group {group_to}, and a volume cannot join another group"),
                 )
-                .next("choose another name"));
+                .hint("choose another name"));
             }
             self.rename_group(&group, &group_to);
         }
@@ -201,8 +201,8 @@ impl State {
     pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
         let id = self.find_volume(name)?.id;
         if let Some((target, _)) = self.attachments(id).first() {
-            return Err(Reason::new(RefusalKind::InUse, format!("it is attached to target {target}"))
-                .next(format!("ashlar target detach {target} {name}")));
+            return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
+                .hint(format!("ashlar target detach {target} {name}")));
         }
         self.check_in_no_snapshot(&self.volumes[&id])?;
         self.volume_names.remove(name);
@@ -221,12 +221,12 @@ impl State {
     /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.
     pub(super) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
         let volume = self.volumes.get_mut(&id).ok_or_else(|| {
-            Reason::new(RefusalKind::NotFound, format!("there is no volume with the identity {id}"))
+            Reason::new(ApiErrorKind::NotFound, format!("there is no volume with the identity {id}"))
         })?;
         match volume.backing {
             Backing::Image { .. } => Ok(volume),
-            _ => Err(Reason::new(RefusalKind::Conflict, "it serves no disk or file as it is")
-                .next("`ashlar device add PATH` takes a device back that its data are on")),
+            _ => Err(Reason::new(ApiErrorKind::Conflict, "it serves no disk or file as it is")
+                .hint("`ashlar device add PATH` takes a device back that its data are on")),
         }
     }
 
@@ -248,13 +248,13 @@ impl State {
     pub(super) fn set_reservation(&mut self, id: VolumeId, generation: u64, blob: &[u8]) -> Outcome {
         let Some(volume) = self.volumes.get_mut(&id) else {
             return Err(Reason::new(
-                RefusalKind::NotFound,
+                ApiErrorKind::NotFound,
                 format!("there is no volume with the identity {id}"),
             ));
         };
         if blob.len() > RESERVATION_BYTES_MAX {
             return Err(Reason::new(
-                RefusalKind::Limit,
+                ApiErrorKind::Limit,
                 format!(
                     "the reservation state has {} bytes, the most is {RESERVATION_BYTES_MAX}",
                     blob.len()
@@ -263,7 +263,7 @@ impl State {
         }
         if generation == 0 {
             return Err(Reason::new(
-                RefusalKind::Invalid,
+                ApiErrorKind::Invalid,
                 "generations of the reservation state count from 1",
             ));
         }
@@ -273,7 +273,7 @@ impl State {
             }
             if saved.generation >= generation {
                 return Err(Reason::new(
-                    RefusalKind::Conflict,
+                    ApiErrorKind::Conflict,
                     format!("generation {} is saved, and {generation} is not later", saved.generation),
                 ));
             }

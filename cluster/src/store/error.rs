@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::state::{Refusal, RefusalKind};
+use crate::state::{ApiError, ApiErrorKind};
 
 /// Error from opening the control state or persisting a change.
 #[derive(Debug, thiserror::Error)]
@@ -84,15 +84,15 @@ impl StoreError {
     }
 
     /// Converts the error to an API error for the request `what`. `opening` is true during node startup.
-    pub fn refuse(&self, what: impl Into<String>, opening: bool) -> Refusal {
+    pub fn to_api_error(&self, what: impl Into<String>, opening: bool) -> ApiError {
         let kind = match self {
-            StoreError::NoSpace { .. } => RefusalKind::NoSpace,
-            StoreError::Locked { .. } => RefusalKind::InUse,
+            StoreError::NoSpace { .. } => ApiErrorKind::NoSpace,
+            StoreError::Locked { .. } => ApiErrorKind::InUse,
             StoreError::Damaged { .. } | StoreError::Io { .. } | StoreError::Version { .. } => {
-                RefusalKind::Failed
+                ApiErrorKind::Failed
             }
         };
-        let not_lost = if opening {
+        let impact = if opening {
             "the file was not written to; it is as it was found"
         } else {
             "the change was not made, and everything before it is kept"
@@ -112,6 +112,6 @@ impl StoreError {
             }
             StoreError::Io { .. } => "check the disk and the permissions, then try again",
         };
-        Refusal::new(kind, what, self.to_string()).not_lost(not_lost).next(next)
+        ApiError::new(kind, what, self.to_string()).impact(impact).hint(next)
     }
 }

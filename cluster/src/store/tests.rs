@@ -291,8 +291,8 @@ fn other_versions_are_refused_and_left_alone() {
     assert!(error.to_string().contains("version 4"), "{error}");
     let error = set("format", b"7");
     assert!(error.to_string().contains("version 7"), "{error}");
-    let refusal = error.refuse("start the node", true);
-    assert!(refusal.not_lost.contains("not written to"), "{refusal:?}");
+    let refusal = error.to_api_error("start the node", true);
+    assert!(refusal.impact.contains("not written to"), "{refusal:?}");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use ashlar_cluster::service::{
     self, BoxFuture, ControlHandle, ControlMetrics, ControlPlane, Live, LiveController, LiveSession,
     LiveTarget, Node, Storage, Unanswered,
 };
-use ashlar_cluster::state::{Action, Backing, Event, Name, Refusal, RefusalKind, State};
+use ashlar_cluster::state::{Action, ApiError, ApiErrorKind, Backing, Event, Name, State};
 use ashlar_env::counts::VolumeCounts;
 use prometheus_client::registry::Registry;
 use storage::{Engine, FakeStorage};
@@ -59,7 +59,7 @@ impl Node for FakeNode {
         &'a self,
         _: &'a Arc<State>,
         action: &'a mut Action,
-    ) -> BoxFuture<'a, Result<(), Refusal>> {
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let delay = {
                 let mut notes = self.notes.lock().unwrap();
@@ -76,10 +76,10 @@ impl Node for FakeNode {
             let Action::CreateVolume(new) = action else { return Ok(()) };
             let Backing::Image { path } = &new.backing else { return Ok(()) };
             if path.starts_with("/full/") {
-                return Err(Refusal::new(RefusalKind::NoSpace, what, "the file system is full"));
+                return Err(ApiError::new(ApiErrorKind::NoSpace, what, "the file system is full"));
             }
             let Some(size) = notes.images.get(path).copied() else {
-                return Err(Refusal::new(RefusalKind::NotFound, what, format!("there is no file {path}")));
+                return Err(ApiError::new(ApiErrorKind::NotFound, what, format!("there is no file {path}")));
             };
             notes.open.insert(path.clone());
             new.size_bytes.get_or_insert(size);
@@ -147,7 +147,7 @@ impl Node for FakeNode {
                 targets: state.targets().keys().map(target).collect(),
                 io: state.volumes().keys().map(io).collect(),
                 faults: BTreeMap::new(),
-                attention: Vec::new(),
+                warnings: Vec::new(),
                 loads: vec![ReactorLoadView { busy_ns: 5, connections: 5, ..ReactorLoadView::default() }],
             }
         })

@@ -8,7 +8,7 @@ use ashlar_cluster::api::{DeviceSpaceView, ExtentView, SpaceView};
 use ashlar_cluster::service::{
     BoxFuture, Diff, DiffQuery, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage,
 };
-use ashlar_cluster::state::{GroupId, NewDevice, Policy, Reason, RefusalKind, State, VolumeId};
+use ashlar_cluster::state::{ApiErrorKind, GroupId, NewDevice, Policy, Reason, State, VolumeId};
 use uuid::Uuid;
 
 /// The fake engine's state.
@@ -40,7 +40,7 @@ pub struct FakeStorage {
 }
 
 fn full() -> Reason {
-    Reason::new(RefusalKind::NoSpace, "the devices are full").next("ashlar device add PATH")
+    Reason::new(ApiErrorKind::NoSpace, "the devices are full").hint("ashlar device add PATH")
 }
 
 impl FakeStorage {
@@ -54,7 +54,7 @@ impl Storage for FakeStorage {
         self.act(|engine| {
             let size = engine.disks.get(&new.path).copied().or(new.size_bytes);
             let Some(size) = size else {
-                return Err(Reason::new(RefusalKind::NotFound, format!("there is no file {}", new.path)));
+                return Err(Reason::new(ApiErrorKind::NotFound, format!("there is no file {}", new.path)));
             };
             new.size_bytes = Some(size);
             engine.devices.insert(new.id);
@@ -202,7 +202,7 @@ impl Storage for FakeStorage {
                 unavailable: BTreeMap::new(),
                 is_incomplete: false,
                 scrubs: BTreeMap::new(),
-                stale_bytes: 1 << 10,
+                reclaimable_bytes: 1 << 10,
                 low_space_percent: engine.low_space_percent,
             }
         })

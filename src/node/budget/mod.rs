@@ -8,7 +8,7 @@
 mod tests;
 
 use ashlar_cluster::http;
-use ashlar_cluster::state::{Reason, RefusalKind};
+use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
@@ -215,7 +215,7 @@ impl MemoryPlan {
             [] => "give the node more memory".to_owned(),
             _ => format!("give the node more memory, or lower or remove {}", explicit.join(", ")),
         };
-        Reason::new(RefusalKind::Limit, why).next(next)
+        Reason::new(ApiErrorKind::Limit, why).hint(next)
     }
 }
 
@@ -259,7 +259,7 @@ impl FilePlan {
             self.disks,
             self.api_connections,
         );
-        Reason::new(RefusalKind::Limit, why).next(MORE_FILES)
+        Reason::new(ApiErrorKind::Limit, why).hint(MORE_FILES)
     }
 }
 
@@ -363,7 +363,7 @@ impl Budget {
             size(self.memory_volume_bytes),
             size(used_bytes),
         );
-        Err(Reason::new(RefusalKind::Limit, why).next(
+        Err(Reason::new(ApiErrorKind::Limit, why).hint(
             "choose a smaller size or a volume on a device, or give the node more memory and restart it",
         ))
     }
@@ -379,7 +379,7 @@ impl Budget {
             self.open_files, self.disks_max
         );
         let next = format!("{MORE_FILES} and restart the node; a restart alone reserves fewer for hosts");
-        Err(Reason::new(RefusalKind::Limit, why).next(next))
+        Err(Reason::new(ApiErrorKind::Limit, why).hint(next))
     }
 }
 
@@ -417,7 +417,7 @@ fn check_reactors(
 ) -> Result<(), Reason> {
     let fewer = if reactors > 1 { ", or lower reactors.cores" } else { "" };
     let error =
-        |why: String, next: &str| Err(Reason::new(RefusalKind::Limit, why).next(format!("{next}{fewer}")));
+        |why: String, next: &str| Err(Reason::new(ApiErrorKind::Limit, why).hint(format!("{next}{fewer}")));
     if let Some(threads) = resources.threads.filter(|&threads| reactors_for_threads(threads) < reactors) {
         let needed = PROCESS_THREADS + reactors * (REACTOR_THREADS + RING_WORKERS_MIN);
         let why = format!("{}, and a node with {reactors} reactor(s) needs {needed}", thread_limit(threads));

@@ -17,8 +17,8 @@ fn files(limit: u64) -> Resources {
 fn fit(config: &str, resources: &Resources, cores: usize) -> Result<Budget, String> {
     let config = Config::parse("test.toml", config).unwrap();
     Budget::fit(&config, resources, cores, 1).map_err(|reason| {
-        let refusal = reason.refuse("start");
-        format!("{}; {}", refusal.why, refusal.next)
+        let refusal = reason.into_error("start");
+        format!("{}; {}", refusal.cause, refusal.hint)
     })
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use ashlar_cluster::state::{Action, Growth, Reason, RefusalKind};
+use ashlar_cluster::state::{Action, ApiErrorKind, Growth, Reason};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, GroupId};
 use ashlar_engine::store::ChunkStore;
@@ -114,7 +114,7 @@ impl NodeStorage {
         let Some(control) = self.control.get() else { return };
         let growth = self.remembered().await;
         if let Err(refusal) = control.submit(Action::CatchUp { growth }).await {
-            tracing::error!("what is newer than the control state was not given up: {}", refusal.why);
+            tracing::error!("what is newer than the control state was not given up: {}", refusal.cause);
         }
     }
 
@@ -141,7 +141,7 @@ impl NodeStorage {
     pub(super) fn check_age(&self) -> Result<(), Reason> {
         if self.is_older() {
             let why = "the control state is older than what is on the devices";
-            return Err(Reason::new(RefusalKind::Conflict, why).next("`ashlar status` says what to do"));
+            return Err(Reason::new(ApiErrorKind::Conflict, why).hint("`ashlar status` says what to do"));
         }
         Ok(())
     }

@@ -60,7 +60,7 @@ impl Home {
             let seats = &home.seats;
             let before = wanted(&control, group);
             let checked = move |home: Rc<Self>| async move { home.check_here(operation, group).await };
-            let checked = seats.run_on_all(checked).await.map_err(|reason| reason.why);
+            let checked = seats.run_on_all(checked).await.map_err(|reason| reason.cause);
             let checked = checked.and_then(|all| all.into_iter().collect::<Result<Vec<_>, String>>());
             let over = move |home: Rc<Self>| async move { home.drains.borrow_mut().remove(&operation) };
             let _ = seats.run_on_all(over).await;
@@ -196,7 +196,7 @@ pub(super) fn joined(found: Vec<CheckedGroup>) -> Vec<CheckedGroup> {
                 sum.blocks += one.blocks;
                 sum.pages += one.pages;
                 sum.read_bytes += one.read_bytes;
-                sum.counted_segments += one.counted_segments;
+                sum.verified_segments += one.verified_segments;
                 sum.damages.extend(one.damages);
                 sum.more_damages += one.more_damages;
             }
@@ -216,7 +216,7 @@ fn checked_group(lane: &Lane, found: &Verified) -> CheckedGroup {
         blocks: found.blocks,
         pages: found.pages,
         read_bytes: found.bytes,
-        counted_segments: found.counted,
+        verified_segments: found.counted,
         damages: found.damages.iter().map(|damage| damaged(lane, damage)).chain(miscounted).collect(),
         more_damages: found.more_damages,
     }

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use ashlar_cluster::service::Progress;
-use ashlar_cluster::state::{Reason, RefusalKind};
+use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_config::Bytes;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::groups::reserve_slots;
@@ -40,16 +40,16 @@ impl Home {
         let pool = self.groups.pool();
         let Some((used, room)) = self.room_beside(device) else {
             let why = "it is missing, so what it holds cannot be moved";
-            return Err(Reason::new(RefusalKind::NotFound, why)
-                .next("reconnect it, under any name: `ashlar device add PATH` takes it back with its data. Only if it is \
+            return Err(Reason::new(ApiErrorKind::NotFound, why)
+                .hint("reconnect it, under any name: `ashlar device add PATH` takes it back with its data. Only if it is \
                  gone for good, --force abandons the data that has no other replica"));
         };
         let takes = pool.devices_that_take() - usize::from(pool.takes(device));
         if takes < copies {
             let why =
                 format!("groups have {copies} copies, and without it there are {takes} devices for them");
-            return Err(Reason::new(RefusalKind::Conflict, why)
-                .next("add another device first: ashlar device add PATH"));
+            return Err(Reason::new(ApiErrorKind::Conflict, why)
+                .hint("add another device first: ashlar device add PATH"));
         }
         let others = pool.stores().into_iter().map(|store| store.info());
         let others: Vec<_> = others.filter(|info| info.device != device && !info.failed).collect();
@@ -64,7 +64,7 @@ impl Home {
             let why = format!(
                 "what is stored and reserved takes {needed}, and without the device there would be {hold} for it"
             );
-            return Err(Reason::new(RefusalKind::NoSpace, why).next("add a device first, or delete data"));
+            return Err(Reason::new(ApiErrorKind::NoSpace, why).hint("add a device first, or delete data"));
         }
         Ok(())
     }
@@ -93,7 +93,7 @@ impl Home {
         let (mut lacks, mut fruitless) = (self.lacks(device), 0);
         while lacks > 0 && fruitless < FRUITLESS_MAX {
             let make_space = |home: Rc<Self>| async move { home.groups.make_space(None).await };
-            self.seats.run_on_all(make_space).await.map_err(|reason| reason.why)?;
+            self.seats.run_on_all(make_space).await.map_err(|reason| reason.cause)?;
             let now = self.lacks(device);
             fruitless = if now < lacks { 0 } else { fruitless + 1 };
             lacks = lacks.min(now);
@@ -165,7 +165,7 @@ impl Home {
                 return Ok(());
             }
             let rolled = self.seats.run_on_all(|home| async move { home.roll_all().await }).await;
-            rolled.map_err(|reason| reason.why)?.into_iter().collect::<Result<(), _>>()?;
+            rolled.map_err(|reason| reason.cause)?.into_iter().collect::<Result<(), _>>()?;
         }
         Err(why)
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_cluster::api::ScrubView;
 use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
-use ashlar_cluster::state::{self, Compression, Reason, RefusalKind};
+use ashlar_cluster::state::{self, ApiErrorKind, Compression, Reason};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::groups::{Groups, UnwrittenGroup};
@@ -238,24 +238,24 @@ impl Sum {
 /// What a lane's error means for whoever asked.
 pub(super) fn reason(error: &LaneError) -> Reason {
     if *error == LaneError::Store(StoreError::NoDevice) {
-        return Reason::new(RefusalKind::Conflict, "fewer devices can be used than there are to be copies")
-            .next("`ashlar device list` shows them; add one with `ashlar device add PATH`");
+        return Reason::new(ApiErrorKind::Conflict, "fewer devices can be used than there are to be copies")
+            .hint("`ashlar device list` shows them; add one with `ashlar device add PATH`");
     }
     if let LaneError::Unreserved { what, bytes, bytes_max } = error {
         let (bytes, most) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
         let message = format!(
             "{bytes} would have to be reserved, so that {what}, and {most} can be, beside what compaction needs"
         );
-        return Reason::new(RefusalKind::NoSpace, message)
-            .next("delete or unmap data, or add a device with `ashlar device add PATH`");
+        return Reason::new(ApiErrorKind::NoSpace, message)
+            .hint("delete or unmap data, or add a device with `ashlar device add PATH`");
     }
     let kind = match error {
-        LaneError::NoVolume | LaneError::NoSnapshot => RefusalKind::NotFound,
-        LaneError::InUse(_) => RefusalKind::InUse,
-        LaneError::Exists => RefusalKind::Exists,
-        LaneError::Full => RefusalKind::NoSpace,
-        LaneError::OutOfRange => RefusalKind::Invalid,
-        _ => RefusalKind::Failed,
+        LaneError::NoVolume | LaneError::NoSnapshot => ApiErrorKind::NotFound,
+        LaneError::InUse(_) => ApiErrorKind::InUse,
+        LaneError::Exists => ApiErrorKind::Exists,
+        LaneError::Full => ApiErrorKind::NoSpace,
+        LaneError::OutOfRange => ApiErrorKind::Invalid,
+        _ => ApiErrorKind::Failed,
     };
     Reason::new(kind, error.to_string())
 }
@@ -268,15 +268,15 @@ fn reason_of_size(error: &LaneError, lanes: usize, before: u64) -> Reason {
         LaneError::Unreserved { bytes_max, .. } if lanes == 1 && *bytes_max >= MIB => {
             // Exact, so that it can be asked for as it stands.
             let largest = Bytes::new((before + bytes_max) / MIB * MIB);
-            let others = reason.next.clone();
-            reason.next(format!("ask for a size of {largest} at most, which can be had now; or {others}"))
+            let others = reason.hint.clone();
+            reason.hint(format!("ask for a size of {largest} at most, which can be had now; or {others}"))
         }
         _ => reason,
     }
 }
 
 fn failed(error: impl std::fmt::Display) -> Reason {
-    Reason::new(RefusalKind::Failed, error.to_string())
+    Reason::new(ApiErrorKind::Failed, error.to_string())
 }
 
 impl Home {
@@ -441,7 +441,7 @@ impl Home {
     pub async fn create_volume(&self, new: &LogVolume) -> Result<(), Reason> {
         let compression = engine_compression(new.policy.compression);
         let (group, id) = (GroupId(new.group.0), VolumeId(new.volume.0));
-        let copies = usize::from(new.policy.copies);
+        let copies = usize::from(new.policy.replicas);
         if new.is_lazy {
             let volumes = BTreeMap::from([(id, new.size_bytes)]);
             self.groups.declare_unwritten(group, UnwrittenGroup { replicas: copies, compression, volumes });
@@ -449,10 +449,10 @@ impl Home {
         }
         if !new.is_first && !self.groups.is_open(group) {
             return Err(Reason::new(
-                RefusalKind::Unavailable,
+                ApiErrorKind::Unavailable,
                 "the data of its group cannot be reached now; they stay as they are",
             )
-            .next("`ashlar status` says why; bring back the device that is missing"));
+            .hint("`ashlar status` says why; bring back the device that is missing"));
         }
         let made = if new.thick {
             self.groups.create_thick_volume_in(group, copies, id, new.size_bytes, compression).await

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_cluster::service::DiskContents;
-use ashlar_cluster::state::{self, DiskIdentity, Reason, RefusalKind};
+use ashlar_cluster::state::{self, ApiErrorKind, DiskIdentity, Reason};
 use ashlar_engine::store::{ChunkStore, FormatError, OpenError, OpenOptions};
 use ashlar_runtime::{Device, PCI_PREFIX};
 use uuid::Uuid;
@@ -36,7 +36,7 @@ pub(in crate::node) fn check_not_member(
 ) -> Result<(), Reason> {
     let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
     let why = format!("it is device {id} of this node, recorded at {}, or a copy of it", device.path);
-    Err(Reason::new(RefusalKind::InUse, why).next(
+    Err(Reason::new(ApiErrorKind::InUse, why).hint(
         "Ashlar never overwrites such a disk; `ashlar device add PATH` takes a missing device back with its \
          data, and `ashlar device list` shows those in use",
     ))
@@ -58,10 +58,10 @@ pub(super) fn not_formatted(error: &FormatError, devices: &BTreeMap<Uuid, state:
             "check that this is the right disk (`lsblk -f`), since names change between boots. Only if nothing \
              on it is needed, --force erases it"
         }
-        FormatError::Silent => return Reason::new(RefusalKind::Failed, error.to_string()),
+        FormatError::Silent => return Reason::new(ApiErrorKind::Failed, error.to_string()),
         _ => "",
     };
-    Reason::new(RefusalKind::Invalid, error.to_string()).next(next)
+    Reason::new(ApiErrorKind::Invalid, error.to_string()).hint(next)
 }
 
 impl NodeStorage {

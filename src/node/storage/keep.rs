@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_cluster::api::Phase;
-use ashlar_cluster::state::{self, Action, LaneNote, LaneRecord, LaneSeal, Refusal, RefusalKind};
+use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneNote, LaneRecord, LaneSeal};
 use ashlar_engine::ids::{Epoch, GroupId, LaneId, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, Refused};
 use ashlar_engine::segment::ShardSet;
@@ -29,8 +29,8 @@ const CONTROL_PAUSE: Duration = Duration::from_millis(10);
 const END_AGAIN: Duration = Duration::from_secs(5);
 
 /// Whether the control state could not be written, which may be over soon.
-fn passes(refusal: &Refusal) -> bool {
-    matches!(refusal.kind, RefusalKind::NoSpace | RefusalKind::Failed)
+fn passes(refusal: &ApiError) -> bool {
+    matches!(refusal.kind, ApiErrorKind::NoSpace | ApiErrorKind::Failed)
 }
 
 /// The engine's coordinator on a node: decisions are in force when the control state has them on disk.
@@ -71,9 +71,9 @@ impl KeptDecisions {
                             Phase::Draining => !matches!(note, LaneNote::Checkpoint { .. }),
                         };
                         if !passes(&refusal) || !waits || env.now() >= end {
-                            return Err(Refused(refusal.why));
+                            return Err(Refused(refusal.cause));
                         }
-                        tracing::warn!("the control state cannot be written, writes wait: {}", refusal.why);
+                        tracing::warn!("the control state cannot be written, writes wait: {}", refusal.cause);
                     }
                 }
                 env.sleep_until(env.now().plus(AGAIN)).await;
@@ -93,7 +93,7 @@ impl Home {
             };
             let end = Action::FinishOperation { operation, failure: failure.clone() };
             let Err(refusal) = control.submit(end).await else { return };
-            tracing::error!(operation, "the end of an operation was not kept: {}", refusal.why);
+            tracing::error!(operation, "the end of an operation was not kept: {}", refusal.cause);
             if !passes(&refusal) {
                 return;
             }

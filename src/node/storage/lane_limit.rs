@@ -1,7 +1,7 @@
 //! The limit on a node's lanes. Every lane has a fence on every device, and a device's fence table has the
 //! size that it was formatted with.
 
-use ashlar_cluster::state::{NewVolume, Reason, RefusalKind, State};
+use ashlar_cluster::state::{ApiErrorKind, NewVolume, Reason, State};
 
 use super::NodeStorage;
 use super::home::Home;
@@ -32,7 +32,7 @@ impl NodeStorage {
         }
         let devices = if all_open { "its devices allow" } else { "while a device is missing it allows" };
         let why = format!("the node's groups would have {lanes} lanes in total, and {devices} {lanes_max}");
-        Err(Reason::new(RefusalKind::Limit, why).next(
+        Err(Reason::new(ApiErrorKind::Limit, why).hint(
             "put the volume into an existing group (GROUP/NAME), ask for fewer lanes, or delete a group",
         ))
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ashlar_cluster::api::ExtentView;
 use ashlar_cluster::service::{Diff, DiffQuery};
-use ashlar_cluster::state::{self, LANES_MAX, Reason, RefusalKind};
+use ashlar_cluster::state::{self, ApiErrorKind, LANES_MAX, Reason};
 use ashlar_engine::groups::PoolLane;
 use ashlar_engine::ids::GroupId;
 use ashlar_engine::lane::multi_lane::{self, Member, Unrestored};
@@ -82,7 +82,7 @@ impl Far {
         let asked = self.seats.run_in(group, move |home| async move {
             act(home.groups.lane(group).ok_or(LaneError::Closed)?).await
         });
-        asked.await.unwrap_or_else(|reason| Err(LaneError::Absent(reason.why)))
+        asked.await.unwrap_or_else(|reason| Err(LaneError::Absent(reason.cause)))
     }
 }
 
@@ -164,8 +164,8 @@ impl Home {
 pub(super) fn unrestored(error: &Unrestored) -> Reason {
     match error {
         Unrestored::Untouched(error) => reason(error),
-        Unrestored::Halfway(_) => Reason::new(RefusalKind::Failed, error.to_string())
-            .next("`ashlar status` says what is missing; hosts wait meanwhile"),
+        Unrestored::Halfway(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
+            .hint("`ashlar status` says what is missing; hosts wait meanwhile"),
     }
 }
 

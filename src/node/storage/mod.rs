@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_cluster::service::Storage;
 use ashlar_cluster::state::{
-    DeviceState, Group, GroupId, OperationKind, Reason, RefusalKind, State, Volume, VolumeId,
+    ApiErrorKind, DeviceState, Group, GroupId, OperationKind, Reason, State, Volume, VolumeId,
 };
 use ashlar_config::Config;
 use ashlar_engine::ids::GroupId as EngineGroup;
@@ -200,7 +200,7 @@ impl NodeStorage {
                     }
                     Err(why) => Ok(Err(why)),
                 };
-                if let Err(why) = opened.unwrap_or_else(|reason| Err(reason.why)) {
+                if let Err(why) = opened.unwrap_or_else(|reason| Err(reason.cause)) {
                     tracing::error!(path = device.path, "a device cannot be used: {why}");
                     self.faults.lock().expect("no panic while held").insert(id, why);
                 }
@@ -215,7 +215,7 @@ impl NodeStorage {
                     OperationKind::DrainDevice { device, .. } => {
                         self.drain_device(device, operation.id).await
                     }
-                    OperationKind::RebuildCopies {} => self.rebuild_copies(operation.id).await,
+                    OperationKind::RebuildReplicas {} => self.rebuild_copies(operation.id).await,
                     OperationKind::CheckGroups { .. } => self.end_check(operation.id).await,
                 }
             }
@@ -237,7 +237,7 @@ impl NodeStorage {
     /// Has devices that failed before take data where groups would have too few without them: what failed them may be over, as
     /// when a file system was full. One that still fails is left alone again with its next write.
     async fn use_failed(&self, state: &State) {
-        let needed = state.groups().values().map(|group| group.policy.copies).max().map_or(0, usize::from);
+        let needed = state.groups().values().map(|group| group.policy.replicas).max().map_or(0, usize::from);
         let failed = state.devices().values().filter(|device| device.state == DeviceState::Failed);
         let failed: Vec<_> = failed.map(|device| device.id).collect();
         let used = self.seats.run(move |home| async move { home.use_failed(&failed, needed) }).await;
@@ -267,7 +267,7 @@ impl NodeStorage {
         let mut known = BTreeMap::new();
         for (_, group) in state.log_groups() {
             self.seats.spread(EngineGroup(group.id.0), group.policy.lanes);
-            let what = (group.ana_group_id, group.policy.copies);
+            let what = (group.ana_group_id, group.policy.replicas);
             known.extend(group.lanes().map(|lane| (EngineGroup(lane.0), what)));
         }
         // While devices are missing, the engine opens only the groups that it can prove complete.
@@ -341,7 +341,7 @@ impl NodeStorage {
                 self.open_errors.lock().expect("no panic while held").insert(group, error.to_string());
                 return Err(error);
             }
-            Err(reason) => tracing::error!(?group, "a group cannot be opened: {}", reason.why),
+            Err(reason) => tracing::error!(?group, "a group cannot be opened: {}", reason.cause),
         }
         Ok(())
     }
@@ -365,7 +365,7 @@ impl NodeStorage {
 
     async fn discard(&self, group: EngineGroup) -> Result<(), String> {
         let discarded = self.seats.run(move |home| async move { home.groups.discard(group).await }).await;
-        discarded.map_err(|reason| reason.why)?.map_err(|error| error.to_string())
+        discarded.map_err(|reason| reason.cause)?.map_err(|error| error.to_string())
     }
 
     /// Deletes what the control state does not know of a group.
@@ -400,7 +400,7 @@ impl NodeStorage {
             let disk = home.sized_disk(&spec, may_change).await?;
             here().open_log(spec, disk, control)
         };
-        let opened = self.seats.run_in_lanes(group, open).await.map_err(|reason| reason.why)?;
+        let opened = self.seats.run_in_lanes(group, open).await.map_err(|reason| reason.cause)?;
         let has: Vec<_> = opened.iter().map(Result::is_ok).collect();
         let lanes = self.seats.lanes(group);
         let place = |(lane, part): (&Lane, Result<_, String>)| Ok((self.seats.of(lane.group).id(), part?));
@@ -419,7 +419,7 @@ impl NodeStorage {
     /// Makes a log-structured volume larger, if it is smaller than this.
     ///
     /// # Errors
-    /// [`RefusalKind::NoSpace`] where it is thick and there is no space for that.
+    /// [`ApiErrorKind::NoSpace`] where it is thick and there is no space for that.
     pub async fn grow_volume(&self, group: GroupId, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
         let (group, volume) = (EngineGroup(group.0), EngineVolume(volume.0));
         let grow = move |home: Rc<Home>, lane: Lane| async move {
@@ -454,7 +454,7 @@ impl NodeStorage {
         // one copy, and needs all others to know which checkpoint is the newest.
         let all_there = self.faults.lock().expect("no panic while held").is_empty();
         let failing = self.seats.run(|home| async move { home.groups_on_failed_devices() }).await?;
-        let alone = state.groups().values().filter(|group| group.policy.copies == 1);
+        let alone = state.groups().values().filter(|group| group.policy.replicas == 1);
         let alone = alone.flat_map(|group| group.lanes().map(|lane| EngineGroup(lane.0)));
         let stay: BTreeSet<_> = alone.filter(|group| !all_there || failing.contains(group)).collect();
         let shut = self.seats.run_on_all(move |home| {
@@ -522,8 +522,8 @@ impl NodeStorage {
         let open = self.open_groups().await?;
         if unreachable.iter().any(|lane| open.contains(lane)) {
             // The device's chunks of that lane would be taken for obsolete.
-            return Err(Reason::new(RefusalKind::Unavailable, "a group that needs it could not be closed")
-                .next("try again"));
+            return Err(Reason::new(ApiErrorKind::Unavailable, "a group that needs it could not be closed")
+                .hint("try again"));
         }
         let reopen = move |home: Rc<Home>| async move { home.reopen(opened, id, failed, &open).await };
         let reopened = self.seats.run(reopen).await?;
@@ -538,8 +538,8 @@ impl NodeStorage {
             }
             Err(why) => {
                 faults.insert(id, why.clone());
-                Err(Reason::new(RefusalKind::Conflict, why)
-                    .next("no data was lost; a restart of the node looks for the device again"))
+                Err(Reason::new(ApiErrorKind::Conflict, why)
+                    .hint("no data was lost; a restart of the node looks for the device again"))
             }
         }
     }
@@ -548,7 +548,7 @@ impl NodeStorage {
     pub async fn not_drained(&self, state: &State, operation: u64) -> Option<String> {
         let device = state.operations().get(&operation)?.kind.drained()?;
         let check = move |home: Rc<Home>| async move { home.check_drained(device) };
-        self.seats.run(check).await.unwrap_or_else(|reason| Err(reason.why)).err()
+        self.seats.run(check).await.unwrap_or_else(|reason| Err(reason.cause)).err()
     }
 
     /// The groups with something on `device`.

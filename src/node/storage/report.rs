@@ -32,7 +32,7 @@ impl Home {
         let mut live = LiveStorage::default();
         for (group, lane) in self.groups.reports() {
             let of = self.seats.lane(group).of;
-            live.stale_bytes += lane.reclaimable_bytes;
+            live.reclaimable_bytes += lane.reclaimable_bytes;
             add_group(&mut live, (group, of), &lane, &self.shares);
         }
         self.shares.refresh(self.env(), &self.groups);
@@ -242,7 +242,7 @@ fn add_group(
             stored_bytes: Some(alone.unwrap_or(stored)),
             // All that lives and is no volume's alone: shared by several, of snapshots, and the maps.
             shared_bytes: alone.map(|alone| lane.live_bytes.saturating_sub(alone)),
-            compressed_bytes: Some(logical.saturating_sub(stored)),
+            compression_saved_bytes: Some(logical.saturating_sub(stored)),
             physical_bytes: Some(lane.physical_bytes),
             reserved_bytes: Some(lane.volumes.iter().map(|volume| volume.reserved_bytes).sum()),
         },
@@ -257,7 +257,7 @@ fn add_space<K: Ord>(all: &mut BTreeMap<K, SpaceView>, of: K, one: SpaceView) {
             logical_bytes: sum(all.logical_bytes, one.logical_bytes),
             stored_bytes: sum(all.stored_bytes, one.stored_bytes),
             shared_bytes: sum(all.shared_bytes, one.shared_bytes),
-            compressed_bytes: sum(all.compressed_bytes, one.compressed_bytes),
+            compression_saved_bytes: sum(all.compression_saved_bytes, one.compression_saved_bytes),
             physical_bytes: sum(all.physical_bytes, one.physical_bytes),
             reserved_bytes: sum(all.reserved_bytes, one.reserved_bytes),
         }
@@ -286,7 +286,7 @@ fn volume_space(volume: &VolumeReport, shared: Option<u64>, copies: u8) -> Space
         logical_bytes: Some(volume.mapped_bytes),
         stored_bytes: Some(alone),
         shared_bytes: shared,
-        compressed_bytes: Some(volume.mapped_bytes.saturating_sub(volume.stored_bytes)),
+        compression_saved_bytes: Some(volume.mapped_bytes.saturating_sub(volume.stored_bytes)),
         physical_bytes: shared.map(|_| alone * u64::from(copies)),
         reserved_bytes: Some(volume.reserved_bytes),
     }
@@ -331,10 +331,10 @@ pub(super) fn add_report(all: &mut LiveStorage, one: LiveStorage) {
         unavailable,
         is_incomplete,
         scrubs,
-        stale_bytes,
+        reclaimable_bytes,
         low_space_percent,
     } = one;
-    all.stale_bytes += stale_bytes;
+    all.reclaimable_bytes += reclaimable_bytes;
     // Only one reactor has the devices.
     all.low_space_percent = all.low_space_percent.or(low_space_percent);
     super::scrub::add(&mut all.scrubs, scrubs);

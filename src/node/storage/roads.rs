@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use ashlar_cluster::api::{DeviceRoad, DeviceRoute};
-use ashlar_config::{Device, Road as Wanted};
+use ashlar_cluster::api::{DeviceBackend, SelectedBackend};
+use ashlar_config::{Backend as Wanted, Device};
 use ashlar_runtime::{Backend, OpenDevice, OpenError, OpenOptions};
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ use crate::node::paths::canonical;
 pub(crate) struct Roads {
     /// Those to be used by NVMe commands where that works, by where their names lead.
     by_commands: BTreeSet<PathBuf>,
-    taken: Mutex<BTreeMap<Uuid, DeviceRoute>>,
+    taken: Mutex<BTreeMap<Uuid, SelectedBackend>>,
 }
 
 impl Roads {
@@ -24,7 +24,7 @@ impl Roads {
     pub fn new(devices: &[Device]) -> Self {
         let by_commands = devices.iter().filter_map(|device| match device {
             // One that is not there may come later, under the path that was written.
-            Device::Path { path, road: Wanted::Auto } => Some(canonical(path).unwrap_or(path.clone())),
+            Device::Path { path, backend: Wanted::Auto } => Some(canonical(path).unwrap_or(path.clone())),
             _ => None,
         });
         Self { by_commands: by_commands.collect(), taken: Mutex::default() }
@@ -38,13 +38,13 @@ impl Roads {
 
     /// Takes note of how a device is reached, or the image of a volume of that identity.
     pub fn note(&self, id: Uuid, opened: &OpenDevice) {
-        let road = match opened.backend() {
-            Backend::File => DeviceRoad::File,
-            Backend::Block => DeviceRoad::Block,
-            Backend::Passthrough => DeviceRoad::Passthrough,
-            Backend::Vfio => DeviceRoad::Vfio,
+        let backend = match opened.backend() {
+            Backend::File => DeviceBackend::File,
+            Backend::Block => DeviceBackend::Block,
+            Backend::Passthrough => DeviceBackend::Passthrough,
+            Backend::Vfio => DeviceBackend::Vfio,
         };
-        let route = DeviceRoute { road, detour: opened.fallback_reason().map(str::to_owned) };
+        let route = SelectedBackend { backend, fallback_reason: opened.fallback_reason().map(str::to_owned) };
         self.taken.lock().expect("no panic while held").insert(id, route);
     }
 
@@ -61,11 +61,11 @@ impl Roads {
     /// Whether an open device, or the image of a volume, is a disk and no file.
     pub fn is_disk(&self, id: Uuid) -> bool {
         let taken = self.taken.lock().expect("no panic while held");
-        taken.get(&id).is_some_and(|route| route.road != DeviceRoad::File)
+        taken.get(&id).is_some_and(|route| route.backend != DeviceBackend::File)
     }
 
     /// How each open device is reached.
-    pub fn routes(&self) -> BTreeMap<Uuid, DeviceRoute> {
+    pub fn routes(&self) -> BTreeMap<Uuid, SelectedBackend> {
         self.taken.lock().expect("no panic while held").clone()
     }
 }
@@ -80,7 +80,7 @@ mod tests {
         let folder = folder.path().canonicalize().unwrap();
         std::fs::write(folder.join("disk"), b"").unwrap();
         std::os::unix::fs::symlink(folder.join("disk"), folder.join("link")).unwrap();
-        let device = |name: &str, road| Device::Path { path: folder.join(name), road };
+        let device = |name: &str, backend| Device::Path { path: folder.join(name), backend };
         let roads = Roads::new(&[device("link", Wanted::Auto), device("other", Wanted::Block)]);
         assert_eq!(roads.by_commands, BTreeSet::from([folder.join("disk")]));
     }
@@ -92,7 +92,10 @@ mod tests {
         std::fs::write(&path, [0; 8192]).unwrap();
         let (roads, id) = (Roads::default(), Uuid::new_v4());
         roads.note(id, &roads.open(&path).unwrap());
-        assert_eq!(roads.routes()[&id], DeviceRoute { road: DeviceRoad::File, detour: None });
+        assert_eq!(
+            roads.routes()[&id],
+            SelectedBackend { backend: DeviceBackend::File, fallback_reason: None }
+        );
         assert!(!roads.is_disk(id));
         roads.forget(id);
         assert!(roads.routes().is_empty());

@@ -21,8 +21,8 @@ impl Home {
                 running: scrub.running,
                 done_bytes: scrub.done_bytes,
                 total_bytes: scrub.total_bytes,
-                ended_age_ms: scrub.ended.map(|ended| now.since(ended).as_millis() as u64),
-                damaged: scrub.damaged,
+                last_pass_age_ms: scrub.ended.map(|ended| now.since(ended).as_millis() as u64),
+                corruptions: scrub.damaged,
             };
             add(&mut all, Scrubs::from([(GroupId(self.seats.lane(group).of.0), view)]));
         }

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::Mutex;
 
-use ashlar_cluster::state::{Reason, RefusalKind};
+use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_engine::ids::GroupId;
 use ashlar_runtime::ReactorHandle;
 
@@ -226,7 +226,7 @@ where
 }
 
 fn unavailable(error: impl std::fmt::Display) -> Reason {
-    Reason::new(RefusalKind::Unavailable, error.to_string())
+    Reason::new(ApiErrorKind::Unavailable, error.to_string())
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use ashlar_cluster::service::{
     BoxFuture, CheckedGroup, Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, SnapshotSpace, Storage,
 };
 use ashlar_cluster::state::{
-    DeviceState, GroupId, Growth, NewDevice, Policy, Reason, RefusalKind, State, VolumeId,
+    ApiErrorKind, DeviceState, GroupId, Growth, NewDevice, Policy, Reason, State, VolumeId,
 };
 use ashlar_engine::ids::GroupId as EngineGroup;
 use ashlar_engine::log::Inventory;
@@ -38,7 +38,7 @@ fn open_new(new: &NewDevice, roads: &Roads) -> Result<OpenDevice, Reason> {
         (false, Some(size_bytes)) => OpenDevice::create(path, size_bytes, OpenOptions::default()),
         (false, None) => {
             let why = format!("{} does not exist, and no size was given to make it", new.path);
-            return Err(Reason::new(RefusalKind::NotFound, why).next(
+            return Err(Reason::new(ApiErrorKind::NotFound, why).hint(
                 "check that the disk is connected or its file system mounted; to create a new file, say how \
                  large, e.g. --size 100GiB",
             ));
@@ -65,16 +65,16 @@ impl Storage for NodeStorage {
             self.check_age()?;
             let found = kept(Path::new(&new.path));
             let path = found
-                .map_err(|error| Reason::new(RefusalKind::NotFound, format!("{}: {error}", new.path)))?;
+                .map_err(|error| Reason::new(ApiErrorKind::NotFound, format!("{}: {error}", new.path)))?;
             let Some(text) = path.to_str() else {
-                return Err(Reason::new(RefusalKind::Invalid, format!("{} is not UTF-8", path.display())));
+                return Err(Reason::new(ApiErrorKind::Invalid, format!("{} is not UTF-8", path.display())));
             };
             new.path = text.to_owned();
             let made = !path.exists() && !text.starts_with(PCI_PREFIX);
             let (asked, roads) = (new.clone(), Arc::clone(&self.roads));
             let opened = self.in_time(move || open_new(&asked, &roads)).await;
             let device = opened.unwrap_or_else(|| {
-                Err(Reason::new(RefusalKind::Failed, format!("{}: {SILENT}", new.path)))
+                Err(Reason::new(ApiErrorKind::Failed, format!("{}: {SILENT}", new.path)))
             })?;
             self.roads.note(new.id, &device);
             new.size_bytes = Some(device.size_bytes());
@@ -126,18 +126,18 @@ impl Storage for NodeStorage {
             if !is_missing && device.state == DeviceState::Draining {
                 // It would have to be closed, with what has not been moved yet.
                 return Err(Reason::new(
-                    RefusalKind::Conflict,
+                    ApiErrorKind::Conflict,
                     "what it holds is being moved to other devices",
                 )
-                .next("add it again when that has ended: `ashlar operation list` shows how far it is"));
+                .hint("add it again when that has ended: `ashlar operation list` shows how far it is"));
             }
             if !is_missing && device.state != DeviceState::Failed {
                 // Where it has failed since it was opened, it has to be opened anew.
                 let used = self.seats.run(move |home| async move { home.use_again(id) }).await?;
                 if !used {
-                    if self.groups_on(state, id).await?.iter().any(|group| group.policy.copies > 1) {
+                    if self.groups_on(state, id).await?.iter().any(|group| group.policy.replicas > 1) {
                         let why = "groups with copies went on without it, and still read what it has of them";
-                        return Err(Reason::new(RefusalKind::Conflict, why).next(
+                        return Err(Reason::new(ApiErrorKind::Conflict, why).hint(
                             "a restart of the node takes it back; `ashlar device remove` moves its data elsewhere",
                         ));
                     }
@@ -156,7 +156,7 @@ impl Storage for NodeStorage {
             *self.inventory.lock().expect("no panic while held") = Inventory::Partial;
             let groups = self.groups_on(state, id).await?;
             // The others go on with the copies that are left.
-            for group in groups.into_iter().filter(|group| group.policy.copies == 1) {
+            for group in groups.into_iter().filter(|group| group.policy.replicas == 1) {
                 self.leave(EngineGroup(group.id.0)).await;
             }
             self.close(id).await?;
@@ -173,7 +173,7 @@ impl Storage for NodeStorage {
     fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
             let groups = self.groups_on(state, device).await?;
-            let most = groups.iter().map(|group| usize::from(group.policy.copies)).max().unwrap_or(0);
+            let most = groups.iter().map(|group| usize::from(group.policy.replicas)).max().unwrap_or(0);
             let live = self.seats.run_on_all(|home| async move { home.live() }).await?.concat();
             self.seats.run(move |home| async move { home.check_drain(device, most, &live) }).await?
         })
@@ -224,12 +224,12 @@ impl Storage for NodeStorage {
             let is_missing = !self.faults.lock().expect("no panic while held").is_empty();
             if new.is_first && !new.is_new && is_missing {
                 let why = "a device is missing, and may have data of the group from before: they would be taken for newer ones";
-                return Err(Reason::new(RefusalKind::Unavailable, why)
-                    .next("bring the device back (`ashlar status` names it), or choose another group"));
+                return Err(Reason::new(ApiErrorKind::Unavailable, why)
+                    .hint("bring the device back (`ashlar status` names it), or choose another group"));
             }
             self.seats.spread(group, new.policy.lanes);
             let mut made = self.create_in_lanes(new).await;
-            if new.thick && made.as_ref().is_err_and(|reason| reason.kind == RefusalKind::NoSpace) {
+            if new.thick && made.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
                 // Those of its own reactor were asked before.
                 self.seats.run_on_all(|home| async move { home.groups.make_space(None).await }).await?;
                 made = self.create_in_lanes(new).await;

@@ -72,7 +72,7 @@ impl Home {
     pub async fn look_at_space(&self) -> Space {
         let Some(control) = self.control.get() else { return self.gauge.last.get() };
         let mut replica_counts = BTreeSet::from([1]);
-        replica_counts.extend(control.state().groups().values().map(|group| group.policy.copies));
+        replica_counts.extend(control.state().groups().values().map(|group| group.policy.replicas));
         let tightest = |reclaimable: &BTreeMap<Uuid, u64>| {
             let all =
                 replica_counts.iter().map(|replicas| self.groups.pool().capacity(*replicas, reclaimable));

@@ -34,7 +34,7 @@ impl NodeStorage {
                 }
                 let volumes = state.volumes_of(name).filter(|volume| volume.backing.is_log());
                 let unwritten = UnwrittenGroup {
-                    replicas: group.policy.copies.into(),
+                    replicas: group.policy.replicas.into(),
                     compression: engine_compression(group.policy.compression),
                     volumes: volumes.map(|it| (VolumeId(it.id.0), lane.share_of(it.size_bytes))).collect(),
                 };
@@ -62,14 +62,15 @@ impl NodeStorage {
             let stores = home.groups.pool().stores();
             !stores.is_empty() && stores.iter().all(|store| store.fence_of(id) == Epoch(0))
         };
-        let sees_all = all_there || self.seats.run_surely(is_unfenced).await.map_err(|reason| reason.why)?;
+        let sees_all =
+            all_there || self.seats.run_surely(is_unfenced).await.map_err(|reason| reason.cause)?;
         let open = move |home: Rc<Home>| async move {
             if !sees_all && home.groups.lane(id).is_none() {
                 return Err("a missing device may hold its data; nothing was changed".to_owned());
             }
             home.groups.open_unwritten(id, group).await.map_err(|error| error.to_string())
         };
-        self.seats.run_in(id, open).await.map_err(|reason| reason.why)?
+        self.seats.run_in(id, open).await.map_err(|reason| reason.cause)?
     }
 
     /// Returns true if a lane of the volume group is open and on no device.

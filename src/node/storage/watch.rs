@@ -45,17 +45,17 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
                 continue;
             }
             if let Err(refusal) = control.submit(Action::FailDevice { device, why }).await {
-                tracing::warn!(%device, "a failure was not kept: {}", refusal.why);
+                tracing::warn!(%device, "a failure was not kept: {}", refusal.cause);
             }
         }
         for device in home.lost_devices() {
             if let Err(refusal) = control.submit(Action::LoseDevice { device }).await {
-                tracing::warn!(%device, "a device that is gone is not given up yet: {}", refusal.why);
+                tracing::warn!(%device, "a device that is gone is not given up yet: {}", refusal.cause);
             }
         }
         for device in home.recovered_devices(&control.state()) {
             if let Err(refusal) = control.submit(Action::ReopenDevice { device, again: true }).await {
-                tracing::warn!(%device, "that it works again was not kept: {}", refusal.why);
+                tracing::warn!(%device, "that it works again was not kept: {}", refusal.cause);
             }
         }
         let takes = home.groups.pool().devices_that_take();
@@ -77,16 +77,16 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
             served_by = now;
         }
         // Other reactors sleep where there is nothing to ask them.
-        if control.state().groups().values().all(|group| group.policy.copies < 2) {
+        if control.state().groups().values().all(|group| group.policy.replicas < 2) {
             continue;
         }
         let others = home.groups.pool().devices_that_take() != home.rebuilt_on.get();
         let is_time = (others || env.now() >= home.rebuild_from.get()) && !home.rebuilding.get();
         if is_time
             && home.misses_copies().await
-            && let Err(refusal) = control.submit(Action::RebuildCopies).await
+            && let Err(refusal) = control.submit(Action::RebuildReplicas).await
         {
-            tracing::warn!("copies are not made yet: {}", refusal.why);
+            tracing::warn!("copies are not made yet: {}", refusal.cause);
         }
     }
 }
@@ -114,7 +114,7 @@ impl Home {
     /// Keeps in `refused` the groups whose logs took no more writes since the control state could not be written, until they are
     /// open again.
     async fn note_refused(&self, state: &State, refused: &mut BTreeSet<GroupId>) {
-        let copied = state.groups().values().filter(|group| group.policy.copies > 1);
+        let copied = state.groups().values().filter(|group| group.policy.replicas > 1);
         let copied: BTreeSet<_> =
             copied.flat_map(|group| group.lanes().map(|lane| GroupId(lane.0))).collect();
         refused.retain(|group| copied.contains(group));
@@ -141,7 +141,7 @@ impl Home {
         let Some(device) = self.one_to_serve_by(&control.state(), refused).await else { return true };
         let served = control.submit(Action::ReopenDevice { device, again: false }).await;
         if let Err(refusal) = &served {
-            tracing::warn!("groups are not served yet: {}", refusal.why);
+            tracing::warn!("groups are not served yet: {}", refusal.cause);
         }
         served.is_ok()
     }
@@ -216,7 +216,7 @@ impl Home {
             let _ = seats.run_on_all(over).await;
             // One reactor's failure is told after all others have been tried.
             let rebuilt = rebuilt
-                .map_err(|reason| reason.why)
+                .map_err(|reason| reason.cause)
                 .and_then(|all| all.into_iter().sum::<Result<u64, String>>());
             if !matches!(rebuilt, Ok(1..)) {
                 home.rebuild_from.set(home.env().now().plus(REBUILD_AGAIN));

@@ -31,7 +31,7 @@ impl NodeStorage {
             match self.seats.run_in(group, move |home: Rc<Home>| home.finish_restore(lanes)).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
-                Err(reason) => reason.why,
+                Err(reason) => reason.cause,
             }
         };
         tracing::error!(?group, "a group is not served: {why}");
@@ -68,7 +68,7 @@ impl NodeStorage {
         if new.is_lazy {
             let devices =
                 self.seats.run(|home| async move { home.groups.pool().devices_that_take() }).await?;
-            if devices < new.policy.copies.into() {
+            if devices < new.policy.replicas.into() {
                 return Err(reason(&StoreError::NoDevice.into()));
             }
         }

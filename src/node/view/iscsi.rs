@@ -189,7 +189,7 @@ mod tests {
             block_size_bytes: None,
             read_only: false,
             compression: None,
-            copies: None,
+            replicas: None,
             lanes: None,
             limits: state::QosLimits::default(),
             lazy: false,

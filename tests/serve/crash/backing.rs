@@ -14,7 +14,7 @@ use crate::node::{Node, PATIENCE, Place, done, volume};
 use crate::small::Small;
 
 fn warns(node: &Node, text: &str) -> bool {
-    node.client.status().unwrap().attention.iter().any(|line| line.contains(text))
+    node.client.status().unwrap().warnings.iter().any(|line| line.contains(text))
 }
 
 /// Starts a node with its control state and `replicas` devices on `small`, and a volume.
@@ -27,7 +27,7 @@ fn start_on(small: &Small, place: Place, replicas: u8) -> (Bench, Node) {
         done(&node, &["device", "add", small.0.join("disk1").to_str().unwrap(), "--size", "1GiB"]);
     }
     let db = volume("db", Backing::Log { thick: false }, Some(DEVICE_BYTES));
-    node.client.create_volume(&CreateVolumeRequest { copies: Some(replicas), ..db }).unwrap();
+    node.client.create_volume(&CreateVolumeRequest { replicas: Some(replicas), ..db }).unwrap();
     node.target(TARGET, &["db"]);
     (bench, node)
 }

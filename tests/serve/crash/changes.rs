@@ -61,7 +61,7 @@ fn a_volume_whose_device_is_missing_is_a_fault_and_comes_back_with_it() {
     std::fs::rename(&disk, &away).unwrap();
 
     let mut node = bench.start();
-    let said = node.client.status().unwrap().attention.join("\n");
+    let said = node.client.status().unwrap().warnings.join("\n");
     assert!(said.contains("db") && said.contains("disk0"), "{said}");
     let (code, shown) = node.cli(&["status"]);
     assert!(code == 0 && shown.contains("disk0"), "{shown}");

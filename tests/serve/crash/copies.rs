@@ -38,7 +38,7 @@ fn create(bench: &Bench) -> Node {
     wait_for_devices(&node, 2);
     let size_bytes = BLOCKS * BLOCK_BYTES as u64;
     let log = volume("db", Backing::Log { thick: false }, Some(size_bytes));
-    let request = CreateVolumeRequest { copies: Some(2), ..log };
+    let request = CreateVolumeRequest { replicas: Some(2), ..log };
     node.client.create_volume(&request).unwrap();
     node.target(TARGET, &["db"]);
     // The first write puts the group on the devices.
@@ -47,16 +47,16 @@ fn create(bench: &Bench) -> Node {
 }
 
 fn is_degraded(node: &Node) -> bool {
-    let attention = node.client.status().unwrap().attention;
-    let said = attention.iter().any(|line| line.contains("group db is degraded"));
+    let warnings = node.client.status().unwrap().warnings;
+    let said = warnings.iter().any(|line| line.contains("group db is degraded"));
     said || node.client.group("db").unwrap().health != Health::Ok
 }
 
 fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
     let end = Instant::now() + REBUILD_MAX;
     while !is_so() {
-        let attention = node.client.status().map(|status| status.attention);
-        assert!(Instant::now() < end, "{what}: {attention:?}\n{}", node.log());
+        let warnings = node.client.status().map(|status| status.warnings);
+        assert!(Instant::now() < end, "{what}: {warnings:?}\n{}", node.log());
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -67,7 +67,7 @@ fn wait_until_rebuilt(node: &Node) {
     until(node, "the operation does not end", || {
         let operations = node.client.operations().unwrap().operations;
         let rebuilds: Vec<_> =
-            operations.iter().filter(|operation| operation.what == "make missing copies").collect();
+            operations.iter().filter(|operation| operation.description == "make missing copies").collect();
         !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::Done)
     });
 }
@@ -141,7 +141,7 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
     let status = node.client.status().unwrap();
     assert_eq!(status.health, Health::Unavailable);
-    assert!(status.attention.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
+    assert!(status.warnings.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
     node.stop();
     let (code, said) = checked(&bench, &[&first]);
     assert!(code == 1 && said.contains("is the newest"), "{code} {said}");
@@ -273,7 +273,7 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     });
     let failed = failed.expect("the device does not fail") % PIECES;
     let says_so =
-        || node.client.status().unwrap().attention.iter().any(|line| line.contains("db takes no writes"));
+        || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db takes no writes"));
     assert!(says_so(), "{}", node.log());
     // Existing data stays readable, because the group is not closed until it can be reopened.
     node.wait_until("it is tried again", || node.log().contains("groups are not served yet"));
@@ -304,7 +304,7 @@ fn groups_that_a_start_could_not_open_are_served_later() {
     let names = ["db", "b", "c", "d", "e", "f"];
     for name in &names[1..] {
         let log = volume(name, Backing::Log { thick: false }, Some(1 << 20));
-        node.client.create_volume(&CreateVolumeRequest { copies: Some(2), ..log }).unwrap();
+        node.client.create_volume(&CreateVolumeRequest { replicas: Some(2), ..log }).unwrap();
         // This puts the group on the devices.
         assert_eq!(node.cli(&["snapshot", "create", &format!("{name}@a")]).0, 0);
     }
@@ -333,7 +333,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     let node = create(&bench);
     let size_bytes = 256 << 20;
     let log = volume("large", Backing::Log { thick: false }, Some(size_bytes));
-    node.client.create_volume(&CreateVolumeRequest { copies: Some(2), ..log }).unwrap();
+    node.client.create_volume(&CreateVolumeRequest { replicas: Some(2), ..log }).unwrap();
     node.target("other", &["large"]);
     let mut host = node.connect("other");
     for at in (0..size_bytes).step_by(TRANSFER_BYTES) {
@@ -346,7 +346,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     // The rate-limited check takes a while. Retry if it finishes before the control state becomes unwritable.
     let (filler, check) = std::iter::repeat_with(|| {
         let filler = control.fill();
-        let check = node.client.begin_check(&CheckRequest::default()).unwrap().id;
+        let check = node.client.start_check(&CheckRequest::default()).unwrap().id;
         change_until_refused(&node);
         if state(check) != OperationState::Running {
             fs::remove_file(&filler).unwrap();
@@ -369,13 +369,13 @@ fn copies_need_as_many_devices() {
     let bench = Bench::new(44, BLOCKS);
     let node = bench.start();
     wait_for_devices(&node, 1);
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--copies", "2"]);
-    assert!(code == 4 && said.contains("2 copies need as many devices, and 1 can be used"), "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--copies", "4"]);
+    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && said.contains("2 replicas need as many devices, and 1 can be used"), "{said}");
+    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
     assert_eq!(code, 2, "{said}");
     let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
     assert_eq!(code, 0, "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--copies", "2"]);
-    assert!(code == 4 && said.contains("group db is there with 1 copies"), "{said}");
+    let (code, said) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && said.contains("group db is there with 1 replicas"), "{said}");
     node.stop();
 }

@@ -164,8 +164,8 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     initiator_hears_of_it(&mut initiator, &writer.data, (written + 10) * SECTORS);
     drop(initiator);
     // Status, metrics and the log also report it.
-    let attention = node.client.status().unwrap().attention;
-    assert!(attention.iter().any(|line| line.contains("space is low")), "{attention:?}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("space is low")), "{warnings:?}");
     assert!(node.metrics().contains("ashlar_space_low 1\n"), "{}", node.metrics());
     assert_eq!(node.log().matches("space is low").count(), 1, "{}", node.log());
     for mib in (0..written).step_by(37) {

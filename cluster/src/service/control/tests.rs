@@ -36,7 +36,7 @@ impl Notebook {
 }
 
 impl Node for Notebook {
-    fn prepare<'a>(&'a self, _: &'a Arc<State>, _: &'a mut Action) -> BoxFuture<'a, Result<(), Refusal>> {
+    fn prepare<'a>(&'a self, _: &'a Arc<State>, _: &'a mut Action) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async {
             self.note("prepare").await;
             Ok(())
@@ -80,7 +80,7 @@ impl Notebook {
 
     /// What the engine answers: refusals while it is told to refuse.
     fn answer<T: Send + 'static>(&self, what: &'static str, value: T) -> BoxFuture<'_, Result<T, Reason>> {
-        let refusal = Reason::new(RefusalKind::NoSpace, "the devices are full");
+        let refusal = Reason::new(ApiErrorKind::NoSpace, "the devices are full");
         let refused = self.engine_refuses.load(Ordering::Relaxed);
         self.done(what, if refused { Err(refusal) } else { Ok(value) })
     }
@@ -172,7 +172,7 @@ impl Bench {
         Bench { control, node, faults, stop, task, _directory: directory }
     }
 
-    async fn create(&self, name: &str) -> Result<Done, Refusal> {
+    async fn create(&self, name: &str) -> Result<Done, ApiError> {
         self.control.submit(Action::CreateVolume(new_volume(name))).await
     }
 }
@@ -187,9 +187,9 @@ async fn a_full_disk_refuses_changes_and_keeps_the_rest() {
     bench.faults.fill_after(0);
     for _ in 0..3 {
         let refusal = bench.create("b").await.unwrap_err();
-        assert_eq!((refusal.kind, refusal.kind.http_status()), (RefusalKind::NoSpace, 507));
-        assert_eq!(refusal.what, "create volume b");
-        assert!(refusal.not_lost.contains("everything before it is kept"), "{refusal:?}");
+        assert_eq!((refusal.kind, refusal.kind.http_status()), (ApiErrorKind::NoSpace, 507));
+        assert_eq!(refusal.request, "create volume b");
+        assert!(refusal.impact.contains("everything before it is kept"), "{refusal:?}");
         assert_eq!(bench.node.take(), ["prepare", "abandoned"]);
         assert_eq!(bench.control.state(), before);
     }
@@ -223,7 +223,7 @@ async fn reservations_are_kept_without_asking_the_node() {
     bench.control.submit(save(1)).await.unwrap();
     assert_eq!(bench.node.take(), Vec::<&str>::new());
     bench.faults.fill_after(0);
-    assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, RefusalKind::NoSpace);
+    assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, ApiErrorKind::NoSpace);
     assert_eq!(bench.node.take(), Vec::<&str>::new());
     assert_eq!(bench.control.state().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
 }
@@ -245,7 +245,7 @@ async fn the_last_save_asked_for_wins_even_if_nobody_waits_for_the_others() {
     let missing = VolumeId(Uuid::from_u128(77));
     assert_eq!(
         bench.control.save_reservation(missing, vec![]).await.unwrap_err().kind,
-        RefusalKind::NotFound
+        ApiErrorKind::NotFound
     );
 }
 
@@ -282,7 +282,7 @@ async fn stopping_carries_out_what_is_in_the_queue() {
     }
     assert_eq!(bench.control.state().volumes().len(), 20);
     let late = bench.control.submit(Action::CreateVolume(new_volume("late"))).await;
-    assert_eq!(late.unwrap_err().kind, RefusalKind::Unavailable);
+    assert_eq!(late.unwrap_err().kind, ApiErrorKind::Unavailable);
 }
 
 #[tokio::test]
@@ -328,9 +328,9 @@ async fn the_engine_goes_first_and_takes_back_what_is_not_kept() {
         let before = bench.control.state();
         bench.faults.fill_after(0);
         let refusal = bench.control.submit(action.clone()).await.unwrap_err();
-        assert_eq!(refusal.kind, RefusalKind::NoSpace, "{refusal:?}");
+        assert_eq!(refusal.kind, ApiErrorKind::NoSpace, "{refusal:?}");
         // A restore cannot be taken back.
-        let says_so = refusal.not_lost.contains("what was written to them since is gone");
+        let says_so = refusal.impact.contains("what was written to them since is gone");
         assert_eq!(says_so, taken_back.is_none(), "{refusal:?}");
         let mut notes = vec!["prepare", done];
         notes.extend(taken_back);
@@ -340,7 +340,7 @@ async fn the_engine_goes_first_and_takes_back_what_is_not_kept() {
 
         bench.node.engine_refuses.store(true, Ordering::Relaxed);
         let refusal = bench.control.submit(action.clone()).await.unwrap_err();
-        assert_eq!((refusal.what, refusal.why.as_str()), (action.describe(), "the devices are full"));
+        assert_eq!((refusal.request, refusal.cause.as_str()), (action.describe(), "the devices are full"));
         assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
         assert_eq!(bench.control.state(), before);
         bench.node.engine_refuses.store(false, Ordering::Relaxed);
@@ -366,7 +366,7 @@ async fn no_device_is_taken_back_while_nothing_can_be_kept() {
     let reopen = Action::ReopenDevice { device: id_of("/d1"), again: false };
     bench.faults.fill_after(0);
     for _ in 0..2 {
-        assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, RefusalKind::NoSpace);
+        assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, ApiErrorKind::NoSpace);
         assert_eq!(bench.node.take(), Vec::<&str>::new());
     }
     bench.faults.clear();

@@ -138,7 +138,7 @@ fn commands_survive_the_log() {
         Action::CreateVolume(NewVolume {
             backing: Backing::Log { thick: true },
             compression: Some(Compression::None),
-            copies: Some(2),
+            replicas: Some(2),
             lanes: Some(4),
             ..new_volume("db")
         }),

@@ -60,21 +60,21 @@ fn adding_is_refused_for_what_is_used_or_impossible() {
     let same_id = Action::AddDevice(NewDevice { path: "/dev/y".into(), ..new_device("/dev/x") });
     let same_path = Action::AddDevice(NewDevice { id: id_of("other"), ..new_device("/dev/x") });
     for (action, kind, why) in [
-        (same_id, RefusalKind::Exists, "identity"),
-        (same_path, RefusalKind::Exists, "/dev/x is a device of this node already"),
-        (add("/srv/a.raw"), RefusalKind::InUse, "volume img serves /srv/a.raw"),
-        (add("dev/y"), RefusalKind::Invalid, "absolute"),
-        (add("/dev/\0"), RefusalKind::Invalid, "zero byte"),
-        (sized("/dev/y", None), RefusalKind::Invalid, "no size"),
-        (sized("/dev/y", Some(DEVICE_BYTES_MIN - 1)), RefusalKind::Invalid, "the least is"),
+        (same_id, ApiErrorKind::Exists, "identity"),
+        (same_path, ApiErrorKind::Exists, "/dev/x is a device of this node already"),
+        (add("/srv/a.raw"), ApiErrorKind::InUse, "volume img serves /srv/a.raw"),
+        (add("dev/y"), ApiErrorKind::Invalid, "absolute"),
+        (add("/dev/\0"), ApiErrorKind::Invalid, "zero byte"),
+        (sized("/dev/y", None), ApiErrorKind::Invalid, "no size"),
+        (sized("/dev/y", Some(DEVICE_BYTES_MIN - 1)), ApiErrorKind::Invalid, "the least is"),
     ] {
         let refusal = refused(&mut state, action);
         assert_eq!(refusal.kind, kind, "{refusal:?}");
-        assert!(refusal.why.contains(why), "{refusal:?}");
+        assert!(refusal.cause.contains(why), "{refusal:?}");
     }
     let image = NewVolume { backing: Backing::Image { path: "/dev/x".into() }, ..new_volume("img2") };
     let refusal = refused(&mut state, Action::CreateVolume(image));
-    assert_eq!(refusal.kind, RefusalKind::InUse, "{refusal:?}");
+    assert_eq!(refusal.kind, ApiErrorKind::InUse, "{refusal:?}");
 }
 
 /// A disk can be used only once, as a device or an image, under any of its names.
@@ -88,12 +88,12 @@ fn a_disk_is_known_by_all_its_names() {
     for [one, other] in names.into_iter().chain(names.map(|[one, other]| [other, one])) {
         let mut state = State::default();
         run(&mut state, [add(one)]);
-        assert_eq!(refused(&mut state, add(other)).kind, RefusalKind::Exists, "{one}, {other}");
-        assert_eq!(refused(&mut state, on(other)).kind, RefusalKind::InUse, "{one}, {other}");
+        assert_eq!(refused(&mut state, add(other)).kind, ApiErrorKind::Exists, "{one}, {other}");
+        assert_eq!(refused(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
         let mut state = State::default();
         run(&mut state, [on(one)]);
-        assert_eq!(refused(&mut state, on(other)).kind, RefusalKind::InUse, "{one}, {other}");
-        assert_eq!(refused(&mut state, add(other)).kind, RefusalKind::InUse, "{one}, {other}");
+        assert_eq!(refused(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
+        assert_eq!(refused(&mut state, add(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
         // Another namespace is another disk.
         run(&mut state, [on("pci:0000:01:00.0/11"), add("pci:0000:01:00.0/2"), on("/dev/nvme0n11")]);
     }
@@ -104,9 +104,9 @@ fn log_structured_volumes_need_a_device() {
     let mut state = State::default();
     let create = || Action::CreateVolume(log_volume("db"));
     let refusal = refused(&mut state, create());
-    assert_eq!(refusal.kind, RefusalKind::Conflict);
-    assert_eq!(refusal.why, "this node has no device for log-structured volumes");
-    assert!(refusal.next.contains("ashlar device add"), "{refusal:?}");
+    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
+    assert_eq!(refusal.cause, "this node has no device for log-structured volumes");
+    assert!(refusal.hint.contains("ashlar device add"), "{refusal:?}");
     // A device that accepts no new data does not count.
     run(&mut state, [add("/d"), drain("/d")]);
     refused(&mut state, create());
@@ -120,14 +120,14 @@ fn a_device_is_drained_before_it_goes() {
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
     let refusal = refused(&mut state, remove("/a", true));
     assert!(
-        refusal.kind == RefusalKind::InUse && refusal.next.contains("ashlar device remove"),
+        refusal.kind == ApiErrorKind::InUse && refusal.hint.contains("ashlar device remove"),
         "{refusal:?}"
     );
     let events = run(&mut state, [drain("/a")]);
     assert_eq!(events, [Event::DeviceDraining { device: id_of("/a"), operation: 1 }]);
     assert_eq!(run(&mut state, [drain("/a")]), [], "it is being drained already");
     let refusal = refused(&mut state, drain("/b"));
-    assert!(refusal.kind == RefusalKind::InUse && refusal.why.contains("no other device"), "{refusal:?}");
+    assert!(refusal.kind == ApiErrorKind::InUse && refusal.cause.contains("no other device"), "{refusal:?}");
     refused(&mut state, remove("/a", false));
 
     let events = run(&mut state, [finish(1, None)]);
@@ -138,8 +138,8 @@ fn a_device_is_drained_before_it_goes() {
     refused(&mut state, drain("/a"));
     let events = run(&mut state, [remove("/a", false)]);
     assert_eq!(events, [Event::DeviceForgotten { device: id_of("/a") }]);
-    assert_eq!(refused(&mut state, remove("/a", false)).kind, RefusalKind::NotFound);
-    assert_eq!(refused(&mut state, drain("/a")).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, remove("/a", false)).kind, ApiErrorKind::NotFound);
+    assert_eq!(refused(&mut state, drain("/a")).kind, ApiErrorKind::NotFound);
     let operation = &state.operations()[&1];
     assert_eq!((operation.started_ms, operation.ended_ms), (TIME_MS, Some(TIME_MS)));
     assert_eq!(operation.failure, None);
@@ -174,7 +174,7 @@ fn a_device_grows_and_never_shrinks() {
     let mut state = State::default();
     let device = id_of("/a");
     let grow = |size_bytes| Action::GrowDevice { device, size_bytes };
-    assert_eq!(refused(&mut state, grow(2 << 40)).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, grow(2 << 40)).kind, ApiErrorKind::NotFound);
     run(&mut state, [add("/a")]);
     assert_eq!(run(&mut state, [grow(2 << 40)]), [Event::DeviceGrown { device }]);
     assert_eq!(run(&mut state, [grow(2 << 40), grow(1 << 40)]), []);
@@ -189,15 +189,15 @@ fn a_failed_device_is_given_up_only_when_told() {
     assert_eq!(run(&mut state, [fail("/a")]), []);
     assert_eq!(state.devices()[&id_of("/a")].failure.as_deref(), Some("it burns"));
     let refusal = refused(&mut state, remove("/a", false));
-    assert!(refusal.kind == RefusalKind::InUse && refusal.next.contains("--force"), "{refusal:?}");
-    assert!(refusal.why.contains("groups with one copy is nowhere else: db"), "{refusal:?}");
+    assert!(refusal.kind == ApiErrorKind::InUse && refusal.hint.contains("--force"), "{refusal:?}");
+    assert!(refusal.cause.contains("groups with one copy is nowhere else: db"), "{refusal:?}");
     let events = run(&mut state, [remove("/a", true)]);
     let (closed, forgotten) = (id_of("/a"), id_of("/a"));
     assert_eq!(
         events,
         [Event::DeviceClosed { device: closed }, Event::DeviceForgotten { device: forgotten }]
     );
-    assert_eq!(refused(&mut state, fail("/a")).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, fail("/a")).kind, ApiErrorKind::NotFound);
 
     let long = Action::FailDevice { device: id_of("/b"), why: "\u{e4}".repeat(FAILURE_BYTES_MAX) };
     run(&mut state, [long]);
@@ -220,7 +220,7 @@ fn a_failed_device_is_used_again_when_told_and_can_be_emptied() {
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));
     run(&mut state, [finish(1, Some("it cannot be read"))]);
     let refusal = refused(&mut state, drain("/b"));
-    assert!(refusal.why.contains("no other device"), "{refusal:?}");
+    assert!(refusal.cause.contains("no other device"), "{refusal:?}");
 }
 
 #[test]
@@ -235,10 +235,10 @@ fn the_last_operations_are_kept() {
     let kept: Vec<u64> = state.operations().keys().copied().collect();
     assert_eq!((kept[0], kept[1], kept.len()), (1, 7, OPERATIONS_ENDED_MAX + 1), "those that run stay");
     let refusal = refused(&mut state, finish(3, None));
-    assert!(refusal.why.contains("ended long ago"), "{refusal:?}");
+    assert!(refusal.cause.contains("ended long ago"), "{refusal:?}");
     let refusal = refused(&mut state, finish(1000, None));
     assert!(
-        refusal.kind == RefusalKind::NotFound && refusal.why.contains("no operation 1000"),
+        refusal.kind == ApiErrorKind::NotFound && refusal.cause.contains("no operation 1000"),
         "{refusal:?}"
     );
 }

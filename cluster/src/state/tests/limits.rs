@@ -61,14 +61,14 @@ fn impossible_limits_are_refused_and_change_nothing() {
         (slow, "the limit of bandwidth is 100: it must be 4096 to 1099511627776, or 0 for none"),
     ] {
         let refusal = state.apply(&command(set("db", change))).unwrap_err();
-        assert_eq!((refusal.kind, refusal.why.as_str()), (RefusalKind::Invalid, says));
+        assert_eq!((refusal.kind, refusal.cause.as_str()), (ApiErrorKind::Invalid, says));
         let of_host = Action::SetHostLimits { host: name("esx1"), change };
-        assert_eq!(state.apply(&command(of_host)).unwrap_err().kind, RefusalKind::Invalid);
+        assert_eq!(state.apply(&command(of_host)).unwrap_err().kind, ApiErrorKind::Invalid);
     }
     let new =
         NewVolume { limits: QosLimits { iops_max: Some(0), ..QosLimits::default() }, ..new_volume("x") };
-    assert_eq!(state.apply(&command(Action::CreateVolume(new))).unwrap_err().kind, RefusalKind::Invalid);
-    assert_eq!(state.apply(&command(set("dc", ios(1)))).unwrap_err().kind, RefusalKind::NotFound);
+    assert_eq!(state.apply(&command(Action::CreateVolume(new))).unwrap_err().kind, ApiErrorKind::Invalid);
+    assert_eq!(state.apply(&command(set("dc", ios(1)))).unwrap_err().kind, ApiErrorKind::NotFound);
     assert_eq!(state.hash(), hash);
 }
 

@@ -41,10 +41,10 @@ fn new_volumes() -> impl Strategy<Value = Action> {
     let sizes = prop::option::of(prop::sample::select(vec![0u64, 512, 4096, 1 << 30, 1 << 61, 1000]));
     let blocks = prop::option::of(prop::sample::select(vec![512u32, 4096, 520]));
     let compressions = prop_oneof![3 => Just(None), 1 => compressions().prop_map(Some)];
-    let copies = prop_oneof![3 => Just(None), 1 => (0u8..5).prop_map(Some)];
+    let replicas = prop_oneof![3 => Just(None), 1 => (0u8..5).prop_map(Some)];
     let lanes = prop_oneof![5 => Just(None), 1 => (0u8..18).prop_map(Some)];
-    (ids(), volume_names(), backings, sizes, blocks, any::<bool>(), compressions, copies, lanes).prop_map(
-        |(id, name, backing, size_bytes, block_size_bytes, read_only, compression, copies, lanes)| {
+    (ids(), volume_names(), backings, sizes, blocks, any::<bool>(), compressions, replicas, lanes).prop_map(
+        |(id, name, backing, size_bytes, block_size_bytes, read_only, compression, replicas, lanes)| {
             Action::CreateVolume(NewVolume {
                 id: VolumeId(id),
                 name,
@@ -53,7 +53,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 block_size_bytes,
                 read_only,
                 compression,
-                copies,
+                replicas,
                 lanes,
                 limits: QosLimits::default(),
                 lazy: size_bytes != Some(512),
@@ -122,7 +122,7 @@ fn storage_actions() -> impl Strategy<Value = Action> {
         1 => ids().prop_map(|device| Action::FailDevice { device, why: "it burns".into() }),
         6 => (ids(), any::<bool>()).prop_map(|(device, force)| Action::RemoveDevice { device, force }),
         2 => ends.prop_map(|(operation, failure)| Action::FinishOperation { operation, failure }),
-        1 => Just(Action::RebuildCopies),
+        1 => Just(Action::RebuildReplicas),
         1 => prop::option::of(groups()).prop_map(|group| Action::CheckGroups { group }),
         1 => (ids(), any::<bool>()).prop_map(|(device, again)| Action::ReopenDevice { device, again }),
         1 => ids().prop_map(|device| Action::LoseDevice { device }),
@@ -264,7 +264,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
             _ => false,
         },
         Event::RebuildBegan { operation } => {
-            state.operations()[operation].kind == OperationKind::RebuildCopies {}
+            state.operations()[operation].kind == OperationKind::RebuildReplicas {}
         }
         Event::PortalsNoted => !state.portals().is_empty(),
         Event::OperationEnded { operation } => !state.operations()[operation].is_running(),

@@ -47,10 +47,10 @@ fn volumes() -> State {
 }
 
 #[track_caller]
-fn assert_refused(state: &mut State, action: Action, kind: RefusalKind, why: &str, next: &str) {
+fn assert_refused(state: &mut State, action: Action, kind: ApiErrorKind, why: &str, next: &str) {
     let refusal = refused(state, action);
     assert_eq!(refusal.kind, kind, "{refusal:?}");
-    assert!(refusal.why.contains(why) && refusal.next.contains(next), "{refusal:?}");
+    assert!(refusal.cause.contains(why) && refusal.hint.contains(next), "{refusal:?}");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn creating_is_refused_for_what_is_there_and_what_cannot_be() {
     let mut state = volumes();
     run(&mut state, [cut("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
     run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
-    use RefusalKind::*;
+    use ApiErrorKind::*;
     assert_refused(&mut state, cut("vm@a", 6), Exists, "of that name exists", "another name");
     assert_refused(&mut state, cut("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
     assert_refused(&mut state, cut("mixed@a", 6), Conflict, "volume mixed/ram is served as it is", "");
@@ -95,7 +95,7 @@ fn a_group_has_a_limit_of_snapshots() {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
         group.snapshots.insert(number, snapshot);
     }
-    assert_refused(&mut state, cut("db@last", 1 << 40), RefusalKind::Limit, "4096 snapshots", "delete");
+    assert_refused(&mut state, cut("db@last", 1 << 40), ApiErrorKind::Limit, "4096 snapshots", "delete");
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn what_a_snapshot_holds_cannot_be_deleted() {
     assert_refused(
         &mut state,
         delete("vm/boot"),
-        RefusalKind::InUse,
+        ApiErrorKind::InUse,
         "snapshots hold it: vm@a, vm@b",
         "ashlar snapshot delete vm@a",
     );
@@ -115,10 +115,10 @@ fn what_a_snapshot_holds_cannot_be_deleted() {
     let group_id = state.groups()[&name("vm")].id;
     assert_eq!(events, [Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 2 }]);
     run(&mut state, [delete("vm/boot"), delete("vm/data")]);
-    assert_refused(&mut state, uncut("vm@b"), RefusalKind::NotFound, "no group vm", "");
-    assert_refused(&mut state, uncut("db@b"), RefusalKind::NotFound, "no snapshot db@b", "snapshot list");
+    assert_refused(&mut state, uncut("vm@b"), ApiErrorKind::NotFound, "no group vm", "");
+    assert_refused(&mut state, uncut("db@b"), ApiErrorKind::NotFound, "no snapshot db@b", "snapshot list");
     run(&mut state, [cut("db@before", 3)]);
-    assert_refused(&mut state, uncut("db@befor"), RefusalKind::NotFound, "", "did you mean db@before?");
+    assert_refused(&mut state, uncut("db@befor"), ApiErrorKind::NotFound, "", "did you mean db@before?");
 }
 
 #[test]
@@ -140,11 +140,11 @@ fn only_the_latest_snapshot_is_restored() {
     assert_refused(
         &mut state,
         restore("vm@a", true),
-        RefusalKind::Conflict,
+        ApiErrorKind::Conflict,
         "later snapshots are in the way: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
         "ashlar volume clone vm@a/VOLUME",
     );
-    assert_refused(&mut state, restore("vm@x", true), RefusalKind::NotFound, "no snapshot vm@x", "");
+    assert_refused(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
     run(&mut state, [restore("vm@g", false)]);
 }
 
@@ -157,7 +157,7 @@ fn volumes_in_use_are_restored_only_when_told() {
     assert_refused(
         &mut state,
         restore("vm@a", false),
-        RefusalKind::InUse,
+        ApiErrorKind::InUse,
         "volume vm/data is attached to target t",
         "ashlar target detach t vm/data",
     );
@@ -175,7 +175,7 @@ fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
     assert_eq!((made.size_bytes, &made.backing), (1 << 20, &Backing::Log { thick: false }));
     assert_eq!(state.clones_of(&name("vm"), 1).count(), 1);
 
-    use RefusalKind::*;
+    use ApiErrorKind::*;
     assert_refused(&mut state, clone("vm@a/boot", "test"), Conflict, "stays in group vm", "vm/test");
     assert_refused(&mut state, clone("vm@a/boot", "vm/data"), Exists, "of that name", "");
     assert_refused(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it holds ");
@@ -202,9 +202,15 @@ fn a_volume_alone_in_its_group_needs_no_name_in_a_snapshot() {
     run(&mut state, [delete("db/one"), delete("db/two")]);
     // It is the only volume again, so the rename also applies to the group and its snapshots.
     run(&mut state, [rename("db", "prod"), clone("prod@a/prod", "prod/one")]);
-    assert_refused(&mut state, cut("db@b", 2), RefusalKind::NotFound, "no group db", "");
+    assert_refused(&mut state, cut("db@b", 2), ApiErrorKind::NotFound, "no group db", "");
     run(&mut state, [cut("prod@b", 2), rename("prod/one", "prod/uno"), clone("prod@b/uno", "prod/due")]);
-    assert_refused(&mut state, clone("prod@b/one", "prod/x"), RefusalKind::NotFound, "no such volume", "uno");
+    assert_refused(
+        &mut state,
+        clone("prod@b/one", "prod/x"),
+        ApiErrorKind::NotFound,
+        "no such volume",
+        "uno",
+    );
 }
 
 #[test]

@@ -76,14 +76,14 @@ fn names_of_targets_are_unique_in_every_form() {
         with("u", |new| new.iqn = Some(iqn.clone())),
         with("u", |new| new.id = id_of("t")),
     ] {
-        assert_eq!(refused(&mut state, action).kind, RefusalKind::Exists);
+        assert_eq!(refused(&mut state, action).kind, ApiErrorKind::Exists);
     }
     // Names that differ only in case give the same IQN, because IQNs are case-insensitive.
     run(&mut state, [create("Lab")]);
-    assert_eq!(refused(&mut state, create("lab")).kind, RefusalKind::Exists);
+    assert_eq!(refused(&mut state, create("lab")).kind, ApiErrorKind::Exists);
     let discovery = with("d", |new| new.nqn = Some(Nqn::parse(DISCOVERY_NQN).unwrap()));
-    assert_eq!(refused(&mut state, discovery).kind, RefusalKind::Invalid);
-    assert_eq!(refused(&mut state, with("d", |new| new.id = Uuid::nil())).kind, RefusalKind::Invalid);
+    assert_eq!(refused(&mut state, discovery).kind, ApiErrorKind::Invalid);
+    assert_eq!(refused(&mut state, with("d", |new| new.id = Uuid::nil())).kind, ApiErrorKind::Invalid);
 }
 
 #[test]
@@ -182,19 +182,19 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
 fn attaching_is_refused_when_it_cannot_be() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", Some(3))]);
-    assert_eq!(refused(&mut state, attach("t", "a", None)).kind, RefusalKind::Exists);
-    assert_eq!(refused(&mut state, attach("t", "a", Some(4))).kind, RefusalKind::InUse);
+    assert_eq!(refused(&mut state, attach("t", "a", None)).kind, ApiErrorKind::Exists);
+    assert_eq!(refused(&mut state, attach("t", "a", Some(4))).kind, ApiErrorKind::InUse);
     let taken = refused(&mut state, attach("t", "b", Some(3)));
-    assert_eq!(taken.kind, RefusalKind::InUse);
-    assert!(taken.why.contains("number 3 is volume a"), "{taken:?}");
+    assert_eq!(taken.kind, ApiErrorKind::InUse);
+    assert!(taken.cause.contains("number 3 is volume a"), "{taken:?}");
     for nsid in [0, NAMESPACES_PER_TARGET_MAX + 1, u32::MAX] {
-        assert_eq!(refused(&mut state, attach("t", "b", Some(nsid))).kind, RefusalKind::Invalid);
+        assert_eq!(refused(&mut state, attach("t", "b", Some(nsid))).kind, ApiErrorKind::Invalid);
     }
-    assert_eq!(refused(&mut state, attach("t", "none", None)).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, attach("t", "none", None)).kind, ApiErrorKind::NotFound);
     let typo = refused(&mut state, attach("tt", "b", None));
-    assert_eq!((typo.kind, typo.next.as_str()), (RefusalKind::NotFound, "did you mean t?"));
+    assert_eq!((typo.kind, typo.hint.as_str()), (ApiErrorKind::NotFound, "did you mean t?"));
     run(&mut state, [attach("t", "b", Some(NAMESPACES_PER_TARGET_MAX))]);
-    assert_eq!(refused(&mut state, detach("t", "c")).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, detach("t", "c")).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -202,8 +202,8 @@ fn deleting_a_target_is_refused_while_it_has_volumes() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None)]);
     let refusal = refused(&mut state, Action::DeleteTarget { target: name("t"), force: false });
-    assert_eq!(refusal.kind, RefusalKind::InUse);
-    assert!(refusal.why.contains("volume a and 1 more are"), "{refusal:?}");
+    assert_eq!(refusal.kind, ApiErrorKind::InUse);
+    assert!(refusal.cause.contains("volume a and 1 more are"), "{refusal:?}");
     let nqn = state.targets()[&name("t")].nqn.clone();
     let before = state.discovery_generation();
     let events = run(&mut state, [Action::DeleteTarget { target: name("t"), force: true }]);
@@ -217,13 +217,13 @@ fn deleting_a_target_is_refused_while_it_has_volumes() {
         ]
     );
     let refusal = refused(&mut state, Action::DeleteTarget { target: name("t"), force: true });
-    assert_eq!(refusal.kind, RefusalKind::NotFound);
+    assert_eq!(refusal.kind, ApiErrorKind::NotFound);
 }
 
 #[test]
 fn path_states_belong_to_groups_that_are_attached() {
     let mut state = bench();
-    assert_eq!(refused(&mut state, ana("t", "a", AnaState::Inaccessible)).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, ana("t", "a", AnaState::Inaccessible)).kind, ApiErrorKind::NotFound);
     run(&mut state, [attach("t", "a", None)]);
     for ana_state in AnaState::ALL.into_iter().rev() {
         let events = run(&mut state, [ana("t", "a", ana_state)]);
@@ -250,11 +250,11 @@ fn addresses_are_checked_and_change_what_discovery_says() {
     let events = run(&mut state, [listen("t", &["10.0.0.1:4420", "[fd00::1]:4420"])]);
     assert_eq!(events, [Event::TargetMoved { target: name("t") }, Event::DiscoveryChanged { generation: 2 }]);
     assert_eq!(run(&mut state, [listen("t", &["[fd00::1]:4420", "10.0.0.1:4420"])]), []);
-    assert_eq!(refused(&mut state, listen("t", &["10.0.0.1:0"])).kind, RefusalKind::Invalid);
+    assert_eq!(refused(&mut state, listen("t", &["10.0.0.1:0"])).kind, ApiErrorKind::Invalid);
     let many: Vec<String> = (0..=LISTEN_PER_TARGET_MAX).map(|i| format!("10.0.0.{i}:4420")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(refused(&mut state, listen("t", &many)).kind, RefusalKind::Limit);
+    assert_eq!(refused(&mut state, listen("t", &many)).kind, ApiErrorKind::Limit);
     run(&mut state, [listen("t", &many[1..])]);
     let bad = with("u", |new| new.listen = ["10.0.0.1:0".parse().unwrap()].into());
-    assert_eq!(refused(&mut state, bad).kind, RefusalKind::Invalid);
+    assert_eq!(refused(&mut state, bad).kind, ApiErrorKind::Invalid);
 }

@@ -67,12 +67,12 @@ fn creating_fills_every_field() {
 fn creating_is_refused_for_what_is_there() {
     let mut state = State::default();
     run(&mut state, [create("db"), with("img", |new| new.backing = image("/a.raw"))]);
-    assert_eq!(refused(&mut state, create("db")).kind, RefusalKind::Exists);
+    assert_eq!(refused(&mut state, create("db")).kind, ApiErrorKind::Exists);
     let same_id = with("other", |new| new.id = VolumeId(id_of("db")));
-    assert_eq!(refused(&mut state, same_id).kind, RefusalKind::Exists);
+    assert_eq!(refused(&mut state, same_id).kind, ApiErrorKind::Exists);
     let same_image = refused(&mut state, with("other", |new| new.backing = image("/a.raw")));
-    assert_eq!(same_image.kind, RefusalKind::InUse);
-    assert!(same_image.why.contains("volume img serves /a.raw"), "{same_image:?}");
+    assert_eq!(same_image.kind, ApiErrorKind::InUse);
+    assert!(same_image.cause.contains("volume img serves /a.raw"), "{same_image:?}");
 }
 
 #[test]
@@ -95,8 +95,8 @@ fn creating_is_refused_for_impossible_geometry() {
         (Some(u64::MAX), None, "the most is"),
     ] {
         let refusal = refused(&mut state, sizes(size, block));
-        assert_eq!(refusal.kind, RefusalKind::Invalid);
-        assert!(refusal.why.contains(why), "{size:?} {block:?}: {refusal:?}");
+        assert_eq!(refusal.kind, ApiErrorKind::Invalid);
+        assert!(refusal.cause.contains(why), "{size:?} {block:?}: {refusal:?}");
     }
     run(&mut state, [sizes(Some(VOLUME_BYTES_MAX), Some(4096))]);
 }
@@ -108,8 +108,8 @@ fn creating_is_refused_for_impossible_images() {
     for (path, why) in [("disk.raw", "absolute"), ("", "absolute"), (&long, "longer"), ("/a\0b", "zero byte")]
     {
         let refusal = refused(&mut state, with("db", |new| new.backing = image(path)));
-        assert_eq!(refusal.kind, RefusalKind::Invalid);
-        assert!(refusal.why.contains(why), "{path:?}: {refusal:?}");
+        assert_eq!(refusal.kind, ApiErrorKind::Invalid);
+        assert!(refusal.cause.contains(why), "{path:?}: {refusal:?}");
     }
 }
 
@@ -128,12 +128,12 @@ fn a_volume_grows_and_shrinks_only_when_told() {
     assert_eq!(events, [expected]);
     assert_eq!(run(&mut state, [resize("db", 2 << 20, false)]), []);
     let refusal = refused(&mut state, resize("db", 1 << 20, false));
-    assert_eq!(refusal.kind, RefusalKind::Conflict);
-    assert!(refusal.next.contains("--allow-shrink"), "{refusal:?}");
+    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
+    assert!(refusal.hint.contains("--allow-shrink"), "{refusal:?}");
     run(&mut state, [resize("db", 1 << 20, true)]);
     assert_eq!(state.volumes()[&id].size_bytes, 1 << 20);
-    assert_eq!(refused(&mut state, resize("db", 1000, true)).kind, RefusalKind::Invalid);
-    assert_eq!(refused(&mut state, resize("none", 1024, true)).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, resize("db", 1000, true)).kind, ApiErrorKind::Invalid);
+    assert_eq!(refused(&mut state, resize("none", 1024, true)).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -147,10 +147,10 @@ fn a_volume_is_renamed_within_its_group() {
         events,
         [Event::VolumeRenamed { volume: VolumeId(id_of("shop/a")), from: volume_name("shop/a") }]
     );
-    assert_eq!(refused(&mut state, rename("shop/a", "shop/d")).kind, RefusalKind::NotFound);
-    assert_eq!(refused(&mut state, rename("shop/c", "shop/b")).kind, RefusalKind::Exists);
-    assert_eq!(refused(&mut state, rename("shop/c", "alone")).kind, RefusalKind::Conflict);
-    assert_eq!(refused(&mut state, rename("db", "shop/db")).kind, RefusalKind::Exists);
+    assert_eq!(refused(&mut state, rename("shop/a", "shop/d")).kind, ApiErrorKind::NotFound);
+    assert_eq!(refused(&mut state, rename("shop/c", "shop/b")).kind, ApiErrorKind::Exists);
+    assert_eq!(refused(&mut state, rename("shop/c", "alone")).kind, ApiErrorKind::Conflict);
+    assert_eq!(refused(&mut state, rename("db", "shop/db")).kind, ApiErrorKind::Exists);
     assert_eq!(run(&mut state, [rename("db", "db")]), []);
 
     // Renaming a group's only volume renames the group. Hosts see the same ANA group.
@@ -189,13 +189,13 @@ fn deleting_is_refused_while_attached() {
         ],
     );
     let refusal = refused(&mut state, delete("db"));
-    assert_eq!(refusal.kind, RefusalKind::InUse);
-    assert_eq!(refusal.next, "ashlar target detach t db");
+    assert_eq!(refusal.kind, ApiErrorKind::InUse);
+    assert_eq!(refusal.hint, "ashlar target detach t db");
     run(&mut state, [Action::DetachVolume { target: name("t"), volume: volume_name("db") }]);
     let events = run(&mut state, [delete("db")]);
     assert!(matches!(&events[..], [Event::VolumeDeleted { volume, .. }] if volume.name == volume_name("db")));
     let refusal = refused(&mut state, delete("db"));
-    assert_eq!(refusal.kind, RefusalKind::NotFound);
+    assert_eq!(refusal.kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -222,18 +222,18 @@ fn a_reservation_is_saved_once_per_generation() {
     run(&mut state, [create("db")]);
     let volume = VolumeId(id_of("db"));
     let save = |generation, blob: &[u8]| Action::SetReservation { volume, generation, blob: blob.into() };
-    assert_eq!(refused(&mut state, save(0, b"a")).kind, RefusalKind::Invalid);
+    assert_eq!(refused(&mut state, save(0, b"a")).kind, ApiErrorKind::Invalid);
     assert_eq!(run(&mut state, [save(1, b"a")]), [Event::ReservationSaved { volume, generation: 1 }]);
     assert_eq!(run(&mut state, [save(1, b"a")]), []);
-    assert_eq!(refused(&mut state, save(1, b"b")).kind, RefusalKind::Conflict);
+    assert_eq!(refused(&mut state, save(1, b"b")).kind, ApiErrorKind::Conflict);
     run(&mut state, [save(7, b"c")]);
-    assert_eq!(refused(&mut state, save(6, b"d")).kind, RefusalKind::Conflict);
+    assert_eq!(refused(&mut state, save(6, b"d")).kind, ApiErrorKind::Conflict);
     let too_large = vec![0; RESERVATION_BYTES_MAX + 1];
-    assert_eq!(refused(&mut state, save(8, &too_large)).kind, RefusalKind::Limit);
+    assert_eq!(refused(&mut state, save(8, &too_large)).kind, ApiErrorKind::Limit);
     run(&mut state, [save(8, &too_large[1..]), rename("db", "prod")]);
     assert_eq!(state.volumes()[&volume].reservation.as_ref().unwrap().generation, 8);
     run(&mut state, [delete("prod")]);
-    assert_eq!(refused(&mut state, save(9, b"e")).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, save(9, b"e")).kind, ApiErrorKind::NotFound);
 }
 
 /// The failure is persistent, so that a restarted node does not serve the volume either.
@@ -252,8 +252,8 @@ fn a_disk_that_lost_writes_is_remembered_until_somebody_says_so() {
     let reopened = run(&mut state, [Action::ReopenVolume { volume: img }]);
     assert_eq!((reopened, failure(&state)), (vec![Event::VolumeReopened { volume: img }], None));
     for action in [Action::ReopenVolume { volume: ram }, Action::LoseVolume { volume: ram, failure: None }] {
-        assert_eq!(refused(&mut state, action).kind, RefusalKind::Conflict);
+        assert_eq!(refused(&mut state, action).kind, ApiErrorKind::Conflict);
     }
     let nobody = Action::ReopenVolume { volume: VolumeId(id_of("none")) };
-    assert_eq!(refused(&mut state, nobody).kind, RefusalKind::NotFound);
+    assert_eq!(refused(&mut state, nobody).kind, ApiErrorKind::NotFound);
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
 #[serde(rename_all = "snake_case")]
-pub enum RefusalKind {
+pub enum ApiErrorKind {
     /// The request conflicts with the current state, such as a shrink that was not explicitly allowed.
     Conflict,
     /// An object with that name or UUID already exists.
@@ -28,16 +28,16 @@ pub enum RefusalKind {
     Unavailable,
 }
 
-impl RefusalKind {
+impl ApiErrorKind {
     /// Returns the HTTP status code for this kind.
     pub fn http_status(self) -> u16 {
         match self {
-            RefusalKind::Invalid => 400,
-            RefusalKind::NotFound => 404,
-            RefusalKind::Conflict | RefusalKind::Exists | RefusalKind::InUse | RefusalKind::Limit => 409,
-            RefusalKind::Failed => 500,
-            RefusalKind::Unavailable => 503,
-            RefusalKind::NoSpace => 507,
+            ApiErrorKind::Invalid => 400,
+            ApiErrorKind::NotFound => 404,
+            ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 409,
+            ApiErrorKind::Failed => 500,
+            ApiErrorKind::Unavailable => 503,
+            ApiErrorKind::NoSpace => 507,
         }
     }
 
@@ -46,71 +46,71 @@ impl RefusalKind {
     /// 1 failure, 2 usage error, 3 not found, 4 refused.
     pub fn exit_code(self) -> u8 {
         match self {
-            RefusalKind::Failed | RefusalKind::NoSpace | RefusalKind::Unavailable => 1,
-            RefusalKind::Invalid => 2,
-            RefusalKind::NotFound => 3,
-            RefusalKind::Conflict | RefusalKind::Exists | RefusalKind::InUse | RefusalKind::Limit => 4,
+            ApiErrorKind::Failed | ApiErrorKind::NoSpace | ApiErrorKind::Unavailable => 1,
+            ApiErrorKind::Invalid => 2,
+            ApiErrorKind::NotFound => 3,
+            ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 4,
         }
     }
 
     /// Returns the name used in JSON, log lines and metrics labels.
     pub fn as_str(self) -> &'static str {
         match self {
-            RefusalKind::Conflict => "conflict",
-            RefusalKind::Exists => "exists",
-            RefusalKind::Failed => "failed",
-            RefusalKind::InUse => "in_use",
-            RefusalKind::Invalid => "invalid",
-            RefusalKind::Limit => "limit",
-            RefusalKind::NoSpace => "no_space",
-            RefusalKind::NotFound => "not_found",
-            RefusalKind::Unavailable => "unavailable",
+            ApiErrorKind::Conflict => "conflict",
+            ApiErrorKind::Exists => "exists",
+            ApiErrorKind::Failed => "failed",
+            ApiErrorKind::InUse => "in_use",
+            ApiErrorKind::Invalid => "invalid",
+            ApiErrorKind::Limit => "limit",
+            ApiErrorKind::NoSpace => "no_space",
+            ApiErrorKind::NotFound => "not_found",
+            ApiErrorKind::Unavailable => "unavailable",
         }
     }
 }
 
-/// An error: the request, the cause, what was preserved, and the suggested action.
+/// An error: the request, the cause, request was preserved, and the suggested action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, thiserror::Error)]
-#[error("{what}: {why}")]
-pub struct Refusal {
+#[error("{request}: {cause}")]
+pub struct ApiError {
     /// The error category.
-    pub kind: RefusalKind,
+    pub kind: ApiErrorKind,
     /// The request, e.g. `create volume db`.
-    pub what: String,
+    pub request: String,
     /// The cause, e.g. `a volume of that name exists`.
-    pub why: String,
+    pub cause: String,
     /// The data or state that was preserved; empty if nothing was at risk.
     #[serde(default)]
-    pub not_lost: String,
+    pub impact: String,
     /// The suggested action; empty if there is none.
     #[serde(default)]
-    pub next: String,
+    pub hint: String,
 }
 
-impl Refusal {
-    /// The `not_lost` text of an error without side effects.
+impl ApiError {
+    /// The `impact` text of an error without side effects.
     pub(crate) const NOTHING_CHANGED: &str = "nothing was changed";
 
     /// Creates an error that states that nothing was changed.
-    pub fn new(kind: RefusalKind, what: impl Into<String>, why: impl Into<String>) -> Self {
-        Refusal {
+    pub fn new(kind: ApiErrorKind, request: impl Into<String>, cause: impl Into<String>) -> Self {
+        ApiError {
             kind,
-            what: what.into(),
-            why: why.into(),
-            not_lost: Self::NOTHING_CHANGED.into(),
-            next: String::new(),
+            request: request.into(),
+            cause: cause.into(),
+            impact: Self::NOTHING_CHANGED.into(),
+            hint: String::new(),
         }
     }
 
     /// Sets the suggested action.
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = next.into();
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = hint.into();
         self
     }
 
-    /// Replaces the statement of what was preserved.
-    pub fn not_lost(mut self, not_lost: impl Into<String>) -> Self {
-        self.not_lost = not_lost.into();
+    /// Replaces the statement of request was preserved.
+    pub fn impact(mut self, impact: impl Into<String>) -> Self {
+        self.impact = impact.into();
         self
     }
 }
@@ -119,28 +119,28 @@ impl Refusal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reason {
     /// The error category.
-    pub kind: RefusalKind,
+    pub kind: ApiErrorKind,
     /// The cause.
-    pub why: String,
+    pub cause: String,
     /// The suggested action.
-    pub next: String,
+    pub hint: String,
 }
 
 impl Reason {
     /// Creates a reason without a suggested action.
-    pub fn new(kind: RefusalKind, why: impl Into<String>) -> Self {
-        Reason { kind, why: why.into(), next: String::new() }
+    pub fn new(kind: ApiErrorKind, cause: impl Into<String>) -> Self {
+        Reason { kind, cause: cause.into(), hint: String::new() }
     }
 
     /// Sets the suggested action.
-    pub fn next(mut self, next: impl Into<String>) -> Self {
-        self.next = next.into();
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = hint.into();
         self
     }
 
-    /// Converts the reason to an error for the request `what`.
-    pub fn refuse(self, what: impl Into<String>) -> Refusal {
-        Refusal::new(self.kind, what, self.why).next(self.next)
+    /// Converts the reason to an error for the request `request`.
+    pub fn into_error(self, request: impl Into<String>) -> ApiError {
+        ApiError::new(self.kind, request, self.cause).hint(self.hint)
     }
 }
 
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn every_kind_has_a_status_an_exit_code_and_the_name_serde_gives_it() {
-        use RefusalKind::*;
+        use ApiErrorKind::*;
         let table = [
             (Conflict, 409, 4),
             (Exists, 409, 4),
