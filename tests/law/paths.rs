@@ -226,7 +226,8 @@ mod tests {
                 && is_deterministic("cluster/src/state/mod.rs")
         );
         assert!(
-            !is_deterministic("dataplane/runtime/src/sys.rs") && !is_deterministic("cluster/src/http/mod.rs")
+            !is_deterministic("dataplane/runtime/src/sys/mod.rs")
+                && !is_deterministic("cluster/src/http/mod.rs")
         );
         assert!(!is_deterministic("target-nvmeof/src/transport/tests.rs"));
         assert!(!is_deterministic("dataplane/sim/src/bin/sim.rs"));

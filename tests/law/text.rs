@@ -68,7 +68,9 @@ mod tests {
     fn unsafe_is_seen_in_code_only() {
         let text = "#![forbid(unsafe_code)]\n// unsafe\nlet s = \"unsafe\";\nunsafe { f() }\n";
         assert_eq!(lines(&check_unsafe("a.rs", text)), [4]);
-        assert!(may_be_unsafe("dataplane/runtime/src/sys.rs") && !may_be_unsafe("dataplane/env/src/buf.rs"));
+        assert!(
+            may_be_unsafe("dataplane/runtime/src/sys/mod.rs") && !may_be_unsafe("dataplane/env/src/buf.rs")
+        );
     }
 
     #[test]

@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, Clock, Env, Instant, ReactorId, Rng, Spawn};
 
-use crate::engine::Engine;
+use crate::reactor::Engine;
+use crate::reactor::task;
 use crate::stats::ReactorStats;
-use crate::task;
 
 /// The environment handed to a reactor's tasks. Cloning increments a reference count.
 #[derive(Clone)]

@@ -16,22 +16,23 @@ use ashlar_env::{BufPool, ReactorId, Spawn};
 use glommio::{LocalExecutorBuilder, Placement};
 
 use crate::config::{BufferRegistration, RuntimeConfig};
-use crate::doorbell::Doorbell;
-use crate::engine::{Engine, RingPlan};
 use crate::env::ReactorEnv;
-use crate::inbox::{Inbox, Job};
 use crate::memory::{BufferMemory, Slab};
-use crate::mesh::{self, Ends, MeshEnd};
-use crate::poller::Poller;
-use crate::reply::{NoReply, Promise, Reply, reply, spawn_blocking};
-use crate::ring::SlabRange;
+use crate::messaging::doorbell::Doorbell;
+use crate::messaging::inbox::{Inbox, Job};
+use crate::messaging::mesh::{self, Ends, MeshEnd};
+use crate::messaging::reply::{NoReply, Promise, Reply, reply, spawn_blocking};
+use crate::reactor::poller::Poller;
+use crate::reactor::{Engine, RingPlan};
 use crate::stats::ReactorStats;
-use crate::{memory, sys, topology};
+use crate::sys::topology;
+use crate::uring::SlabRange;
+use crate::{memory, sys};
 
 /// The minimum size of glommio's own I/O memory, which Ashlar does not use.
 const GLOMMIO_MEMORY_BYTES: usize = 64 << 10;
 
-/// glommio's preemption timer, set to 34 years to disable it. Ashlar does not need it; `task.rs` describes
+/// glommio's preemption timer, set to 34 years to disable it. Ashlar does not need it; `reactor/task.rs` describes
 /// how it can stall an executor.
 const PREEMPT: Duration = Duration::from_secs(1 << 30);
 

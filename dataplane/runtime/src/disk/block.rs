@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use super::identity;
 use super::kernel::Shared;
 use super::open::{OpenError, OpenOptions, open_file};
-use crate::sysdisk;
+use crate::sys;
 
 /// A device's queue attributes in sysfs.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
     if !metadata.file_type().is_block_device() {
         return Err(OpenError::NotADisk { path: path.to_owned() });
     }
-    let geometry = sysdisk::block_geometry(&file).map_err(io)?;
+    let geometry = sys::fs::block_geometry(&file).map_err(io)?;
     let block_bytes = geometry.logical_bytes;
     if block_bytes > options.block_bytes_max || !block_bytes.is_power_of_two() {
         return Err(OpenError::BlockTooLarge { path: path.to_owned(), block_bytes });
@@ -74,7 +74,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
 
 /// The size of the device now, in bytes.
 pub(super) fn size_bytes(file: &File) -> io::Result<u64> {
-    sysdisk::block_size_bytes(file)
+    sys::fs::block_size_bytes(file)
 }
 
 /// Returns the sysfs queue directory of device `rdev`.

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use ashlar_env::buf::{BufPool, PoolPlan};
 
 use crate::memory;
-use crate::ring::SlabRange;
+use crate::uring::SlabRange;
 
 /// How many buffers of each size a controller has.
 const PLAN: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };

@@ -18,12 +18,12 @@ use ashlar_env::volume::EXTENTS_MAX;
 
 use super::open::OpenDevice;
 use super::{check_range, identity};
-use crate::engine::Engine;
-use crate::helper;
-use crate::op::{Held, Kind, Op};
-use crate::reply::spawn_blocking;
-use crate::ring::Run;
-use crate::sysdisk;
+use crate::messaging::reply::spawn_blocking;
+use crate::reactor::Engine;
+use crate::reactor::helper;
+use crate::sys;
+use crate::uring::Run;
+use crate::uring::op::{Held, Kind, Op};
 
 /// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
@@ -39,7 +39,7 @@ pub(crate) struct Shared {
     /// kernel threads, whose wakeup takes longer than the copy and which may need the reactor's core.
     pub(crate) is_memory: bool,
     /// True if `ENOSPC` from a buffered write says nothing about earlier writes; see
-    /// [`sysdisk::reserves_on_write`].
+    /// [`sys::fs::reserves_on_write`].
     pub(crate) reserves_on_write: bool,
     /// Alignment of transfers on the device, in bytes.
     pub(crate) block_bytes: u32,
@@ -116,7 +116,7 @@ impl Shared {
             (super::block::size_bytes(&self.file)?, None)
         } else {
             let metadata = self.file.metadata()?;
-            let (free_bytes, total_bytes) = sysdisk::free_and_total_bytes(&self.file)?;
+            let (free_bytes, total_bytes) = sys::fs::free_and_total_bytes(&self.file)?;
             let space = FileSpace { allocated_bytes: metadata.blocks() * 512, free_bytes, total_bytes };
             // A file system without a limit (ramfs, some FUSE drivers) reports a size of 0.
             (metadata.len(), (total_bytes > 0).then_some(space))
@@ -395,7 +395,7 @@ impl Disk for KernelDisk {
             }
             let shared = Arc::clone(&disk.shared.0);
             let done = helper::run(&disk.engine, move || {
-                sysdisk::block_discard(&shared.file, range.start, range.len)
+                sys::fs::block_discard(&shared.file, range.start, range.len)
                     .map_err(|error| disk_error(&shared, &error))
             });
             done.await
@@ -464,7 +464,7 @@ impl Disk for KernelDisk {
                 return Ok(Box::from([DiskExtent { range, allocated: true }]));
             }
             let found = helper::run(&disk.engine, move || {
-                sysdisk::runs(&shared.file, range.start, range.end(), EXTENTS_MAX)
+                sys::fs::runs(&shared.file, range.start, range.end(), EXTENTS_MAX)
                     .map_err(|error| disk_error(&shared, &error))
             });
             Ok(extents(range, &found.await?))

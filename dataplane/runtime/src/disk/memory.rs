@@ -10,7 +10,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
 use super::check_range;
-use crate::mapping::{PIECE_BYTES, Piece};
+use crate::memory::mapping::{PIECE_BYTES, Piece};
 
 const BLOCK_BYTES: u32 = 512;
 

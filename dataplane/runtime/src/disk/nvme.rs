@@ -29,7 +29,7 @@ use super::bounce::Bounce;
 use super::open::OpenDevice;
 use super::{check_range, identity, make_durable};
 use crate::memory::BufferMemory;
-use crate::op::Held;
+use crate::uring::op::Held;
 use crate::vfio::controller::{Controller, Core};
 use crate::vfio::namespaces::Latch;
 

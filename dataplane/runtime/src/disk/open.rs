@@ -17,7 +17,7 @@ use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unfit};
 use super::probe::DiskNames;
 use super::{Device, block};
 use crate::env::ReactorEnv;
-use crate::sysdisk;
+use crate::sys;
 use crate::vfio::controller::Controller;
 use crate::vfio::{PciPath, VfioError};
 
@@ -182,7 +182,7 @@ impl OpenDevice {
         let finish = || {
             lock(path, &file, options)?;
             // Otherwise even an overwrite of a slot header needs free space.
-            if let Err(error) = sysdisk::disable_copy_on_write(&file) {
+            if let Err(error) = sys::fs::disable_copy_on_write(&file) {
                 tracing::warn!(path = %path.display(), "copy-on-write stays enabled for the file: {error}");
             }
             file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(&io)?;
@@ -417,7 +417,7 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
     let metadata = file.metadata().map_err(OpenError::io(path))?;
     let direct = if options.direct { direct_alignment(&file, &metadata) } else { None };
     let direct = direct.filter(|align| align.offset_bytes <= options.block_bytes_max);
-    let direct = direct.filter(|_| sysdisk::set_direct(&file).is_ok());
+    let direct = direct.filter(|_| sys::fs::set_direct(&file).is_ok());
     let (block_bytes, memory_align_bytes) = match direct {
         Some(align) => (align.offset_bytes, align.memory_bytes),
         None => (CACHED_BLOCK_BYTES, 1),
@@ -431,9 +431,9 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
     }
     let unit = u32::try_from(metadata.blksize()).unwrap_or(BLOCK_MAX_BYTES).clamp(block_bytes, 1 << 20);
     // Punching a hole beyond the end changes nothing and shows whether holes are supported.
-    let is_memory = sysdisk::is_in_memory(&file);
-    let reserves_on_write = sysdisk::reserves_on_write(&file);
-    let frees = !options.read_only && sysdisk::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
+    let is_memory = sys::fs::is_in_memory(&file);
+    let reserves_on_write = sys::fs::reserves_on_write(&file);
+    let frees = !options.read_only && sys::fs::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
     Ok(OpenDevice::shared(Arc::new(Shared {
         file,
         name: path.display().to_string(),
@@ -467,7 +467,7 @@ struct Alignment {
 /// Returns the direct I/O alignment of `file`, or `None` if Ashlar's buffers and blocks cannot satisfy it.
 fn direct_alignment(file: &File, metadata: &std::fs::Metadata) -> Option<Alignment> {
     let fits = |bytes: u32| bytes.is_power_of_two() && bytes <= BLOCK_MAX_BYTES;
-    match sysdisk::direct_alignment(file) {
+    match sys::fs::direct_alignment(file) {
         Ok(Some((memory_bytes, offset_bytes))) => {
             let align = Alignment { memory_bytes, offset_bytes: offset_bytes.max(CACHED_BLOCK_BYTES) };
             (memory_bytes > 0 && offset_bytes > 0 && fits(memory_bytes) && fits(offset_bytes))

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use super::passthrough;
-use crate::sysdisk;
+use crate::sys;
 
 /// The unit in which [`DiskProbe::read_ends`] reads, in bytes: a multiple of every supported block size.
 const PAGE_BYTES: usize = 4096;
@@ -42,7 +42,7 @@ impl DiskNames {
     pub(super) fn of_open(file: &File) -> Self {
         match file.metadata() {
             Ok(metadata) if metadata.file_type().is_block_device() => Self::of_block(metadata.rdev()),
-            Ok(metadata) => Self::of_file(&metadata, sysdisk::has_stable_inodes(file)),
+            Ok(metadata) => Self::of_file(&metadata, sys::fs::has_stable_inodes(file)),
             Err(_) => Self::default(),
         }
     }

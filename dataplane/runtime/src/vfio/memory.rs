@@ -10,7 +10,7 @@ use ashlar_env::buf::ALIGN_BYTES;
 use ashlar_nvme::Run;
 
 use crate::memory;
-use crate::ring::SlabRange;
+use crate::uring::SlabRange;
 
 /// The size of a hugepage in bytes.
 pub(super) const HUGE_BYTES: usize = 2 << 20;

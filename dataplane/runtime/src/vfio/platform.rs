@@ -14,8 +14,8 @@ use ashlar_nvme::{Platform, Run};
 use super::calls::{self, Interrupt, Registers};
 use super::memory::{self, DmaMappings, SharedMemory};
 use super::{PciAddress, VfioError, affinity};
-use crate::ring::SlabRange;
 use crate::sys;
+use crate::uring::SlabRange;
 
 /// The first bus address to allocate, above the ranges that machines reserve (MSI at FEE0_0000h).
 const FIRST_BUS: u64 = 1 << 32;

@@ -8,9 +8,9 @@ use ashlar_nvme::{Class, Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, 
 use io_uring::{cqueue, squeue};
 
 use super::{Target, calls};
-use crate::engine::Engine;
-use crate::op::{Held, Step};
-use crate::ring::{Ring, Work};
+use crate::reactor::Engine;
+use crate::uring::op::{Held, Step};
+use crate::uring::{Ring, Work};
 
 /// The backoff before each retry. The kernel retries its own commands immediately, but a controller may need
 /// time after a reset, and a hot-removal is detected only after some seconds.

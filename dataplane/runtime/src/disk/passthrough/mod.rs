@@ -23,10 +23,10 @@ use ashlar_nvme::{NamespaceInfo, Operation, PassthroughCommand, pieces};
 use super::kernel::{KernelDisk, Shared};
 use super::make_durable;
 use super::open::OpenDevice;
-use crate::engine::Engine;
 use crate::env;
-use crate::op::Held;
-use crate::ring::Run;
+use crate::reactor::Engine;
+use crate::uring::Run;
+use crate::uring::op::Held;
 
 pub(crate) use command::Command;
 pub(super) use find::{Unfit, disk_of, find};

@@ -11,8 +11,8 @@ use ashlar_env::disk::{DiskError, Durability};
 use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::disk::kernel::{Shared, Target};
-use crate::engine::Engine;
-use crate::ring::{Ring, Work};
+use crate::reactor::Engine;
+use crate::uring::{Ring, Work};
 
 /// The buffer an operation owns.
 #[derive(Debug)]

@@ -3,6 +3,8 @@
 //! Each socket is registered once, edge-triggered, for both directions. A short read has drained the socket,
 //! so the reactor waits for the next edge without reading again (`EAGAIN` costs as much as a read).
 
+pub(crate) mod readiness;
+
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -15,9 +17,9 @@ use std::time::{Duration, Instant};
 use ashlar_env::net::NetError;
 use ashlar_env::{Listener, Net, Stream};
 
-use crate::engine::Engine;
 use crate::env::ReactorEnv;
-use crate::readiness::Readiness;
+use crate::net::readiness::Readiness;
+use crate::reactor::Engine;
 use crate::sys;
 
 /// Connections that may wait to be accepted; the kernel lowers it to `net.core.somaxconn`.

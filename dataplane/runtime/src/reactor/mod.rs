@@ -1,5 +1,12 @@
 //! A reactor's event sources: its epoll set, timers and rings. One instance is shared by all its tasks.
 
+pub(crate) mod helper;
+pub(crate) mod poller;
+mod random;
+pub(crate) mod task;
+mod timers;
+mod yield_queue;
+
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -9,18 +16,18 @@ use std::task::Waker;
 
 use crate::disk::nvme::NvmeDevice;
 use crate::disk::passthrough::Command;
-use crate::doorbell::Doorbell;
-use crate::helper::Helper;
 use crate::memory::BufferMemory;
-use crate::op::Op;
-use crate::random::Random;
-use crate::readiness::{Readiness, Registry};
-use crate::ring::{Ring, SlabRange, Work};
+use crate::messaging::doorbell::Doorbell;
+use crate::net::readiness::{Readiness, Registry};
+use crate::reactor::helper::Helper;
+use crate::reactor::random::Random;
+use crate::reactor::task::{ForeignWakes, Tasks};
+use crate::reactor::timers::Timers;
+use crate::reactor::yield_queue::YieldQueue;
 use crate::stats::ReactorStats;
 use crate::sys;
-use crate::task::{ForeignWakes, Tasks};
-use crate::timers::Timers;
-use crate::yield_queue::YieldQueue;
+use crate::uring::op::Op;
+use crate::uring::{Ring, SlabRange, Work};
 
 /// The epoll token of the reactor's internal descriptors. Socket tokens are smaller.
 const TOKEN_OWN: u64 = u64::MAX;

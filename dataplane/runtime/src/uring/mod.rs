@@ -7,6 +7,8 @@
 //! spares per slot. Tasks queue operations, and once per loop iteration a single system call submits them all
 //! and reaps completions.
 
+pub(crate) mod op;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -20,10 +22,10 @@ use std::task::{Context, Poll, Waker};
 
 use io_uring::{IoUring, cqueue, squeue};
 
-use crate::engine::Engine;
-use crate::op::{Held, Step};
+use crate::reactor::Engine;
 use crate::stats::ReactorStats;
 use crate::sys;
+use crate::uring::op::{Held, Step};
 
 /// `IORING_ENTER_GETEVENTS`: also run this thread's deferred completion work.
 const GET_EVENTS: u32 = 1;
@@ -508,7 +510,7 @@ mod tests {
 
     use super::*;
     use crate::disk::kernel::{Shared, Target};
-    use crate::op::{Kind, Op};
+    use crate::uring::op::{Kind, Op};
 
     /// A read of 4 KiB of `file`.
     fn read(file: File) -> Op {

@@ -1,11 +1,13 @@
 //! I/O buffer memory: two slabs per reactor (host data and internal use), from hugepages if available.
 
+pub(crate) mod mapping;
+
 use std::io;
 
 use ashlar_env::buf::{ALIGN_BYTES, Page};
 
-use crate::ring::SlabRange;
 use crate::sys;
+use crate::uring::SlabRange;
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 

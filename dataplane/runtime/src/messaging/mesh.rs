@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::{Mesh, ReactorId};
 use rtrb::{Consumer, Producer, RingBuffer};
 
-use crate::doorbell::Doorbell;
+use crate::messaging::doorbell::Doorbell;
 use crate::stats::ReactorStats;
 
 /// The minimum link capacity. If the receiver misses the sender's mark on one message, a full link has a

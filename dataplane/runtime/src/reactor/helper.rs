@@ -6,8 +6,8 @@ use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use ashlar_env::DiskError;
 use ashlar_env::spawn::yield_now;
 
-use crate::engine::Engine;
-use crate::reply::reply;
+use crate::messaging::reply::reply;
+use crate::reactor::Engine;
 use crate::sys;
 
 /// Maximum number of queued calls.

@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 
 use crate::config::Spin;
 use crate::env::ReactorEnv;
-use crate::inbox::Inbox;
-use crate::mesh::MeshEnd;
+use crate::messaging::inbox::Inbox;
+use crate::messaging::mesh::MeshEnd;
 
 /// Spin times below this are rounded down to 0.
 const SPIN_MIN_NS: u64 = 1_000;

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_queue::ArrayQueue;
 
-use crate::doorbell::Doorbell;
 use crate::env::ReactorEnv;
-use crate::mesh::MeshEnd;
-use crate::reply::NoReply;
+use crate::messaging::doorbell::Doorbell;
+use crate::messaging::mesh::MeshEnd;
+use crate::messaging::reply::NoReply;
 
 /// A closure to run on a reactor.
 pub(crate) type Job<M> = Box<dyn FnOnce(&ReactorEnv, &MeshEnd<M>) + Send>;

@@ -1,5 +1,9 @@
 //! Thin safe wrappers for system calls that the standard library does not provide.
 
+pub(crate) mod fs;
+pub(crate) mod resources;
+pub(crate) mod topology;
+
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};

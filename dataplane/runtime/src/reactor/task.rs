@@ -20,8 +20,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use crossbeam_queue::SegQueue;
 use glommio::TaskQueueHandle;
 
-use crate::doorbell::Doorbell;
-use crate::engine::Engine;
+use crate::messaging::doorbell::Doorbell;
+use crate::reactor::Engine;
 
 /// A unique thread id; never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
