@@ -7,12 +7,11 @@ use std::time::Duration;
 use ashlar_env::net::NetError;
 use ashlar_env::{Clock, Listener, Net};
 use ashlar_runtime::{Runtime, RuntimeConfig};
+use rustix::process::{Resource, Rlimit, setrlimit};
 
 #[test]
 fn without_descriptors_connections_wait_and_are_accepted_later() {
-    let limit = libc::rlimit { rlim_cur: 128, rlim_max: 128 };
-    // SAFETY: `limit` is valid for reads.
-    assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) }, 0);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(128), maximum: Some(128) }).unwrap();
     let runtime =
         Runtime::<()>::start(RuntimeConfig { buffer_bytes: 0, ..RuntimeConfig::default() }).unwrap();
     let answer = runtime.reactors()[0].call(|env, _| async move {

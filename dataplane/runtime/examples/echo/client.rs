@@ -2,52 +2,48 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
+
+use rustix::buffer::spare_capacity;
+use rustix::event::Timespec;
+use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
+use rustix::thread::{CpuSet, sched_setaffinity};
 
 use crate::server::{COMMAND_BYTES, REPLY_BYTES};
 
 /// A minimal epoll wrapper, used by the client and the plain server.
 pub struct Poll {
     fd: OwnedFd,
-    events: Vec<libc::epoll_event>,
+    events: Vec<Event>,
 }
 
 impl Poll {
     pub fn new() -> Self {
-        // SAFETY: no pointers are passed; the descriptor is new.
-        let fd = unsafe { OwnedFd::from_raw_fd(libc::epoll_create1(libc::EPOLL_CLOEXEC)) };
-        Self { fd, events: vec![libc::epoll_event { events: 0, u64: 0 }; 64] }
+        Self { fd: epoll::create(CreateFlags::CLOEXEC).unwrap(), events: Vec::with_capacity(64) }
     }
 
-    pub fn add(&self, fd: RawFd, token: usize, events: libc::c_int) {
-        let mut event = libc::epoll_event { events: events as u32, u64: token as u64 };
-        // SAFETY: `event` is valid for reads.
-        let result = unsafe { libc::epoll_ctl(self.fd.as_raw_fd(), libc::EPOLL_CTL_ADD, fd, &raw mut event) };
-        assert_eq!(result, 0);
+    pub fn add(&self, fd: impl AsFd, token: usize, events: EventFlags) {
+        epoll::add(&self.fd, fd, EventData::new_u64(token as u64), events).unwrap();
     }
 
-    /// Looks for events without waiting; returns how many there are.
+    /// Fetches pending events without blocking and returns their number.
     pub fn wait(&mut self) -> usize {
-        let room = self.events.len() as libc::c_int;
-        // SAFETY: `events` is valid for writes of `room` entries.
-        let count = unsafe { libc::epoll_wait(self.fd.as_raw_fd(), self.events.as_mut_ptr(), room, 0) };
-        count.max(0) as usize
+        self.events.clear();
+        epoll::wait(&self.fd, spare_capacity(&mut self.events), Some(&Timespec::default())).unwrap_or(0)
     }
 
     pub fn token(&self, at: usize) -> usize {
-        self.events[at].u64 as usize
+        let Event { data, .. } = self.events[at];
+        data.u64() as usize
     }
 }
 
-/// Pins the calling thread.
+/// Pins the calling thread, if the process may use `core`.
 pub fn pin(core: usize) {
-    // SAFETY: an all-zero set is empty; the set is valid for reads.
-    unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(core, &mut set);
-        libc::sched_setaffinity(0, size_of_val(&set), &raw const set);
-    }
+    let mut set = CpuSet::new();
+    set.set(core);
+    let _ = sched_setaffinity(None, &set);
 }
 
 struct Connection {
@@ -75,7 +71,7 @@ fn drive(address: SocketAddr, connections: usize, depth: usize, time: Duration) 
             stream.set_nodelay(true).unwrap();
             stream.write_all(&commands).unwrap();
             stream.set_nonblocking(true).unwrap();
-            poll.add(stream.as_raw_fd(), at, libc::EPOLLIN);
+            poll.add(&stream, at, EventFlags::IN);
             Connection { stream, part: 0 }
         })
         .collect();

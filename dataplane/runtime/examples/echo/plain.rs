@@ -2,10 +2,11 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
+
+use rustix::event::epoll::EventFlags;
 
 use crate::client::{Poll, pin};
 use crate::server::Session;
@@ -42,7 +43,7 @@ fn serve(listener: &TcpListener, stop: &AtomicBool) {
     let mut poll = Poll::new();
     let mut sessions: Vec<(TcpStream, Session)> = Vec::new();
     let mut parts = Vec::new();
-    poll.add(listener.as_raw_fd(), usize::MAX, libc::EPOLLIN);
+    poll.add(listener, usize::MAX, EventFlags::IN);
     while !stop.load(Ordering::Relaxed) {
         for at in 0..poll.wait() {
             let token = poll.token(at);
@@ -50,8 +51,8 @@ fn serve(listener: &TcpListener, stop: &AtomicBool) {
                 while let Ok((stream, _)) = listener.accept() {
                     stream.set_nonblocking(true).unwrap();
                     stream.set_nodelay(true).unwrap();
-                    let events = libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLET;
-                    poll.add(stream.as_raw_fd(), sessions.len(), events);
+                    let events = EventFlags::IN | EventFlags::OUT | EventFlags::ET;
+                    poll.add(&stream, sessions.len(), events);
                     sessions.push((stream, Session::new()));
                 }
             } else {

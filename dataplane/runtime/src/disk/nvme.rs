@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -299,9 +299,9 @@ impl NvmeDevice {
         false
     }
 
-    /// Returns the eventfd that the controller's interrupt signals.
-    pub(crate) fn event(&self) -> RawFd {
-        self.inner.borrow().core.platform.event().as_raw_fd()
+    /// Calls `f` with the eventfd that the controller's interrupt signals.
+    pub(crate) fn with_event<T>(&self, f: impl FnOnce(BorrowedFd<'_>) -> T) -> T {
+        f(self.inner.borrow().core.platform.event())
     }
 
     /// Polls the controller once. Returns true if there was any work.

@@ -4,26 +4,24 @@
 //! so the reactor waits for the next edge without reading again (`EAGAIN` costs as much as a read).
 
 pub(crate) mod readiness;
+mod socket;
 
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{SocketAddr, TcpStream as StdStream};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::net::{Shutdown, SocketAddr};
+use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use ashlar_env::net::NetError;
 use ashlar_env::{Listener, Net, Stream};
+use socket2::Socket;
 
 use crate::env::ReactorEnv;
 use crate::net::readiness::Readiness;
 use crate::reactor::Engine;
-use crate::sys;
-
-/// Connections that may wait to be accepted; the kernel lowers it to `net.core.somaxconn`.
-const BACKLOG: libc::c_int = 4096;
 
 /// Calls of `accept` after which a listener yields, so that a flood of connections does not stall I/O.
 const ACCEPTS_PER_TURN: u32 = 32;
@@ -31,20 +29,13 @@ const ACCEPTS_PER_TURN: u32 = 32;
 /// Least time between two warnings that a listener cannot accept.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// TCP keepalive: idle time before the first probe, probe interval, and unanswered probes before the
-/// connection is closed. The total is also the timeout for unacknowledged data. Without it, an unresponsive
-/// host would hold its connections and their resources until the node stops.
-const PROBE_AFTER_S: libc::c_int = 30;
-const PROBE_EVERY_S: libc::c_int = 10;
-const PROBES: libc::c_int = 3;
-
 /// The kernel's limit on iovecs per call.
 const PARTS_MAX: usize = libc::UIO_MAXIOV as usize;
 
 /// A connection that no reactor owns yet. Sent to another reactor, it is adopted there.
 #[derive(Debug)]
 pub struct Accepted {
-    fd: OwnedFd,
+    fd: Socket,
     peer: SocketAddr,
 }
 
@@ -58,16 +49,16 @@ impl Accepted {
 
 /// A descriptor in the epoll set of its reactor.
 struct Watched {
-    fd: OwnedFd,
+    fd: Socket,
     token: u64,
     state: Rc<Readiness>,
     engine: Rc<Engine>,
 }
 
 impl Watched {
-    fn new(engine: &Rc<Engine>, fd: OwnedFd, state: Readiness) -> io::Result<Self> {
+    fn new(engine: &Rc<Engine>, fd: Socket, state: Readiness) -> io::Result<Self> {
         let state = Rc::new(state);
-        let token = engine.watch(fd.as_raw_fd(), Rc::clone(&state))?;
+        let token = engine.watch(fd.as_fd(), Rc::clone(&state))?;
         Ok(Self { fd, token, state, engine: Rc::clone(engine) })
     }
 }
@@ -101,12 +92,8 @@ pub struct TcpListener {
 /// # Errors
 /// The kernel's, such as a port that is in use.
 pub fn listen_freebind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
-    let fd = sys::tcp_socket(address)?;
-    sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1)?;
     // Linux honours the IPv4 option on IPv6 sockets, too.
-    sys::set_option(fd.as_fd(), libc::IPPROTO_IP, libc::IP_FREEBIND, 1)?;
-    sys::bind_and_listen(fd.as_fd(), address, BACKLOG)?;
-    Ok(fd.into())
+    socket::listen(address, |fd| fd.set_freebind_v4(true)).map(Into::into)
 }
 
 impl Net for ReactorEnv {
@@ -119,19 +106,12 @@ impl Net for ReactorEnv {
             true => NetError::Exhausted(error.to_string()),
             false => NetError::CannotListen(format!("{address}: {error}")),
         };
-        let fd = sys::tcp_socket(address).map_err(refused)?;
-        sys::set_option(fd.as_fd(), libc::SOL_SOCKET, libc::SO_REUSEADDR, 1).map_err(refused)?;
-        if let Some(bytes) = self.socket_buffer_bytes() {
-            // Accepted sockets inherit the sizes. The kernel doubles the value for its own bookkeeping.
-            for option in [libc::SO_RCVBUF, libc::SO_SNDBUF] {
-                sys::set_option(fd.as_fd(), libc::SOL_SOCKET, option, (bytes / 2).cast_signed())
-                    .map_err(refused)?;
-            }
-        }
-        sys::bind_and_listen(fd.as_fd(), address, BACKLOG).map_err(refused)?;
-        let listener = std::net::TcpListener::from(fd);
-        let local = listener.local_addr().map_err(refused)?;
-        let socket = Watched::new(self.engine(), listener.into(), Readiness::new()).map_err(refused)?;
+        let buffer_bytes = self.socket_buffer_bytes();
+        let configure =
+            |fd: &Socket| buffer_bytes.map_or(Ok(()), |bytes| socket::set_buffer_bytes(fd, bytes));
+        let fd = socket::listen(address, configure).map_err(refused)?;
+        let local = fd.local_addr().and_then(socket::ip_address).map_err(refused)?;
+        let socket = Watched::new(self.engine(), fd, Readiness::new()).map_err(refused)?;
         Ok(TcpListener { socket, local, accepts: Cell::new(0), warned: Cell::new(None) })
     }
 
@@ -145,11 +125,11 @@ impl Net for ReactorEnv {
             true => NetError::Exhausted(error.to_string()),
             false => NetError::Unreachable(format!("{address}: {error}")),
         };
-        let fd = sys::tcp_socket(address).map_err(unreachable)?;
+        let fd = socket::open(address).map_err(unreachable)?;
         let state = Readiness::new();
         state.await_connection();
         let socket = Watched::new(self.engine(), fd, state).map_err(unreachable)?;
-        if !sys::connect(socket.fd.as_fd(), address).map_err(unreachable)? {
+        if !socket::connect(&socket.fd, address).map_err(unreachable)? {
             poll_fn(|cx| {
                 if socket.state.writable() {
                     return Poll::Ready(());
@@ -159,33 +139,23 @@ impl Net for ReactorEnv {
             })
             .await;
         }
-        let connected = StdStream::from(socket.fd.try_clone().map_err(unreachable)?);
+        let connected = &socket.fd;
         if let Some(error) = connected.take_error().map_err(unreachable)? {
             return Err(unreachable(error));
         }
-        connected.set_nodelay(true).map_err(unreachable)?;
-        let local = connected.local_addr().map_err(unreachable)?;
-        let peer = connected.peer_addr().map_err(unreachable)?;
+        connected.set_tcp_nodelay(true).map_err(unreachable)?;
+        let local = connected.local_addr().and_then(socket::ip_address).map_err(unreachable)?;
+        let peer = connected.peer_addr().and_then(socket::ip_address).map_err(unreachable)?;
         Ok(TcpStream { socket, peer, local, closed: false.into() })
     }
 }
 
-fn stream(engine: &Rc<Engine>, fd: OwnedFd, peer: SocketAddr, state: Readiness) -> io::Result<TcpStream> {
-    let connected = StdStream::from(fd);
-    connected.set_nodelay(true)?;
-    keep_alive(connected.as_fd())?;
-    let local = connected.local_addr()?;
-    let socket = Watched::new(engine, connected.into(), state)?;
+fn stream(engine: &Rc<Engine>, fd: Socket, peer: SocketAddr, state: Readiness) -> io::Result<TcpStream> {
+    fd.set_tcp_nodelay(true)?;
+    socket::enable_keepalive(&fd)?;
+    let local = fd.local_addr().and_then(socket::ip_address)?;
+    let socket = Watched::new(engine, fd, state)?;
     Ok(TcpStream { socket, peer, local, closed: false.into() })
-}
-
-fn keep_alive(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let silent_ms_max = (PROBE_AFTER_S + PROBES * PROBE_EVERY_S) * 1000;
-    sys::set_option(fd, libc::SOL_SOCKET, libc::SO_KEEPALIVE, 1)?;
-    sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPIDLE, PROBE_AFTER_S)?;
-    sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, PROBE_EVERY_S)?;
-    sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_KEEPCNT, PROBES)?;
-    sys::set_option(fd, libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, silent_ms_max)
 }
 
 fn exhausted(error: &io::Error) -> bool {
@@ -241,7 +211,7 @@ impl TcpListener {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            match sys::accept(self.socket.fd.as_fd()) {
+            match socket::accept(&self.socket.fd) {
                 Ok((fd, Some(peer))) => return Poll::Ready(Ok((Accepted { fd, peer }, peer))),
                 // Not an IP address family. This cannot happen; the socket is closed.
                 Ok((_, None)) => {}
@@ -294,7 +264,7 @@ impl Stream for TcpStream {
                 state.wait_readable(cx);
                 return Poll::Pending;
             }
-            match sys::receive(self.socket.fd.as_fd(), bufs) {
+            match socket::receive(&self.socket.fd, bufs) {
                 Ok(n) => {
                     if n > 0 && n < wanted {
                         state.drained(false);
@@ -324,7 +294,7 @@ impl Stream for TcpStream {
                 state.wait_writable(cx);
                 return Poll::Pending;
             }
-            match sys::send(self.socket.fd.as_fd(), bufs) {
+            match socket::send(&self.socket.fd, bufs) {
                 Ok(n) => {
                     if n < offered {
                         state.filled();
@@ -340,7 +310,8 @@ impl Stream for TcpStream {
 
     fn shutdown(&self) {
         if !self.closed.replace(true) {
-            sys::shutdown(self.socket.fd.as_fd());
+            // This fails harmlessly if the socket is no longer connected.
+            let _ = self.socket.fd.shutdown(Shutdown::Both);
             self.socket.state.wake_all();
         }
     }

@@ -4,6 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
+use rustix::event::epoll::EventFlags;
+
 /// One waiter's waker. Retained after a wakeup, because the same task usually waits again.
 #[derive(Debug, Default)]
 struct Waiter {
@@ -41,9 +43,9 @@ pub(crate) struct Readiness {
     sender: Waiter,
 }
 
-const READ_EVENTS: u32 = (libc::EPOLLIN | libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR) as u32;
-const WRITE_EVENTS: u32 = (libc::EPOLLOUT | libc::EPOLLHUP | libc::EPOLLERR) as u32;
-const END_EVENTS: u32 = (libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR) as u32;
+const END_EVENTS: EventFlags = EventFlags::RDHUP.union(EventFlags::HUP).union(EventFlags::ERR);
+const READ_EVENTS: EventFlags = EventFlags::IN.union(END_EVENTS);
+const WRITE_EVENTS: EventFlags = EventFlags::OUT.union(EventFlags::HUP).union(EventFlags::ERR);
 
 impl Readiness {
     /// Creates the state of a new socket. It starts as ready, so the first read and write go to the kernel.
@@ -58,15 +60,15 @@ impl Readiness {
     }
 
     /// Records epoll events and wakes the waiting tasks.
-    pub(crate) fn note(&self, events: u32) {
-        if events & END_EVENTS != 0 {
+    pub(crate) fn note(&self, events: EventFlags) {
+        if events.intersects(END_EVENTS) {
             self.ended.set(true);
         }
-        if events & READ_EVENTS != 0 {
+        if events.intersects(READ_EVENTS) {
             self.readable.set(true);
             self.receiver.wake();
         }
-        if events & WRITE_EVENTS != 0 {
+        if events.intersects(WRITE_EVENTS) {
             self.writable.set(true);
             self.sender.wake();
         }
@@ -178,9 +180,9 @@ mod tests {
         let state = Readiness::new();
         state.drained(false);
         assert!(!state.readable());
-        state.note(libc::EPOLLIN as u32);
+        state.note(EventFlags::IN);
         assert!(state.readable());
-        state.note((libc::EPOLLIN | libc::EPOLLRDHUP) as u32);
+        state.note(EventFlags::IN | EventFlags::RDHUP);
         state.drained(false);
         assert!(state.readable(), "the end of the stream is still to be read");
         state.drained(true);

@@ -9,10 +9,12 @@ mod yield_queue;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
+use std::os::fd::BorrowedFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Waker;
+
+use rustix::event::epoll::{Event, EventFlags};
 
 use crate::disk::nvme::NvmeDevice;
 use crate::disk::passthrough::Command;
@@ -26,6 +28,7 @@ use crate::reactor::timers::Timers;
 use crate::reactor::yield_queue::YieldQueue;
 use crate::stats::ReactorStats;
 use crate::sys;
+use crate::sys::epoll::{self, Epoll};
 use crate::uring::op::Op;
 use crate::uring::{Ring, SlabRange, Work};
 
@@ -35,7 +38,8 @@ const TOKEN_OWN: u64 = u64::MAX;
 /// Maximum number of epoll events per loop iteration.
 const EVENTS_PER_TURN: usize = 256;
 
-const EDGE: u32 = libc::EPOLLET as u32;
+/// The epoll events of an eventfd. Edge-triggered, so it need not be read: every write is a new edge.
+const EVENTFD_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::ET);
 
 /// The configuration of a reactor's rings.
 #[derive(Clone, Debug)]
@@ -52,9 +56,9 @@ pub(crate) struct RingPlan {
 
 /// The reactor's engine.
 pub(crate) struct Engine {
-    epoll: OwnedFd,
+    epoll: Epoll,
     registry: RefCell<Registry>,
-    events: RefCell<Vec<libc::epoll_event>>,
+    events: RefCell<Vec<Event>>,
     timers: RefCell<Timers>,
     /// The earliest deadline; `u64::MAX` if there is none.
     next_timer_ns: Cell<u64>,
@@ -82,14 +86,12 @@ impl Engine {
         stats: Arc<ReactorStats>,
         ring_plan: RingPlan,
     ) -> io::Result<Self> {
-        let epoll = sys::epoll_create()?;
-        // Edge-triggered, so the eventfd need not be read: every write is a new edge.
-        let events = libc::EPOLLIN as u32 | EDGE;
-        sys::epoll_add(epoll.as_fd(), doorbell.event().as_raw_fd(), events, TOKEN_OWN)?;
+        let epoll = Epoll::new()?;
+        epoll.add(doorbell.event(), EVENTFD_EVENTS, TOKEN_OWN)?;
         Ok(Self {
             epoll,
             registry: RefCell::default(),
-            events: RefCell::new(vec![libc::epoll_event { events: 0, u64: 0 }; EVENTS_PER_TURN]),
+            events: RefCell::new(epoll::event_buffer(EVENTS_PER_TURN)),
             timers: RefCell::default(),
             next_timer_ns: Cell::new(u64::MAX),
             now_ns: Cell::new(sys::monotonic_ns()),
@@ -126,10 +128,10 @@ impl Engine {
     // --- Sockets ---
 
     /// Adds a socket to the epoll set for all events, and returns its token.
-    pub(crate) fn watch(&self, fd: RawFd, state: Rc<Readiness>) -> io::Result<u64> {
+    pub(crate) fn watch(&self, fd: BorrowedFd<'_>, state: Rc<Readiness>) -> io::Result<u64> {
         let token = self.registry.borrow_mut().add(state);
-        let events = (libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP) as u32 | EDGE;
-        if let Err(error) = sys::epoll_add(self.epoll.as_fd(), fd, events, token) {
+        let events = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
+        if let Err(error) = self.epoll.add(fd, events, token) {
             self.registry.borrow_mut().remove(token);
             return Err(error);
         }
@@ -146,7 +148,7 @@ impl Engine {
     /// Polls for socket events without blocking. Returns true if there were any.
     pub(crate) fn poll_sockets(&self) -> bool {
         let mut events = self.events.borrow_mut();
-        let count = sys::epoll_poll(self.epoll.as_fd(), &mut events);
+        let count = self.epoll.poll(&mut events);
         self.note(&events, count)
     }
 
@@ -161,7 +163,7 @@ impl Engine {
         let mut events = self.events.borrow_mut();
         // The cached time is from the start of this iteration, which did no work.
         let since = self.now_ns();
-        let count = sys::epoll_wait(self.epoll.as_fd(), &mut events, timeout);
+        let count = self.epoll.wait(&mut events, timeout);
         // The woken tasks run before the next iteration reads the clock.
         self.read_clock();
         self.stats.asleep_ns.add(self.now_ns().saturating_sub(since));
@@ -171,7 +173,7 @@ impl Engine {
     /// Dispatches epoll events to their sockets. Returns true if there were any. Internal events count too:
     /// consuming one removes the edge that would end a sleep, so a controller that completed a command since
     /// its last poll must be polled again first.
-    fn note(&self, events: &[libc::epoll_event], count: io::Result<usize>) -> bool {
+    fn note(&self, events: &[Event], count: io::Result<usize>) -> bool {
         let events = match count {
             Ok(0) => return false,
             Ok(count) => &events[..count],
@@ -180,10 +182,10 @@ impl Engine {
         self.stats.socket_events.add(events.len() as u64);
         let registry = self.registry.borrow();
         let mut worked = false;
-        for event in events {
-            let token = event.u64;
+        for &Event { flags, data } in events {
+            let token = data.u64();
             if let Some(state) = registry.get(token) {
-                state.note(event.events);
+                state.note(flags);
                 worked = true;
             }
             worked |= token == TOKEN_OWN;
@@ -245,8 +247,7 @@ impl Engine {
         if let Some(workers_max) = self.ring_plan.workers_max {
             ring.limit_workers(workers_max);
         }
-        let events = libc::EPOLLIN as u32 | EDGE;
-        sys::epoll_add(self.epoll.as_fd(), ring.event().as_raw_fd(), events, TOKEN_OWN)?;
+        self.epoll.add(ring.event(), EVENTFD_EVENTS, TOKEN_OWN)?;
         assert!(place.set(ring).is_ok(), "nothing else made a ring meanwhile");
         Ok(())
     }
@@ -310,8 +311,7 @@ impl Engine {
             return Ok(Rc::clone(known));
         }
         let device = Rc::new(make(&self.ring_plan.memory)?);
-        let events = libc::EPOLLIN as u32 | EDGE;
-        sys::epoll_add(self.epoll.as_fd(), device.event(), events, TOKEN_OWN)?;
+        device.with_event(|event| self.epoll.add(event, EVENTFD_EVENTS, TOKEN_OWN))?;
         devices.push(Rc::clone(&device));
         Ok(device)
     }
@@ -355,6 +355,8 @@ impl Engine {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+
     use super::*;
 
     #[test]
@@ -365,8 +367,7 @@ mod tests {
         assert!(!engine.poll_sockets());
         // A controller completes a command just after it was polled.
         let interrupt = sys::eventfd().unwrap();
-        sys::epoll_add(engine.epoll.as_fd(), interrupt.as_raw_fd(), libc::EPOLLIN as u32 | EDGE, TOKEN_OWN)
-            .unwrap();
+        engine.epoll.add(&interrupt, EVENTFD_EVENTS, TOKEN_OWN).unwrap();
         sys::raise_eventfd(interrupt.as_fd());
         assert!(engine.poll_sockets(), "there is no second event for it");
         assert!(!engine.poll_sockets());

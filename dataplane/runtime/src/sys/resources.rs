@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::sys::{self, Rlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::sys;
 
 /// `CAP_IPC_LOCK`, which exempts a process from `RLIMIT_MEMLOCK`, as a bit of `CapEff`.
 const CAP_IPC_LOCK: u64 = 1 << 14;
@@ -41,9 +43,9 @@ impl Resources {
     /// malloc arenas, which would otherwise use up that space.
     #[must_use]
     pub fn acquire() -> Self {
-        sys::raise_rlimit(Rlimit::OpenFiles);
-        sys::raise_rlimit(Rlimit::LockedMemory);
-        let resources = Self::read(Path::new("/"), sys::rlimit);
+        raise_soft_limit(Resource::Nofile);
+        raise_soft_limit(Resource::Memlock);
+        let resources = Self::read(Path::new("/"), |resource| getrlimit(resource).current);
         if let Some(bytes) = resources.address_space_bytes {
             sys::limit_malloc_arenas((bytes / ADDRESS_SPACE_PER_ARENA_BYTES).max(1));
         }
@@ -51,7 +53,7 @@ impl Resources {
     }
 
     /// Reads the limits from `/proc` and the cgroup file systems below `root`.
-    fn read(root: &Path, rlimit: impl Fn(Rlimit) -> Option<u64>) -> Self {
+    fn read(root: &Path, rlimit: impl Fn(Resource) -> Option<u64>) -> Self {
         let (meminfo, status) = (text(root, "proc/meminfo"), text(root, "proc/self/status"));
         let kib = |text: &str, key: &str| Some(field(text, key)?.parse::<u64>().ok()? << 10);
         let pages = |key| field(&meminfo, key).and_then(|count| count.parse::<u64>().ok()).unwrap_or(0);
@@ -72,22 +74,25 @@ impl Resources {
         let pids = lowest("pids", &|at| {
             Some(number(at, "pids.max")?.saturating_sub(number(at, "pids.current").unwrap_or(0)))
         });
-        let processes = rlimit(Rlimit::Processes).filter(|_| field(&status, "Uid:") != Some("0"));
+        let processes = rlimit(Resource::Nproc).filter(|_| field(&status, "Uid:") != Some("0"));
         Self {
-            open_files: rlimit(Rlimit::OpenFiles),
+            open_files: rlimit(Resource::Nofile),
             physical_bytes: kib(&meminfo, "MemTotal:")
                 .map(|total| total.saturating_sub(kib(&meminfo, "Hugetlb:").unwrap_or(0))),
             cgroup_bytes: lowest("memory", &memory_limit),
-            address_space_bytes: least([
-                unused(Rlimit::AddressSpace, "VmSize:"),
-                unused(Rlimit::Data, "VmData:"),
-            ]),
+            address_space_bytes: least([unused(Resource::As, "VmSize:"), unused(Resource::Data, "VmData:")]),
             hugepage_bytes: huge_bytes.min(huge_bytes_max.unwrap_or(u64::MAX)),
-            locked_bytes: rlimit(Rlimit::LockedMemory).filter(|_| rings_are_locked),
+            locked_bytes: rlimit(Resource::Memlock).filter(|_| rings_are_locked),
             cpu_millicores: lowest("cpu", &cpu_quota),
             threads: least([pids, processes]),
         }
     }
+}
+
+/// Raises a soft limit to the hard limit. On failure, the soft limit stays in effect.
+fn raise_soft_limit(resource: Resource) {
+    let maximum = getrlimit(resource).maximum;
+    let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
 }
 
 fn least<const N: usize>(limits: [Option<u64>; N]) -> Option<u64> {
@@ -160,7 +165,7 @@ fn cgroups(root: &Path, controller: &str) -> Vec<PathBuf> {
 mod tests {
     use super::*;
 
-    fn read(files: &[(&str, &str)], rlimit: impl Fn(Rlimit) -> Option<u64>) -> Resources {
+    fn read(files: &[(&str, &str)], rlimit: impl Fn(Resource) -> Option<u64>) -> Resources {
         let root = tempfile::tempdir().unwrap();
         for (path, content) in files {
             let path = root.path().join(path);
