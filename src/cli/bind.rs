@@ -23,12 +23,12 @@ impl Bind {
     pub(crate) fn bind(self) -> Result<(), Failure> {
         let sysfs = Sysfs::default();
         let steps = sysfs.bind_steps(self.pci).map_err(|error| failed("bind", self.pci, &error))?;
-        let next = format!("give it to the node: ashlar device add pci:{}", self.pci);
+        let next = format!("add it to the node with: ashlar device add pci:{}", self.pci);
         self.finish(
             &sysfs,
             &steps,
             "bind",
-            &format!("{} is with vfio-pci until the next boot; {next}", self.pci),
+            &format!("{} is bound to vfio-pci until the next boot; {next}", self.pci),
         )
     }
 
@@ -36,7 +36,7 @@ impl Bind {
     pub(crate) fn unbind(self) -> Result<(), Failure> {
         let sysfs = Sysfs::default();
         let steps = sysfs.unbind_steps(self.pci).map_err(|error| failed("unbind", self.pci, &error))?;
-        self.finish(&sysfs, &steps, "unbind", &format!("{} is with the kernel", self.pci))
+        self.finish(&sysfs, &steps, "unbind", &format!("{} is bound to the kernel driver", self.pci))
     }
 
     fn finish(&self, sysfs: &Sysfs, steps: &[BindStep], verb: &str, done: &str) -> Result<(), Failure> {

@@ -38,8 +38,8 @@ impl SecretSource {
     /// Fails if both secrets would be read from standard input.
     pub fn check_both(chap: Option<&Self>, mutual: Option<&Self>) -> Result<(), Failure> {
         if chap == Some(&Self::Stdin) && mutual == Some(&Self::Stdin) {
-            let why = "both secrets were to be read from standard input";
-            return Err(Failure::new(Exit::Usage, why, "give one of them in a file"));
+            let why = "cannot read both secrets from standard input";
+            return Err(Failure::new(Exit::Usage, why, "pass one of them in a file"));
         }
         Ok(())
     }
@@ -70,18 +70,19 @@ fn read_from(source: &mut impl Read, name: &str) -> Result<ChapSecret, Failure> 
     let text = String::from_utf8(bytes).unwrap_or_else(|_| "\u{fffd}".to_owned());
     let text = text.strip_suffix('\n').unwrap_or(&text);
     let text = text.strip_suffix('\r').unwrap_or(text);
-    ChapSecret::parse(text)
-        .map_err(|error| Failure::new(Exit::Usage, format_args!("{name} holds no CHAP secret: {error}"), ""))
+    ChapSecret::parse(text).map_err(|error| {
+        Failure::new(Exit::Usage, format_args!("invalid CHAP secret in {name}: {error}"), "")
+    })
 }
 
 /// Generates a secret of 16 characters (6 bits each) with the operating system's random number generator.
 fn draw() -> Result<ChapSecret, Failure> {
     let mut bytes = [0; CHAP_SECRET_CHARS_USUAL_MAX];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Failure::new(Exit::Failed, format_args!("no random numbers are to be had: {error}"), "")
+        Failure::new(Exit::Failed, format_args!("cannot generate a CHAP secret: {error}"), "")
     })?;
     let text: String = bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 63)])).collect();
-    Ok(ChapSecret::parse(&text).expect("16 characters of the alphabet are a secret"))
+    Ok(ChapSecret::parse(&text).expect("a generated secret is valid"))
 }
 
 /// The secret of one direction.
@@ -140,8 +141,8 @@ impl Drawn {
             let chars = direction.secret().map_or(0, |secret| secret.expose().len());
             if chars > CHAP_SECRET_CHARS_USUAL_MAX {
                 output::note(&format!(
-                    "warning: a CHAP secret of {chars} characters; Windows and ESXi take \
-                     {CHAP_SECRET_CHARS_USUAL_MAX} at most"
+                    "warning: the CHAP secret has {chars} characters; Windows and ESXi accept at most \
+                     {CHAP_SECRET_CHARS_USUAL_MAX}"
                 ));
             }
         }
@@ -159,7 +160,9 @@ impl Drawn {
         }
         let chap = chap.map_or_else(String::new, chap_line);
         let mutual = mutual.map_or_else(String::new, mutual_line);
-        failure.with(&format!("Note this now, it holds if the change was made after all:\n{chap}{mutual}"))
+        failure.with(&format!(
+            "The change may have been applied, so save these credentials now:\n{chap}{mutual}"
+        ))
     }
 }
 
@@ -189,7 +192,7 @@ pub(crate) fn show_once(format: Format, host: &HostView, done: String, drawn: &D
     output::show(format, &shown, |_| {
         let mut text = done + "\n";
         if chap.is_some() || mutual.is_some() {
-            text.push_str("Note this now, it is shown this once:\n");
+            text.push_str("Save these credentials now; they cannot be shown again:\n");
         }
         if let Some(secret) = chap {
             let user = host.chap_user.as_deref().or(host.iqn.as_deref()).unwrap_or_default();
@@ -230,7 +233,7 @@ mod tests {
         let long = "y".repeat(300);
         for bad in ["elevenchars", "two lines of\ntext", "", &long, "\u{fffd}twelve-chars"] {
             let said = read_from(&mut bad.as_bytes(), "f").unwrap_err().to_string();
-            assert!(said.contains("f holds no CHAP secret"), "{said}");
+            assert!(said.contains("invalid CHAP secret in f"), "{said}");
             assert!(bad.is_empty() || !said.contains(bad), "{said}");
         }
     }

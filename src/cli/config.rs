@@ -15,7 +15,7 @@ use super::output::{self, Format};
 pub(crate) enum ConfigCommand {
     /// Validate a configuration file without starting a node
     Check {
-        /// The file
+        /// The configuration file
         file: PathBuf,
     },
     /// Print a configuration template with the default and description of every key
@@ -51,9 +51,9 @@ fn check(file: &Path, global: &Global) -> Result<(), Failure> {
         && let Err(LoadError::Refused(error)) = Config::load(file)
     {
         output::show(Format::Json, &report(file, &error), |_| String::new())?;
-        return Err(refused(&error, "the file was only read"));
+        return Err(refused(&error, "nothing was changed"));
     }
-    let warnings = load(file, "the file was only read")?.warnings();
+    let warnings = load(file, "nothing was changed")?.warnings();
     let report = Report { file: file.display().to_string(), valid: true, errors: Vec::new(), warnings };
     output::show(global.output, &report, |report| {
         let warnings = report.warnings.iter().map(|warning| format!("warning: {warning}\n"));
@@ -82,7 +82,7 @@ pub(crate) fn load(file: &Path, not_lost: &str) -> Result<Config, Failure> {
                 io::ErrorKind::NotFound => Exit::NotFound,
                 _ => Exit::Failed,
             };
-            let help = "`ashlar config defaults` prints a file to start from";
+            let help = "`ashlar config defaults` prints a template";
             Failure::shown(exit, format_args!("{error}\n  {not_lost}\n  help: {help}"))
         }
     })

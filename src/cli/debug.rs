@@ -31,7 +31,7 @@ pub(crate) enum DebugCommand {
     ///
     /// By default the running node reads every replica of every block of all volumes and snapshots. Host I/O
     /// continues and keeps most of the device and CPU time. The check continues if this command is
-    /// interrupted; `ashlar operation stop` cancels it. Corrupt data is repaired if another replica is
+    /// interrupted; `ashlar operation stop` stops it. Corrupt data is repaired if another replica is
     /// intact.
     ///
     /// With --data or --device, checks the store of a stopped node: reads the devices in full and verifies
@@ -82,7 +82,7 @@ enum Structure {
     },
     /// The contents of a segment
     Segment {
-        /// The segment, as `dump slots` names it
+        /// The segment, as listed by `dump slots`
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
         segment: (GroupId, u16, SegmentId),
     },
@@ -97,15 +97,15 @@ enum Structure {
         /// The segment that a root or an entry points to
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
         segment: (GroupId, u16, SegmentId),
-        /// The byte offset that it points to
+        /// The byte offset of the page in the segment
         byte: u32,
     },
     /// A record, batch or checkpoint with all its fields
     Record {
-        /// The segment, as `dump slots` names it
+        /// The segment, as listed by `dump slots`
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
         segment: (GroupId, u16, SegmentId),
-        /// Its byte offset in the segment, as shown by `dump segment`
+        /// The byte offset in the segment, as shown by `dump segment`
         byte: u32,
     },
 }
@@ -162,9 +162,7 @@ fn open(path: &Path) -> Result<OpenDevice, Failure> {
             _ => Exit::Failed,
         };
         let help = match exit {
-            Exit::Refused => {
-                "a store is verified when its node is stopped: nothing may write to it meanwhile"
-            }
+            Exit::Refused => "stop the node first; this command needs exclusive access to the device",
             _ => "",
         };
         Failure::new(exit, format!("cannot read {error}"), help)
@@ -233,7 +231,7 @@ fn ask_node(group: Option<String>, global: &Global) -> Result<ExitCode, Failure>
 fn check_text(view: &CheckView) -> String {
     let group = |group: &CheckedGroupView| {
         format!(
-            "group {}: {}, {}, {} read; counts of {} verified",
+            "group {}: {}, {}, {} read; space accounting of {} verified",
             group.group,
             count(group.blocks, "block"),
             count(group.pages, "page"),
@@ -243,15 +241,15 @@ fn check_text(view: &CheckView) -> String {
     };
     let mut lines: Vec<_> = view.groups.iter().map(group).collect();
     lines.extend(view.corruptions.iter().map(|damage| {
-        let word = if damage.repaired { "mended" } else { "damaged" };
+        let word = if damage.repaired { "repaired" } else { "corrupt" };
         format!("{word}: {}", damage.description)
     }));
     let damaged =
         view.corruptions.iter().filter(|damage| !damage.repaired).count() as u64 + view.unlisted_corruptions;
     lines.push(match damaged {
-        0 if view.state == OperationState::Failed => "nothing of what was verified is damaged".to_owned(),
-        0 => "nothing is damaged".to_owned(),
-        number => format!("{} found", count(number, "damage")),
+        0 if view.state == OperationState::Failed => "the data that was checked is intact".to_owned(),
+        0 => "no corruption found".to_owned(),
+        number => format!("{} found", count(number, "corruption")),
     });
     lines.join("\n")
 }
@@ -340,14 +338,14 @@ fn as_json(report: &StoreCheck) -> Value {
         json!({
             "device": found.device, "group": found.group.map(group_name), "volume": found.volume.map(|id| id.0),
             "snapshot": found.snapshot, "block": found.block, "segment": found.segment, "byte": found.byte,
-            "what": found.what,
+            "description": found.what,
         })
     };
     json!({
-        "sound": report.is_sound(),
+        "healthy": report.is_sound(),
         "devices": devices.collect::<Vec<_>>(),
         "groups": groups.collect::<Vec<_>>(),
-        "damages": report.damages.iter().map(found).collect::<Vec<_>>(),
+        "corruptions": report.damages.iter().map(found).collect::<Vec<_>>(),
         "notes": report.notes.iter().map(found).collect::<Vec<_>>(),
     })
 }
@@ -369,7 +367,7 @@ fn as_text(report: &StoreCheck) -> String {
         ));
     }
     for group in &report.groups {
-        let state = if group.opened { "" } else { ", not to be recovered" };
+        let state = if group.opened { "" } else { ", recovery failed" };
         lines.push(format!(
             "group {}: {}, {}, {}, {}, {} replayed{state}",
             group_name(group.group),
@@ -381,10 +379,10 @@ fn as_text(report: &StoreCheck) -> String {
         ));
     }
     lines.extend(report.notes.iter().map(|found| format!("note: {}", found_line(found))));
-    lines.extend(report.damages.iter().map(|found| format!("damaged: {}", found_line(found))));
+    lines.extend(report.damages.iter().map(|found| format!("corrupt: {}", found_line(found))));
     lines.push(match report.damages.len() {
-        0 => "nothing is damaged".to_owned(),
-        number => format!("{} found", count(number as u64, "damage")),
+        0 => "no corruption found".to_owned(),
+        number => format!("{} found", count(number as u64, "corruption")),
     });
     lines.join("\n")
 }

@@ -86,7 +86,7 @@ impl Add {
         if self.force {
             output::confirm(
                 global.yes,
-                &format!("What {path} holds is lost, unless it is a device of this node."),
+                &format!("All data on {path} will be erased, unless it is a device of this node."),
             )?;
         }
         let request = AddDeviceRequest { path, size_bytes: self.size.map(Bytes::get), force: self.force };
@@ -98,7 +98,7 @@ impl Add {
 }
 
 /// Message for a device that is removed by force.
-const FORGOTTEN: &str = "is forgotten, with what it held and is nowhere else";
+const FORGOTTEN: &str = "will be removed; data that has no other replica will be lost";
 
 impl Remove {
     fn run(self, global: &Global) -> Result<(), Failure> {
@@ -107,21 +107,21 @@ impl Remove {
         let path = &device.path;
         let fate = match device.state {
             DeviceState::Active if self.force && device.fault.is_some() => FORGOTTEN,
-            DeviceState::Active | DeviceState::Draining => "is emptied and closed; volumes go on",
+            DeviceState::Active | DeviceState::Draining => "will be drained and closed; volumes stay online",
             DeviceState::Failed if self.force => FORGOTTEN,
-            DeviceState::Failed => "is emptied, as far as it can be read, and closed; volumes go on",
-            DeviceState::Removed => "is forgotten; it holds nothing",
+            DeviceState::Failed => "will be drained of all readable data and closed; volumes stay online",
+            DeviceState::Removed => "will be removed from the list; it holds no data",
         };
         output::confirm(global.yes, &format!("Device {path} {fate}."))?;
         let Some(started) = client.remove_device(&device.id.to_string(), self.force)? else {
-            return output::show(global.output, &device, |device| format!("forgot {}", device.path));
+            return output::show(global.output, &device, |device| format!("removed {}", device.path));
         };
         if self.watch {
             return operation::watch(started.id, global);
         }
         output::show(global.output, &started, |started| {
             format!(
-                "operation {} empties {path}; ashlar operation show {} --watch follows it",
+                "operation {} is draining {path}; follow it with: ashlar operation show {} --watch",
                 started.id, started.id
             )
         })
@@ -149,7 +149,7 @@ fn backend(backend: Option<DeviceBackend>) -> String {
 
 /// Formats an I/O backend with its fallback reason.
 pub(super) fn route(taken: Option<DeviceBackend>, fallback_reason: Option<&str>) -> String {
-    fallback_reason.iter().fold(backend(taken), |backend, why| format!("{backend}\nno shorter one: {why}"))
+    fallback_reason.iter().fold(backend(taken), |backend, why| format!("{backend}\nfallback reason: {why}"))
 }
 
 fn list_table(list: &DeviceList) -> String {
@@ -164,7 +164,7 @@ fn list_table(list: &DeviceList) -> String {
             state(device),
         ]
     });
-    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "ROAD", "STATE"];
+    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE"];
     output::table(header, &[1, 2, 3, 4], rows.collect()) + &fallback_reasons(&list.devices)
 }
 
@@ -177,7 +177,7 @@ fn fallback_reasons(devices: &[DeviceView]) -> String {
         }
     }
     let line = |(why, paths): (&str, Vec<&str>)| {
-        format!("\n{}", output::printable(format!("no shorter backend to {}: {why}", paths.join(", "))))
+        format!("\n{}", output::printable(format!("fallback reason for {}: {why}", paths.join(", "))))
     };
     reasons.into_iter().map(line).collect()
 }
@@ -189,7 +189,7 @@ fn show_table(device: &DeviceView) -> String {
         ("Used", bytes_or_dash(device.space.used_bytes)),
         ("Reserved", bytes_or_dash(device.space.reserved_bytes)),
         ("Free", bytes_or_dash(device.space.free_bytes)),
-        ("Road", route(device.backend, device.fallback_reason.as_deref())),
+        ("Backend", route(device.backend, device.fallback_reason.as_deref())),
         ("State", state(device)),
         ("Fault", or_dash(device.fault.clone().unwrap_or_default())),
         ("Added", age_since(device.added_ms)),

@@ -28,7 +28,7 @@ pub(crate) struct Set {
     /// The group
     group: String,
     /// Block compression: zstd compresses better than lz4, but uses more CPU for writes and reads
-    #[arg(long, value_name = "HOW", required = true, value_parser = compression())]
+    #[arg(long, value_name = "ALGORITHM", required = true, value_parser = compression())]
     compress: Compression,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Set {
 pub(crate) fn compression() -> impl TypedValueParser<Value = Compression> {
     PossibleValuesParser::new(Compression::ALL.map(Compression::as_str)).map(|word| {
         let found = Compression::ALL.into_iter().find(|compression| compression.as_str() == word);
-        found.expect("clap lets only these words through")
+        found.expect("clap accepts only the listed values")
     })
 }
 
@@ -49,7 +49,7 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), Failure>
             let request = UpdateGroupRequest { compression: Some(compress) };
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
-                format!("{} is now compressed with: {}", group.name, group.compression.as_str())
+                format!("compression of {}: {}", group.name, group.compression.as_str())
             })
         }
     }
@@ -70,7 +70,7 @@ fn list_table(list: &GroupList) -> String {
         ]
     });
     let header =
-        ["NAME", "VOLUMES", "SIZE", "SNAPSHOTS", "COMPRESSION", "COPIES", "HEALTH", "LOGICAL", "PHYSICAL"];
+        ["NAME", "VOLUMES", "SIZE", "SNAPSHOTS", "COMPRESSION", "REPLICAS", "HEALTH", "LOGICAL", "PHYSICAL"];
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
 
@@ -81,11 +81,11 @@ fn show_table(group: &GroupView) -> String {
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
-        ("Copies", group.replicas.to_string()),
+        ("Replicas", group.replicas.to_string()),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];
     rows.extend(space_rows(&group.space));
-    rows.extend(group.scrub.map(|scrubbed| ("Scrubbing", scrub(scrubbed))));
+    rows.extend(group.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     fields(rows)
 }

@@ -39,13 +39,13 @@ pub(crate) enum HostCommand {
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("names").args(["nqn", "iqn"]).required(true).multiple(true)))]
 pub(crate) struct Add {
-    /// Its name
+    /// The name of the new host
     name: String,
-    /// Its NVMe qualified name: on Linux in /etc/nvme/hostnqn, on ESXi shown by `esxcli nvme info get`
+    /// Host NQN: see /etc/nvme/hostnqn on Linux, or `esxcli nvme info get` on ESXi
     #[arg(long)]
     nqn: Option<String>,
-    /// Its iSCSI initiator name: on Linux in /etc/iscsi/initiatorname.iscsi, on ESXi shown by `esxcli iscsi
-    /// adapter get`, on Windows by `(Get-InitiatorPort).NodeAddress`
+    /// iSCSI initiator name: see /etc/iscsi/initiatorname.iscsi on Linux, `esxcli iscsi adapter get` on ESXi,
+    /// or `(Get-InitiatorPort).NodeAddress` on Windows
     #[arg(long)]
     iqn: Option<String>,
     #[command(flatten)]
@@ -59,13 +59,13 @@ pub(crate) struct Add {
 pub(crate) struct Set {
     /// The host
     host: String,
-    /// Its NVMe qualified name, if it has none yet
+    /// Host NQN, if the host has none yet
     #[arg(long)]
     nqn: Option<String>,
-    /// Its iSCSI initiator name, if it has none yet
+    /// iSCSI initiator name, if the host has none yet
     #[arg(long)]
     iqn: Option<String>,
-    /// Its CHAP user name from the next login on; the secrets are unchanged
+    /// CHAP user name, effective from the next login; the secrets are unchanged
     #[arg(long, value_name = "USER")]
     chap_user: Option<String>,
     #[command(flatten)]
@@ -146,7 +146,7 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), Failure> 
         HostCommand::Rotate(rotate) => rotate.run(global),
         HostCommand::Remove { host: name } => {
             let host = client.host(&name)?;
-            output::confirm(global.yes, &format!("Host {name} is forgotten."))?;
+            output::confirm(global.yes, &format!("Host {name} will be removed."))?;
             client.delete_host(&name)?;
             output::show(global.output, &host, |host| format!("removed {}", host.name))
         }
@@ -167,7 +167,7 @@ impl Add {
             limits: self.limits.limits(),
         });
         let host = host.map_err(|error| drawn.not_taken(error))?;
-        let added = format!("added {0}; let it in with: ashlar target allow TARGET {0}", host.name);
+        let added = format!("added {0}; grant it access with: ashlar target allow TARGET {0}", host.name);
         show_once(global.output, &host, added, &drawn)
     }
 }
@@ -176,10 +176,10 @@ impl Rotate {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let (client, name) = (global.client(), &self.host);
         if self.no_chap {
-            output::confirm(global.yes, &format!("Host {name} is no longer asked for CHAP."))?;
+            output::confirm(global.yes, &format!("CHAP will be disabled for host {name}."))?;
             client.clear_chap(name)?;
             let host = client.host(name)?;
-            return output::show(global.output, &host, |host| format!("{} needs no CHAP now", host.name));
+            return output::show(global.output, &host, |host| format!("disabled CHAP for {}", host.name));
         }
         let (mut chap, mut mutual) = (self.secrets.wants_chap(), self.secrets.wants_mutual());
         if !chap && !mutual {
@@ -193,7 +193,7 @@ impl Rotate {
             chap_user: self.secrets.chap_user,
         };
         let host = client.set_chap(name, &request).map_err(|error| drawn.not_taken(error))?;
-        let done = format!("{} has new CHAP secrets, asked for at its next login", host.name);
+        let done = format!("{} has new CHAP secrets, effective from its next login", host.name);
         show_once(global.output, &host, done, &drawn)
     }
 }

@@ -32,14 +32,14 @@ fn count(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    text.parse().map_err(|_| "a whole number, or none".to_owned())
+    text.parse().map_err(|_| "expected a whole number or `none`".to_owned())
 }
 
 fn size(text: &str) -> Result<u64, String> {
     if text == "none" {
         return Ok(0);
     }
-    text.parse::<Bytes>().map(Bytes::get).map_err(|error| format!("{error}, or none"))
+    text.parse::<Bytes>().map(Bytes::get).map_err(|error| format!("{error}, or `none`"))
 }
 
 impl LimitArgs {

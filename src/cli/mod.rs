@@ -35,7 +35,7 @@ const EMBEDDED_DATA: &str = "ashlar-data";
 /// Ashlar: a software-defined block store.
 ///
 /// `ashlar serve` runs a node; the other commands manage one. Exit codes: 0 success, 1 failure, 2 usage
-/// error, 3 not found, 4 refused (conflict, in use), 5 no response from a node.
+/// error, 3 not found, 4 conflict or in use, 5 no response from a node.
 #[derive(Debug, Parser)]
 #[command(name = "ashlar", version, max_term_width = 100)]
 struct Cli {
@@ -45,9 +45,9 @@ struct Cli {
     command: Command,
 }
 
-/// Options of every command.
+/// Options that all commands accept.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 struct Global {
     /// Output format: human-readable tables, or the API's JSON
     #[arg(long, global = true, value_enum, default_value_t, value_name = "FORMAT")]
@@ -55,7 +55,7 @@ struct Global {
     /// Skip confirmation prompts
     #[arg(long, short = 'y', global = true)]
     yes: bool,
-    /// Address of the API of any node
+    /// API address of the node
     #[arg(
         long,
         global = true,
@@ -78,35 +78,35 @@ impl Global {
 enum Command {
     /// Run a node
     ///
-    /// Without a configuration file it is an embedded single node: state in ./ashlar-data, NVMe/TCP on
-    /// 127.0.0.1:4420, iSCSI on 127.0.0.1:3260, the API on 127.0.0.1:7070.
+    /// Without a configuration file, runs a single node with its data in ./ashlar-data, NVMe/TCP on
+    /// 127.0.0.1:4420, iSCSI on 127.0.0.1:3260 and the API on 127.0.0.1:7070.
     Serve(Serve),
     /// Show a health summary; succeeds only if a node responds and is ready
     Status,
     /// Show live reactor and volume statistics
     Top(top::Top),
-    /// Virtual disks
+    /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Volume groups and their storage policy
+    /// Manage volume groups and their storage policy
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Crash-consistent snapshots of volume groups
+    /// Manage crash-consistent snapshots of volume groups
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Disks of the node, for log-structured volumes
+    /// Manage the disks that store log-structured volumes
     #[command(subcommand)]
     Device(device::DeviceCommand),
-    /// Long-running operations and their progress
+    /// Monitor and stop long-running operations
     #[command(subcommand)]
     Operation(operation::OperationCommand),
-    /// NVMe/TCP and iSCSI targets that export volumes
+    /// Manage the NVMe/TCP and iSCSI targets that export volumes
     #[command(subcommand)]
     Target(target::TargetCommand),
-    /// Initiators that may connect
+    /// Manage hosts (initiators) and their credentials
     #[command(subcommand)]
     Host(host::HostCommand),
-    /// The configuration file of a node
+    /// Validate a configuration file, or print the defaults
     #[command(subcommand)]
     Config(config::ConfigCommand),
     /// Verify a store, or print the on-disk structures of a device

@@ -23,15 +23,15 @@ pub(crate) enum OperationCommand {
     List,
     /// Show one operation
     Show {
-        /// Its number
+        /// The operation's ID
         operation: u64,
         /// Show progress until the operation ends; fails if the operation fails
         #[arg(long)]
         watch: bool,
     },
-    /// Cancel an operation; only checks can be cancelled
+    /// Stop a running operation; only checks can be stopped
     Stop {
-        /// Its number
+        /// The operation's ID
         operation: u64,
     },
 }
@@ -61,8 +61,8 @@ pub(crate) fn succeeded(view: &OperationView) -> Result<(), Failure> {
     match &view.failure {
         None => Ok(()),
         Some(why) => {
-            let summary = format!("operation {} did not {}: {why}", view.id, view.description);
-            Err(Failure::new(Exit::Failed, summary, "what it did not come to is as it was before"))
+            let summary = format!("operation {} failed to {}: {why}", view.id, view.description);
+            Err(Failure::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
         }
     }
 }
@@ -115,7 +115,7 @@ impl Shown {
         let style = ProgressStyle::with_template(
             "{msg} [{bar:40}] {binary_bytes} of {binary_total_bytes}, {eta} left",
         );
-        bar.set_style(style.expect("the template is sound").progress_chars("=> "));
+        bar.set_style(style.expect("the template is valid").progress_chars("=> "));
         bar.set_message(view.description.clone());
         Self::Bar(bar)
     }
@@ -158,19 +158,19 @@ fn list_table(list: &OperationList) -> String {
             or_dash(view.failure.clone().unwrap_or_default()),
         ]
     });
-    output::table(["NUMBER", "WHAT", "PROGRESS", "STARTED", "FAILURE"], &[0], rows.collect())
+    output::table(["ID", "DESCRIPTION", "PROGRESS", "STARTED", "ERROR"], &[0], rows.collect())
 }
 
 fn show_table(view: &OperationView) -> String {
     fields(vec![
-        ("Number", view.id.to_string()),
-        ("What", view.description.clone()),
+        ("ID", view.id.to_string()),
+        ("Description", view.description.clone()),
         ("Progress", progress(view)),
         ("Done", bytes_or_dash(view.done_bytes)),
-        ("In all", bytes_or_dash(view.total_bytes)),
+        ("Total", bytes_or_dash(view.total_bytes)),
         ("Started", age_since(view.started_ms)),
         ("Ended", view.ended_ms.map_or_else(|| "-".to_owned(), age_since)),
-        ("Failure", or_dash(view.failure.clone().unwrap_or_default())),
+        ("Error", or_dash(view.failure.clone().unwrap_or_default())),
     ])
 }
 

@@ -28,7 +28,7 @@ pub(crate) fn show<T: Serialize>(
     let text = match format {
         Format::Table => table(value),
         Format::Json => serde_json::to_string_pretty(value).map_err(|error| {
-            Failure::new(Exit::Failed, format_args!("cannot write the answer as JSON: {error}"), "")
+            Failure::new(Exit::Failed, format_args!("cannot format the response as JSON: {error}"), "")
         })?,
     };
     print(&text)
@@ -55,23 +55,24 @@ pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// Succeeds only if `--yes` was given or the user confirms at a terminal. `what` is a sentence that describes
-/// the action.
-pub(crate) fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
+/// Succeeds only if `--yes` was given or the user confirms at a terminal. `action` is a sentence that states
+/// the consequences.
+pub(crate) fn confirm(yes: bool, action: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        let summary = format!("{what} Nobody is here to confirm it, so nothing was done");
+        let summary =
+            format!("{action} This needs confirmation, but there is no terminal; nothing was changed");
         return Err(Failure::new(Exit::Usage, summary, "repeat the command with --yes"));
     }
-    let _ = write!(io::stderr(), "{what} Type yes to go on: ");
+    let _ = write!(io::stderr(), "{action} Type yes to continue: ");
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
     if read.is_ok() && matches!(answer.trim(), "yes" | "y") {
         return Ok(());
     }
-    Err(Failure::new(Exit::Failed, "not confirmed; nothing was done", ""))
+    Err(Failure::new(Exit::Failed, "not confirmed; nothing was changed", ""))
 }
 
 /// Formats a table with a header. Columns are left-aligned, except for those in `right`.
@@ -124,11 +125,13 @@ pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
     if *space == SpaceView::default() {
         return Vec::new();
     }
+    let saved =
+        space.compression_saved_bytes.map(|bytes| format!("{} by compression", Bytes::new(bytes).rounded()));
     vec![
         ("Logical", bytes_or_dash(space.logical_bytes)),
         ("Stored", bytes_or_dash(space.stored_bytes)),
         ("Shared", bytes_or_dash(space.shared_bytes)),
-        ("Compressed", bytes_or_dash(space.compression_saved_bytes)),
+        ("Saved", or_dash(saved.unwrap_or_default())),
         ("Physical", bytes_or_dash(space.physical_bytes)),
         ("Reserved", bytes_or_dash(space.reserved_bytes)),
     ]
@@ -139,20 +142,20 @@ pub(crate) fn scrub(scrub: ScrubView) -> String {
     let mut said = Vec::new();
     if scrub.running {
         let part = u128::from(scrub.done_bytes) * 100 / u128::from(scrub.total_bytes.max(1));
-        said.push(format!("{part} % of {} read", Bytes::new(scrub.total_bytes).rounded()));
+        said.push(format!("{part} % of {} verified", Bytes::new(scrub.total_bytes).rounded()));
     }
     said.push(match scrub.last_pass_age_ms {
-        Some(ended) => format!("last ended {} ago", age(ended)),
-        None => "none has ended since the node was started".to_owned(),
+        Some(ended) => format!("last pass ended {} ago", age(ended)),
+        None => "no pass completed since startup".to_owned(),
     });
     said.push(match scrub.corruptions {
-        0 => "nothing damaged".to_owned(),
-        damaged => format!("{} damaged", count(damaged, "place")),
+        0 => "no corruption".to_owned(),
+        damaged => count(damaged, "corruption"),
     });
     said.join(", ")
 }
 
-/// `1 volume`, `2 volumes`.
+/// Formats a count with its noun: `1 volume`, `2 volumes`.
 pub(crate) fn count(number: u64, singular: &str) -> String {
     format!("{number} {singular}{}", if number == 1 { "" } else { "s" })
 }
@@ -209,15 +212,12 @@ mod tests {
     #[test]
     fn scrubbing_is_told_as_far_as_it_has_come() {
         let rests = ScrubView { last_pass_age_ms: Some(7_200_000), ..ScrubView::default() };
-        assert_eq!(scrub(rests), "last ended 2 h ago, nothing damaged");
+        assert_eq!(scrub(rests), "last pass ended 2 h ago, no corruption");
         let runs =
             ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, corruptions: 2, ..rests };
-        assert_eq!(scrub(runs), "33 % of 3 GiB read, last ended 2 h ago, 2 places damaged");
+        assert_eq!(scrub(runs), "33 % of 3 GiB verified, last pass ended 2 h ago, 2 corruptions");
         let first = ScrubView { running: true, ..ScrubView::default() };
-        assert_eq!(
-            scrub(first),
-            "0 % of 0 B read, none has ended since the node was started, nothing damaged"
-        );
+        assert_eq!(scrub(first), "0 % of 0 B verified, no pass completed since startup, no corruption");
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub(crate) struct Completions {
 
 #[derive(Args, Debug)]
 pub(crate) struct Man {
-    /// The command whose page is printed, such as `volume create`; by default ashlar's own
+    /// The subcommand, such as `volume create`; by default the top-level page
     command: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn man(arguments: &Man) -> Result<(), Failure> {
     let mut command = &root;
     for word in &arguments.command {
         command = command.find_subcommand(word).ok_or_else(|| {
-            let summary = format!("there is no command `ashlar {}`", arguments.command.join(" "));
+            let summary = format!("unknown command `ashlar {}`", arguments.command.join(" "));
             Failure::new(Exit::Usage, summary, "`ashlar --help` lists the commands")
         })?;
     }

@@ -15,13 +15,13 @@ use super::{Global, output};
 pub(crate) enum SnapshotCommand {
     /// Create a crash-consistent snapshot of all volumes of a group
     Create {
-        /// Its name: GROUP@SNAPSHOT
+        /// The name of the new snapshot: GROUP@SNAPSHOT
         snapshot: String,
     },
     /// List snapshots, the oldest of each group first
     #[command(visible_alias = "ls")]
     List {
-        /// The group; by default all
+        /// The group; by default all groups
         group: Option<String>,
     },
     /// Show one snapshot
@@ -64,7 +64,7 @@ pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), Failu
         SnapshotCommand::Create { snapshot } => {
             let snapshot = client.create_snapshot(&snapshot)?;
             output::show(global.output, &snapshot, |snapshot| {
-                format!("created {} of {}", snapshot.name, count(snapshot.volumes.len() as u64, "volume"))
+                format!("created {} ({})", snapshot.name, count(snapshot.volumes.len() as u64, "volume"))
             })
         }
         SnapshotCommand::List { group } => {
@@ -85,14 +85,14 @@ impl Restore {
         let snapshot = client.snapshot(&self.snapshot)?;
         let volumes: Vec<&str> = snapshot.volumes.iter().map(|held| held.volume.as_str()).collect();
         let what = format!(
-            "What was written to {} since {} is lost.",
+            "All writes to {} since the snapshot ({}) will be lost.",
             volumes.join(", "),
             age_since(snapshot.created_ms)
         );
         output::confirm(global.yes, &what)?;
         let snapshot = client.restore_snapshot(&self.snapshot, self.force)?;
         output::show(global.output, &snapshot, |snapshot| {
-            format!("{} are as in {} again", volumes.join(", "), snapshot.name)
+            format!("restored {} to {}", volumes.join(", "), snapshot.name)
         })
     }
 }
@@ -100,10 +100,10 @@ impl Restore {
 fn delete(name: &str, global: &Global) -> Result<(), Failure> {
     let client = global.client();
     let snapshot = client.snapshot(name)?;
-    output::confirm(global.yes, &format!("Snapshot {name} is deleted; its volumes stay as they are."))?;
+    output::confirm(global.yes, &format!("Snapshot {name} will be deleted; its volumes are not affected."))?;
     client.delete_snapshot(name)?;
     output::show(global.output, &snapshot, |snapshot| match snapshot.exclusive_bytes {
-        Some(bytes) => format!("deleted {name}; {} come back", Bytes::new(bytes).rounded()),
+        Some(bytes) => format!("deleted {name}; {} will be reclaimed", Bytes::new(bytes).rounded()),
         None => format!("deleted {name}"),
     })
 }
@@ -116,7 +116,8 @@ struct Differences {
 
 impl Diff {
     fn run(self, client: &Client, global: &Global) -> Result<(), Failure> {
-        let wrong = |error| Failure::new(Exit::Usage, error, "write GROUP@SNAPSHOT or GROUP@SNAPSHOT/VOLUME");
+        let wrong =
+            |error| Failure::new(Exit::Usage, error, "specify GROUP@SNAPSHOT or GROUP@SNAPSHOT/VOLUME");
         let from: SnapshotVolumeName = self.from.parse().map_err(wrong)?;
         let snapshot = from.snapshot.to_string();
         let volumes = match &from.volume {
@@ -200,6 +201,6 @@ fn show_table(snapshot: &SnapshotView) -> String {
         ("Clones", or_dash(snapshot.clones.join("\n"))),
         ("Exclusive", bytes_or_dash(snapshot.exclusive_bytes)),
         ("Shared", bytes_or_dash(snapshot.shared_bytes)),
-        ("Number", snapshot.id.to_string()),
+        ("ID", snapshot.id.to_string()),
     ])
 }

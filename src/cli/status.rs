@@ -25,17 +25,18 @@ fn table(status: &StatusView) -> String {
         or_dash(addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
     };
     let warnings = match status.warnings.as_slice() {
-        [] => "nothing needs attention".to_owned(),
+        [] => "none".to_owned(),
         sentences => sentences.join("\n"),
     };
     let mut rows = vec![
-        ("Node", format!("{}, {}, for {}", node.name, node.phase.as_str(), age(node.uptime_ms))),
+        ("Node", format!("{}, {}, up {}", node.name, node.phase.as_str(), age(node.uptime_ms))),
         ("Health", status.health.as_str().to_owned()),
         ("Version", format!("{}, {}", node.version, count(node.reactors.into(), "reactor"))),
         ("NVMe/TCP", listen(&node.nvme_listen)),
         ("iSCSI", listen(&node.iscsi_listen)),
         ("Volumes", format!("{}, {provisioned} provisioned", counts.volumes)),
-        ("Devices", devices(status)),
+        ("Devices", counts.devices.to_string()),
+        ("Capacity", capacity(status)),
         ("Targets", counts.targets.to_string()),
         (
             "Hosts",
@@ -48,28 +49,24 @@ fn table(status: &StatusView) -> String {
             ),
         ),
     ];
-    rows.extend(status.scrub.map(|scrubbed| ("Scrubbing", scrub(scrubbed))));
+    rows.extend(status.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     if !node.reduced_limits.is_empty() {
         rows.push(("Limits", node.reduced_limits.join("\n")));
     }
-    rows.push(("Attention", warnings));
+    rows.push(("Warnings", warnings));
     fields(rows)
 }
 
-/// Formats the device count and, if known, the space usage.
-fn devices(status: &StatusView) -> String {
-    let (number, capacity) = (status.counts.devices, &status.capacity);
-    let size = Bytes::new(capacity.device_bytes).rounded();
-    match capacity.used_bytes {
-        _ if number == 0 => "none".to_owned(),
-        Some(used) => {
-            let said = format!("{number}, {} of {size} used", Bytes::new(used).rounded());
-            // Some space is always reclaimable, so mention it only from 1/8 of the used space.
-            match capacity.reclaimable_bytes {
-                stale if stale < used / 8 => said,
-                stale => format!("{said}; {} of that is free when it is needed", Bytes::new(stale).rounded()),
-            }
-        }
-        None => format!("{number}, {size}"),
+/// Formats the total device size and, if known, the space usage.
+fn capacity(status: &StatusView) -> String {
+    let size = |bytes| Bytes::new(bytes).rounded();
+    let capacity = &status.capacity;
+    let total = size(capacity.device_bytes);
+    let Some(used) = capacity.used_bytes.filter(|_| status.counts.devices > 0) else { return total };
+    let usage = format!("{total}, {} used", size(used));
+    // Some space is always reclaimable, so mention it only from 1/8 of the used space.
+    match capacity.reclaimable_bytes {
+        bytes if bytes == 0 || bytes < used / 8 => usage,
+        bytes => format!("{usage} ({} reclaimable)", size(bytes)),
     }
 }

@@ -16,7 +16,7 @@ use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TargetCommand {
-    /// Create a target; by default it admits no host
+    /// Create a target; by default it allows no host
     Create(Create),
     /// Attach a volume; hosts immediately see a new namespace and a LUN of the same number
     Attach {
@@ -24,7 +24,7 @@ pub(crate) enum TargetCommand {
         target: String,
         /// The volume
         volume: String,
-        /// Namespace id and LUN, from 1; by default the next free number
+        /// Namespace ID and LUN, from 1; by default the next free number
         #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
         nsid: Option<u32>,
     },
@@ -79,7 +79,7 @@ pub(crate) enum TargetCommand {
     Ana {
         /// The target
         target: String,
-        /// A volume attached to it; the state applies to all of the volume's group
+        /// An attached volume; the state applies to all volumes of its group
         volume: String,
         /// The state that hosts see
         #[arg(value_parser = ana_state())]
@@ -89,15 +89,15 @@ pub(crate) enum TargetCommand {
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
-    /// Its name
+    /// The name of the new target
     name: String,
     /// Listen only on this ADDRESS:PORT (repeatable); by default on all of the node's listen addresses
     #[arg(long, value_name = "ADDR")]
     listen: Vec<SocketAddr>,
-    /// Its NVMe qualified name; by default nqn.2026-11.io.ashlar:NAME
+    /// Subsystem NQN; by default nqn.2026-11.io.ashlar:NAME
     #[arg(long)]
     nqn: Option<String>,
-    /// Its iSCSI name; by default iqn.2026-11.io.ashlar:NAME, with capitals and _ replaced and a suffix added
+    /// iSCSI target name; by default iqn.2026-11.io.ashlar:NAME, adjusted if NAME has capitals or _
     #[arg(long)]
     iqn: Option<String>,
     /// Allow any host that can reach the target
@@ -106,7 +106,7 @@ pub(crate) struct Create {
 }
 
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("who").args(["host", "any_host"]).required(true)))]
+#[command(group(ArgGroup::new("initiator").args(["host", "any_host"]).required(true)))]
 pub(crate) struct Access {
     /// The target
     target: String,
@@ -120,7 +120,7 @@ pub(crate) struct Access {
 fn ana_state() -> impl TypedValueParser<Value = AnaState> {
     PossibleValuesParser::new(AnaState::ALL.map(AnaState::as_str)).map(|word| {
         let state = AnaState::ALL.into_iter().find(|state| state.as_str() == word);
-        state.expect("clap lets only these words through")
+        state.expect("clap accepts only the listed values")
     })
 }
 
@@ -141,7 +141,7 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), Failure
         TargetCommand::Detach { target, volume } => {
             client.detach_volume(&target, &volume)?;
             output::show(global.output, &client.target(&target)?, |target| {
-                format!("detached {volume} from {}; its data stays", target.name)
+                format!("detached {volume} from {}; its data is retained", target.name)
             })
         }
         TargetCommand::Allow(access) => access.set(true, global),
@@ -190,11 +190,11 @@ impl Access {
         let stays_open = !allow && self.host.is_none() && target.any_host;
         output::show(global.output, &target, |target| match stays_open {
             true => format!(
-                "{} still lets in any host of this machine, as all targets do while the node is served without a \
+                "{} still allows any local host, as all targets do while the node runs without a \
                  configuration file",
                 target.name
             ),
-            false => format!("{} now lets in: {}", target.name, allowed(target)),
+            false => format!("{} now allows: {}", target.name, allowed(target)),
         })
     }
 }
@@ -202,9 +202,11 @@ impl Access {
 fn delete(name: &str, force: bool, global: &Global) -> Result<(), Failure> {
     let client = global.client();
     let target = client.target(name)?;
-    output::confirm(global.yes, &format!("Target {name} is deleted; its volumes stay."))?;
+    output::confirm(global.yes, &format!("Target {name} will be deleted; its volumes are retained."))?;
     client.delete_target(name, force)?;
-    output::show(global.output, &target, |target| format!("deleted {}; its volumes stay", target.name))
+    output::show(global.output, &target, |target| {
+        format!("deleted {}; its volumes are retained", target.name)
+    })
 }
 
 fn attached_sentence(target: &TargetView, volume: &str) -> String {
@@ -217,8 +219,8 @@ fn offered_sentence(target: &TargetView) -> String {
     let all: Vec<_> =
         target.nvme_addresses.iter().chain(&target.iscsi_addresses).map(ToString::to_string).collect();
     match all.is_empty() {
-        true => format!("{} is offered nowhere: the node does not listen there", target.name),
-        false => format!("{} is now offered at {}", target.name, all.join(", ")),
+        true => format!("{} is unreachable: the node listens on none of these addresses", target.name),
+        false => format!("{} now listens on {}", target.name, all.join(", ")),
     }
 }
 
@@ -258,11 +260,11 @@ fn show_table(target: &TargetView) -> String {
         let host = controller.host.as_deref().unwrap_or(&controller.host_nqn);
         let host = if host.is_empty() { "(empty host NQN)" } else { host };
         let queues = output::count(controller.io_queues.into(), "I/O queue");
-        format!("{}: {host}, {queues}, for {}", controller.controller_id, age(controller.age_ms))
+        format!("{}: {host}, {queues}, up {}", controller.controller_id, age(controller.age_ms))
     });
     let sessions = target.sessions.iter().map(|session| {
         let host = session.host.as_deref().unwrap_or(&session.initiator);
-        format!("{}: {host}, at portal group {}, for {}", session.tsih, session.portal, age(session.age_ms))
+        format!("{}: {host}, portal group {}, up {}", session.tsih, session.portal, age(session.age_ms))
     });
     let addresses = |addresses: &[SocketAddr]| addresses.iter().map(ToString::to_string).collect();
     let lines = |lines: Vec<String>| or_dash(lines.join("\n"));
@@ -271,9 +273,9 @@ fn show_table(target: &TargetView) -> String {
         ("NQN", target.nqn.clone()),
         ("IQN", target.iqn.clone()),
         ("Serial", target.serial.clone()),
-        ("NVMe/TCP at", lines(addresses(&target.nvme_addresses))),
-        ("iSCSI at", lines(addresses(&target.iscsi_addresses))),
-        ("Lets in", allowed(target)),
+        ("NVMe/TCP", lines(addresses(&target.nvme_addresses))),
+        ("iSCSI", lines(addresses(&target.iscsi_addresses))),
+        ("Hosts", allowed(target)),
         ("Volumes", lines(namespaces.collect())),
         ("Paths", lines(groups.collect())),
         ("Controllers", lines(controllers.collect())),

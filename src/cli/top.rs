@@ -195,7 +195,7 @@ fn table(rates: &Rates) -> String {
         ]
     });
     let reactors = output::table(
-        ["REACTOR", "BUSY", "POLLING", "ASLEEP", "CONNECTIONS"],
+        ["REACTOR", "BUSY", "POLLING", "SLEEPING", "CONNECTIONS"],
         &[0, 1, 2, 3, 4],
         reactors.collect(),
     );
@@ -215,13 +215,13 @@ fn table(rates: &Rates) -> String {
     let volumes = output::table(
         [
             "VOLUME",
-            "READS/S",
-            "WRITES/S",
-            "READ",
-            "WRITTEN",
+            "READ IOPS",
+            "WRITE IOPS",
+            "READ BW",
+            "WRITE BW",
             "ERRORS/S",
-            "READS P50 / P99",
-            "WRITES P50 / P99",
+            "READ P50 / P99",
+            "WRITE P50 / P99",
         ],
         &[1, 2, 3, 4, 5, 6, 7],
         volumes.collect(),

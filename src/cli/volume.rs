@@ -46,7 +46,7 @@ pub(crate) enum VolumeCommand {
     Rename {
         /// The volume
         volume: String,
-        /// Its new name
+        /// The new name
         to: String,
     },
     /// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
@@ -55,7 +55,7 @@ pub(crate) enum VolumeCommand {
     Reopen {
         /// The volume
         volume: String,
-        /// Accept the disk or file at this path as the volume's from now on, even if it is not the one it had
+        /// Use this disk or file from now on, even if it is not the volume's original disk
         #[arg(long, value_name = "PATH")]
         image: Option<PathBuf>,
     },
@@ -70,9 +70,9 @@ pub(crate) enum VolumeCommand {
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("backing").args(["image", "memory", "null"])))]
 pub(crate) struct Create {
-    /// Its name, or group/name; without a group, it is put into a group of the same name
+    /// NAME or GROUP/NAME; without a group, the volume is put into a group of the same name
     name: String,
-    /// Put it into this group: the same as a name of GROUP/NAME
+    /// Put the volume into this group; equivalent to GROUP/NAME
     #[arg(long)]
     group: Option<String>,
     /// Pass through an existing file or disk of the node at its full size: a path, or pci:ADDRESS for an NVMe
@@ -80,18 +80,17 @@ pub(crate) struct Create {
     /// io_uring passthrough for /dev/nvme0n1
     #[arg(long, value_name = "PATH")]
     image: Option<PathBuf>,
-    /// Serve the image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device
+    /// Export the image byte for byte even if it looks like a qcow2, VMDK or similar file, or like a device
     /// of another Ashlar node
     #[arg(long, requires = "image")]
     force: bool,
     /// Store the data in the node's memory; it is lost when the node stops
     #[arg(long)]
     memory: bool,
-    /// Store no data: writes are discarded and reads return zeros; for measurements
+    /// Store no data: writes are discarded and reads return zeros; for benchmarks
     #[arg(long)]
     null: bool,
-    /// Its size, such as 10GiB (2^30 bytes each), 10G (the same) or 1.5TB (10^12 bytes each); rounded up to
-    /// a whole block
+    /// Size, such as 10GiB or 10G (binary units) or 1.5TB (decimal units); rounded up to a whole block
     #[arg(long, conflicts_with = "image", required_unless_present = "image")]
     size: Option<Bytes>,
     /// Reserve the full size on the devices at creation
@@ -99,7 +98,7 @@ pub(crate) struct Create {
     thick: bool,
     /// Compress writes to the volume's group: zstd compresses better than lz4, but uses more CPU for writes
     /// and reads. By default the existing group's setting, otherwise none
-    #[arg(long, value_name = "HOW", conflicts_with = "backing", value_parser = group::compression())]
+    #[arg(long, value_name = "ALGORITHM", conflicts_with = "backing", value_parser = group::compression())]
     compress: Option<Compression>,
     /// Number of replicas of the volume's group, each on a different device; by default that of the existing
     /// group, otherwise 1. Fixed by the group's first volume
@@ -132,7 +131,7 @@ pub(crate) struct Set {
 pub(crate) struct Resize {
     /// The volume
     volume: String,
-    /// Its new size, such as 10GiB or 1.5TB; rounded up to a whole block
+    /// New size, such as 10GiB or 1.5TB; rounded up to a whole block
     #[arg(long)]
     size: Bytes,
     /// Allow shrinking; data beyond the new end is lost
@@ -144,7 +143,7 @@ fn block_size(text: &str) -> Result<u32, String> {
     match text.parse::<Bytes>().map(Bytes::get) {
         Ok(512) => Ok(512),
         Ok(4096) => Ok(4096),
-        _ => Err("blocks are 512 or 4096 bytes".to_owned()),
+        _ => Err("the block size must be 512 or 4096 bytes".to_owned()),
     }
 }
 
@@ -191,8 +190,9 @@ impl Create {
         };
         let name = match self.group {
             Some(group) if self.name.contains('/') => {
-                let summary = format!("the name {} says its group, and --group {group} another", self.name);
-                return Err(Failure::new(Exit::Usage, summary, "leave one of them out"));
+                let summary =
+                    format!("the name {} includes a group, so --group {group} cannot be used", self.name);
+                return Err(Failure::new(Exit::Usage, summary, "omit one of them"));
             }
             Some(group) => format!("{group}/{}", self.name),
             None => self.name,
@@ -214,9 +214,9 @@ impl Create {
 
 /// Makes `path` absolute, because the node has another working directory. Symbolic links are not resolved,
 /// because their targets may change (`/dev/disk/by-id`).
-pub(crate) fn absolute(path: &Path, what: &str) -> Result<String, Failure> {
+pub(crate) fn absolute(path: &Path, kind: &str) -> Result<String, Failure> {
     let refuse = |why: &dyn std::fmt::Display| {
-        Failure::new(Exit::Usage, format_args!("cannot use the {what} {}: {why}", path.display()), "")
+        Failure::new(Exit::Usage, format_args!("cannot use the {kind} {}: {why}", path.display()), "")
     };
     if let Some(pci) = path.to_str().filter(|text| text.starts_with(ashlar_runtime::PCI_PREFIX)) {
         let parsed: Result<ashlar_runtime::PciPath, _> = pci.parse();
@@ -233,8 +233,10 @@ impl Resize {
         let old = Bytes::new(before.size_bytes);
         let new = Bytes::new(round_up_to_block(self.size.get(), Some(before.block_size_bytes)));
         if self.shrink && new < old {
-            let what =
-                format!("Volume {} shrinks from {old} to {new}, and what is beyond is lost.", self.volume);
+            let what = format!(
+                "Volume {} will shrink from {old} to {new}; data beyond the new end will be lost.",
+                self.volume
+            );
             output::confirm(global.yes, &what)?;
         }
         let request = UpdateVolumeRequest {
@@ -244,7 +246,7 @@ impl Resize {
         };
         let volume = client.update_volume(&self.volume, &request)?;
         output::show(global.output, &volume, |volume| {
-            let new = Bytes::new(volume.size_bytes);
+            let (old, new) = (old.rounded(), Bytes::new(volume.size_bytes).rounded());
             format!("resized {} from {old} to {new}{}", volume.name, rounding(volume))
         })
     }
@@ -256,25 +258,29 @@ fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), Failu
     if let Some(path) = &image {
         output::confirm(
             global.yes,
-            &format!("Hosts of volume {name} read and overwrite {path} from now on."),
+            &format!("Hosts of volume {name} will read and overwrite {path} from now on."),
         )?;
     } else if let Some(fault) = client.volume(name)?.fault {
-        output::confirm(global.yes, &format!("Volume {name} is served again as it is now: {fault}."))?;
+        output::confirm(
+            global.yes,
+            &format!(
+                "Volume {name} will be brought back online with its current contents. Its fault: {fault}."
+            ),
+        )?;
     }
     let volume = client.reopen_volume(name, &ReopenVolumeRequest { image })?;
-    output::show(global.output, &volume, |volume| format!("served again: {}", sentence(volume)))
+    output::show(global.output, &volume, |volume| format!("reopened {}", sentence(volume)))
 }
 
 fn delete(name: &str, global: &Global) -> Result<(), Failure> {
     let client = global.client();
     let volume = client.volume(name)?;
     let fate = match &volume.backing {
-        Backing::Image { path } => format!("its image {path} stays as it is"),
-        Backing::Memory => "its data is lost".to_owned(),
-        Backing::Log { .. } => "its data is lost".to_owned(),
+        Backing::Image { path } => format!("its image {path} is not modified"),
+        Backing::Memory | Backing::Log { .. } => "its data is lost".to_owned(),
         Backing::Null => "it holds no data".to_owned(),
     };
-    output::confirm(global.yes, &format!("Volume {name} is deleted; {fate}."))?;
+    output::confirm(global.yes, &format!("Volume {name} will be deleted; {fate}."))?;
     client.delete_volume(name)?;
     output::show(global.output, &volume, |_| format!("deleted {name}; {fate}"))
 }
@@ -283,9 +289,9 @@ fn delete(name: &str, global: &Global) -> Result<(), Failure> {
 fn sentence(volume: &VolumeView) -> String {
     let access = if volume.read_only { ", read-only" } else { "" };
     format!(
-        "{}: {}, blocks of {}, {}{access}",
+        "{}: {}, block size {}, {}{access}",
         volume.name,
-        Bytes::new(volume.size_bytes),
+        Bytes::new(volume.size_bytes).rounded(),
         Bytes::new(volume.block_size_bytes.into()),
         backing(&volume.backing)
     )
@@ -340,18 +346,8 @@ fn list_table(list: &VolumeList) -> String {
         ]
     });
     let header = [
-        "NAME",
-        "SIZE",
-        "BLOCK",
-        "BACKING",
-        "LOGICAL",
-        "STORED",
-        "SHARED",
-        "COMPRESSED",
-        "PHYSICAL",
-        "RESERVED",
-        "STATE",
-        "ATTACHED",
+        "NAME", "SIZE", "BLOCK", "BACKING", "LOGICAL", "STORED", "SHARED", "SAVED", "PHYSICAL", "RESERVED",
+        "STATE", "ATTACHED",
     ];
     output::table(header, &[1, 2, 4, 5, 6, 7, 8, 9], rows.collect())
 }
@@ -372,7 +368,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("UUID", volume.id.to_string()),
     ];
     if volume.backend.is_some() {
-        rows.push(("Road", device::route(volume.backend, volume.fallback_reason.as_deref())));
+        rows.push(("Backend", device::route(volume.backend, volume.fallback_reason.as_deref())));
     }
     rows.extend(space_rows(&volume.space));
     if let Some(fault) = &volume.fault {

@@ -72,8 +72,10 @@ impl RunningNode {
                 && volume.identity.matches(&seen.identity) == Some(true)
             {
                 let why = format!("{path} is the disk of volume {} under another name", volume.name);
-                let next =
-                    format!("`ashlar volume reopen {} --image {path}` serves it from there", volume.name);
+                let next = format!(
+                    "`ashlar volume reopen {} --image {path}` reopens the volume at that path",
+                    volume.name
+                );
                 return Err(Reason::new(ApiErrorKind::InUse, why).hint(next));
             }
         }
@@ -105,7 +107,7 @@ impl RunningNode {
                 format!(
                     "{path} is a pool device of an Ashlar node; a host that writes to it destroys its volumes"
                 ),
-                "check that this is the right disk, since names change between boots",
+                "check that this is the right disk, because device names can change between boots",
             ),
             Contents::Container(format) if !force => (
                 format!(
@@ -115,7 +117,7 @@ impl RunningNode {
             ),
             _ => return Ok(seen),
         };
-        let next = format!("{next}. If hosts are meant to see these very bytes, use `volume create --force`");
+        let next = format!("{next}. To export it byte for byte anyway, use `volume create --force`");
         Err(Reason::new(ApiErrorKind::Invalid, why).hint(next))
     }
 
@@ -138,12 +140,14 @@ impl RunningNode {
                 let (has, needs) = (seen.disk.size_bytes, volume.size_bytes);
                 Err(Reason::new(
                     ApiErrorKind::Invalid,
-                    format!("{path} has {has} bytes, and the volume has {needs}"),
+                    format!("{path} has {has} bytes, but the volume needs {needs}"),
                 ))
             }
             // The identity of a controller is recorded once it is open.
             None if path.starts_with(PCI_PREFIX) => Ok(DiskIdentity::default()),
-            None => Err(Reason::new(ApiErrorKind::Invalid, format!("{path} is no disk, or does not answer"))),
+            None => {
+                Err(Reason::new(ApiErrorKind::Invalid, format!("{path} is not a disk, or does not respond")))
+            }
         }
     }
 }

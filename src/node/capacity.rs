@@ -55,8 +55,8 @@ impl RunningNode {
         let nearly_full = targets.into_iter().filter(|(.., used, most)| used * 10 >= u64::from(*most) * 9);
         nearly_full.map(|(protocol, table, used, most)| {
             format!(
-                "{protocol} uses {used} of at most {most} connections, and further ones are closed. Raise \
-                 {table}.limits.max_connections, or the limit of the machine that lowered it"
+                "{protocol} uses {used} of at most {most} connections; connections beyond the limit are \
+                 refused. Raise {table}.limits.max_connections, or the system limit that reduced it"
             )
         })
     }

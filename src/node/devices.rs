@@ -142,7 +142,7 @@ impl ConfiguredDevices {
                     return Ok(false);
                 }
                 let why = format!("it is a copy of device {id}, which is in use at {}", device.path);
-                return refuse(why, "correct the configuration; the copy was left as it is".to_owned());
+                return refuse(why, "correct the configuration; the copy was not modified".to_owned());
             }
             if known_as(devices().map(|device| &*device.path), path).is_some() {
                 return Ok(false);
@@ -155,14 +155,15 @@ impl ConfiguredDevices {
             if seen.is_none() || known_as(state.disks(), path).is_some() {
                 return Ok(false);
             }
-            let why = format!("this path named device {}, which is now at {}", device.id, device.path);
-            let next =
-                format!("correct the configuration, or add the new disk there: `ashlar device add {path}`");
+            let why = format!("this path belonged to device {}, which is now at {}", device.id, device.path);
+            let next = format!(
+                "correct the configuration, or add the new disk at that path: `ashlar device add {path}`"
+            );
             return refuse(why, next);
         }
         if is_absent && let Some(point) = pending_mount(Path::new(path)) {
             let why = format!("{} is in /etc/fstab and not mounted", point.display());
-            return refuse(why, "it is added as soon as that is mounted".to_owned());
+            return refuse(why, "the device will be added once that file system is mounted".to_owned());
         }
         // The entry may be the new place of a missing device, on a file system that is not mounted yet.
         let has_entry = |device: &state::Device| self.paths.contains(&device.path);
@@ -171,7 +172,7 @@ impl ConfiguredDevices {
             && let Some(device) = devices().find(|device| missing.contains(&device.id) && !has_entry(device))
         {
             let why = format!("the file does not exist, and may be the missing device {}", device.path);
-            let next = format!("if it is meant to be a new device: `ashlar device add {path} --size SIZE`");
+            let next = format!("to create a new device, run `ashlar device add {path} --size SIZE`");
             return refuse(why, next);
         }
         Ok(true)
@@ -210,13 +211,13 @@ impl ConfiguredDevices {
 
 /// `size`, or what fits into the file system where `file` is to be, with a tenth left.
 fn fitting(size: Bytes, file: &Path) -> Result<Bytes, ApiError> {
-    let what = || format!("make the file {}", file.display());
+    let what = || format!("create the file {}", file.display());
     let folder = file.parent().unwrap_or(Path::new("/"));
     let free = ashlar_runtime::free_bytes(folder)
         .map_err(|error| ApiError::new(ApiErrorKind::Failed, what(), error.to_string()))?;
     match size.get().min(free / 10 * 9) / EMBEDDED_GRANULE {
         0 => {
-            let why = format!("the file system has {} left", Bytes::new(free).rounded());
+            let why = format!("the file system has only {} free", Bytes::new(free).rounded());
             Err(ApiError::new(ApiErrorKind::NoSpace, what(), why)
                 .hint("free some space, or add a disk: ashlar device add PATH"))
         }

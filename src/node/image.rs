@@ -18,8 +18,9 @@ use super::storage::check_not_member;
 use super::{PREDECESSOR_TIME_MAX, RunningNode, kind_of, once_free_in_time, run_blocking};
 
 /// What can be done about a disk that lost writes, or failed.
-const AS_IT_IS: &str = "`ashlar volume reopen` serves what is there; hosts that have written to it must begin anew, for they take it \
-                        to have all that they wrote";
+const AS_IT_IS: &str = "`ashlar volume reopen` brings the volume back online with its current contents; \
+     hosts that wrote to it must remount it or reboot, because they assume that all their writes are \
+     present";
 
 impl RunningNode {
     /// Opens what a new volume is to serve, and fills in what it says of itself. It stays open until the volume is.
@@ -80,11 +81,11 @@ impl RunningNode {
         let (device, read_only) = opened?;
         self.check_identity(volume, path, &device).await?;
         if read_only && !volume.read_only {
-            return Err(format!("{path} cannot be written any more"));
+            return Err(format!("{path} is no longer writable"));
         }
         if device.size_bytes() < volume.size_bytes {
             let has = device.size_bytes();
-            return Err(format!("{path} has {has} bytes, and the volume has {}", volume.size_bytes));
+            return Err(format!("{path} has {has} bytes, but the volume needs {}", volume.size_bytes));
         }
         // It may have been made smaller than its disk.
         device.limit_size(volume.size_bytes);
@@ -117,7 +118,7 @@ impl RunningNode {
             Some(Contents::Device(id))
                 if state.is_some_and(|it| check_not_member(it.devices(), id).is_err()) =>
             {
-                format!("{path}: another disk is there now (device {id} of this node)")
+                format!("{path} is now a different disk (device {id} of this node)")
             }
             _ if volume.identity.matches(&found).unwrap_or(is_trusted) => match ambiguity {
                 Some(why) => why,
@@ -138,9 +139,9 @@ impl RunningNode {
         self.storage.roads().forget(id.0);
         let why = match &failure {
             Some(why) => format!("{why}. {AS_IT_IS}"),
-            None => "its disk was taken away; it is served again when that is back".to_owned(),
+            None => "its disk was hot-removed; the volume comes back online when the disk returns".to_owned(),
         };
-        tracing::error!(volume = %id.0, "the disk of a volume is not there any more: {why}");
+        tracing::error!(volume = %id.0, "pass-through volume is offline: {why}");
         self.book.lock().expect("no panic while held").faults.insert(id, why);
         failure
     }
@@ -187,7 +188,7 @@ impl RunningNode {
         let given = device.clone();
         let put_in = self.reactors[home].call(move |_, _| async move { here().put_in(id, given) }).await;
         let put_in = put_in.map_err(|error| error.to_string())?;
-        put_in.map_err(|why| format!("{path} is not the disk that it was: {why}"))?;
+        put_in.map_err(|why| format!("{path} does not match the volume's original disk: {why}"))?;
         self.images.note(id, &device);
         self.storage.roads().note(id.0, &device);
         Ok(())
@@ -237,7 +238,7 @@ fn fit(new: &mut NewVolume, device: &OpenDevice, path: &str) -> Result<(), Strin
     }
     if *new.size_bytes.get_or_insert(whole) != whole {
         return Err(format!(
-            "{path} has {whole} bytes, and a volume serves all of them: ask for no other size"
+            "{path} has {whole} bytes, and a pass-through volume exports all of them; omit the size"
         ));
     }
     new.read_only |= info.read_only;

@@ -138,7 +138,11 @@ pub(super) fn watch(env: &ReactorEnv, images: Arc<Images>, control: Control) {
             for id in lost {
                 let lose = Action::LoseVolume { volume: state::VolumeId(id.0), failure: None };
                 if let Err(refusal) = control.submit(lose).await {
-                    tracing::warn!(volume = %id.0, "a disk that is gone is not let go of yet: {}", refusal.cause);
+                    tracing::warn!(
+                        volume = %id.0,
+                        "cannot record the removal of a disk, will retry: {}",
+                        refusal.cause
+                    );
                 }
             }
         }

@@ -69,7 +69,8 @@ impl UnassignedAddress {
     }
 
     fn new(protocol: Option<Protocol>, address: SocketAddr) -> Option<Self> {
-        let why = "this machine has no such address; it is served as soon as an interface has it".to_owned();
+        let why =
+            "this machine has no such address; the node starts listening once an interface has it".to_owned();
         let unassigned = is_unassigned(address).then_some(Self { protocol, address, why })?;
         tracing::warn!("{}", unassigned.warning());
         Some(unassigned)
@@ -78,7 +79,7 @@ impl UnassignedAddress {
     /// Returns the sentence for `ashlar status`.
     pub(super) fn warning(&self) -> String {
         let service = self.protocol.map_or_else(|| "the API".to_owned(), |protocol| protocol.to_string());
-        format!("{service} is not served on {}: {}", self.address, self.why)
+        format!("{service} is not listening on {}: {}", self.address, self.why)
     }
 
     /// Listens on the address if it has been assigned. Returns true once it is served.
@@ -90,7 +91,10 @@ impl UnassignedAddress {
             self.why = why;
             return false;
         }
-        tracing::info!(address = %self.address, "a configured address has been assigned, and is served");
+        tracing::info!(
+            address = %self.address,
+            "configured address was assigned to an interface; now listening"
+        );
         true
     }
 }

@@ -37,7 +37,7 @@ impl RunningNode {
             let nowhere = entry.nvme_addresses.is_empty() && entry.iscsi_addresses.is_empty();
             if nowhere && !live.nvme_listen.is_empty() {
                 live.warnings.push(format!(
-                    "target {} is served nowhere: this node listens on none of its addresses",
+                    "target {} is unreachable: this node listens on none of its addresses",
                     target.name
                 ));
             }

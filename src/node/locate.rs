@@ -134,7 +134,7 @@ impl<'a> Wanted<'a> {
             }
             ([_, _, ..], _) => {
                 let paths: Vec<_> = candidates.iter().map(|seen| &*seen.path).collect();
-                refused(format!("{} have the same identity and cannot be told apart", paths.join(" and ")))
+                refused(format!("{} have the same identity and cannot be distinguished", paths.join(" and ")))
             }
             ([], Some(None)) => Location::Absent,
             ([], Some(Some(seen))) => self.mismatch(seen).map_or_else(|| self.unverified(), refused),
@@ -177,7 +177,7 @@ impl<'a> Wanted<'a> {
         if !self.is_displaced() {
             return Location::Unverified;
         }
-        let why = format!("another disk has taken its path, {}; {}", self.path(), self.advice());
+        let why = format!("its path, {}, now belongs to another disk; {}", self.path(), self.advice());
         Location::Refused { why, displaced: true }
     }
 
@@ -193,13 +193,17 @@ impl<'a> Wanted<'a> {
             (_, Contents::Device(other)) => format!("device {other}"),
             (_, Contents::Container(_) | Contents::Other) => "it has no Ashlar superblock".to_owned(),
         };
-        Some(format!("another disk is there now ({found}), and device {} was not found elsewhere", self.id()))
+        Some(format!(
+            "a different disk is now at its path ({found}), and device {} was not found elsewhere",
+            self.id()
+        ))
     }
 
     fn advice(self) -> String {
         match self {
             Self::Device(_) => {
-                "reconnect the disk, or name it with `ashlar device add PATH`, which takes it back with its data"
+                "reconnect the disk, or run `ashlar device add PATH`, which brings it back online with its \
+                 data"
                     .to_owned()
             }
             Self::Image(volume, _) => image_advice(volume),
@@ -256,17 +260,18 @@ fn prefer(candidates: &mut Vec<&Sighting>, is_better: impl Fn(&Sighting) -> bool
 pub(super) fn image_mismatch(path: &str, recorded: &DiskIdentity, found: &DiskIdentity) -> String {
     if recorded.names.is_empty() && found.names.is_empty() {
         return format!(
-            "{path} has no serial number or WWID, so it cannot be told from another disk after a reboot; a link \
-             such as those in /dev/disk/by-path is trusted"
+            "{path} has no serial number or WWID, so it cannot be identified after a reboot; use a stable \
+             link such as those in /dev/disk/by-path"
         );
     }
-    format!("{path}: another disk is there now ({found}); the volume's disk is {recorded}")
+    format!("{path} is now a different disk ({found}); the volume's disk is {recorded}")
 }
 
 /// Says how a pass-through volume whose disk was not recognised is served again.
 pub(super) fn image_advice(volume: &Volume) -> String {
     format!(
-        "reconnect the volume's disk, or accept a disk deliberately: `ashlar volume reopen {} --image PATH`",
+        "reconnect the volume's disk, or explicitly accept a disk with `ashlar volume reopen {} --image \
+         PATH`",
         volume.name
     )
 }
@@ -436,7 +441,7 @@ mod tests {
         assert_eq!(locate("A", &[("/dev/sda", "B", OURS), ("/dev/sdb", "A", OURS)]), "at /dev/sdb");
         assert!(locate("A", &[("/dev/sda", "B", OURS)]).contains("outdated copy"));
         assert!(
-            locate("", &[("/dev/sda", "", OURS), ("/dev/sdb", "", OURS)]).contains("cannot be told apart")
+            locate("", &[("/dev/sda", "", OURS), ("/dev/sdb", "", OURS)]).contains("cannot be distinguished")
         );
         assert_eq!(locate("", &[("/dev/sda", "", Contents::Other), ("/dev/sdb", "", OURS)]), "at /dev/sdb");
         assert!(locate("A", &[("/dev/sda", "B", Contents::Other)]).contains("displaced: true"));
@@ -455,7 +460,7 @@ mod tests {
         assert_eq!(locate("A", &[("/dev/sda", "A"), ("/dev/sdb", "B")]), "at /dev/sda");
         assert_eq!(locate("A", &[("/dev/sda", "B"), ("/dev/sdb", "A")]), "at /dev/sdb");
         assert!(locate("A", &[("/dev/sda", "B")]).contains("volume reopen lab --image"));
-        assert!(locate("A", &[("/dev/sda", "A"), ("/dev/sdb", "A")]).contains("cannot be told apart"));
+        assert!(locate("A", &[("/dev/sda", "A"), ("/dev/sdb", "A")]).contains("cannot be distinguished"));
         assert!(locate("", &[("/dev/sda", "")]).contains("no serial number"));
     }
 

@@ -163,7 +163,7 @@ impl RunningNode {
             cores = placement::place(&fewer, &usable, &topology).map_err(failed)?;
         }
         for sentence in &budget.reduced {
-            tracing::warn!("fitted to the machine: {sentence}");
+            tracing::warn!("reduced to fit resource limits: {sentence}");
         }
         let per_reactor = budget.buffer_bytes / cores.len() as u64;
         let runtime = Runtime::start(RuntimeConfig {
@@ -214,7 +214,7 @@ impl RunningNode {
     /// volumes whose paths must not be opened, each with the reason.
     pub fn open_all(&self, state: &State, refused: &BTreeMap<uuid::Uuid, String>, drop_newer: bool) {
         for (device, why) in refused.iter().filter(|(id, _)| state.devices().contains_key(id)) {
-            tracing::error!(path = state.devices()[device].path, "a device cannot be used: {why}");
+            tracing::error!(path = state.devices()[device].path, "cannot open device: {why}");
             self.storage.skip_device(*device, why.clone());
         }
         self.storage.start(state, self.started + PREDECESSOR_TIME_MAX, drop_newer);
@@ -224,7 +224,7 @@ impl RunningNode {
                 None => futures_lite::future::block_on(self.open(state, volume)),
             };
             if let Err(why) = opened {
-                tracing::error!(volume = %volume.name, why, "a volume cannot be served");
+                tracing::error!(volume = %volume.name, "cannot open volume: {why}");
             }
         }
     }
@@ -337,7 +337,7 @@ impl RunningNode {
             Stored::Image { path } => self.image_of(volume, path).await?,
             Stored::Memory => Backing::Memory,
             Stored::Null => Backing::Null,
-            Stored::Log { .. } => return Err("it is not served as it is".into()),
+            Stored::Log { .. } => return Err("it is not a pass-through volume".into()),
         };
         if let Backing::Device(device) = &backing {
             self.storage.roads().note(volume.id.0, device);
@@ -394,7 +394,7 @@ impl RunningNode {
         let failed = |why| Reason::new(ApiErrorKind::Failed, why);
         let id = VolumeId(volume.id.0);
         let open = self.book.lock().expect("no panic while held").open.get(&id).cloned();
-        let open = open.ok_or_else(|| failed("the volume is not served".into()))?;
+        let open = open.ok_or_else(|| failed("the volume is offline".into()))?;
         for &(home, part) in open.parts.iter() {
             let grow = move |_, _| async move { here().grow_disk(part.id, size_bytes).await };
             let grown = self.reactors[usize::from(home.0)].call(grow).await;
@@ -411,7 +411,7 @@ impl RunningNode {
 
     async fn resize(&self, id: VolumeId, size_bytes: u64) -> Result<(), String> {
         let open = self.book.lock().expect("no panic while held").open.get(&id).cloned();
-        let open = open.ok_or("the volume is not served")?;
+        let open = open.ok_or("the volume is offline")?;
         let stripes = Stripes::of_bytes(open.parts.len());
         let mut parts = Vec::with_capacity(open.parts.len());
         for (at, &(home, part)) in open.parts.iter().enumerate() {
@@ -498,7 +498,10 @@ fn once_free_in_time<T: Send + 'static>(
         // There was no thread to be had.
         Some(Err(_)) => once_free(deadline, again),
         None => {
-            return Err(format!("it does not answer: it could not be opened within {} s", time.as_secs()));
+            return Err(format!(
+                "the disk does not respond: opening it timed out after {} s",
+                time.as_secs()
+            ));
         }
     };
     opened.map_err(|error| error.to_string())
@@ -619,7 +622,7 @@ impl Node for RunningNode {
     }
 
     fn abandoned<'a>(&'a self, state: &'a Arc<State>, action: &'a Action) -> BoxFuture<'a, ()> {
-        tracing::warn!(action = action.describe(), "prepared, but not carried out");
+        tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
         Box::pin(async move {
             self.forget_prepared();
             // What grew for it is again as large as hosts know it: a start would serve all of an image. A disk has the size that it has.
@@ -629,7 +632,10 @@ impl Node for RunningNode {
                 && let Some(served) = self.served_bytes(VolumeId(found.id.0))
                 && let Err(why) = self.resize(VolumeId(found.id.0), served).await
             {
-                tracing::error!(volume = %found.name, why, "what it lies on stays larger than the volume");
+                tracing::error!(
+                    volume = %found.name,
+                    "cannot roll back a resize; the backing store remains larger than the volume: {why}"
+                );
             }
         })
     }
@@ -645,7 +651,7 @@ impl Node for RunningNode {
                         if let Some(volume) = state.volumes().get(volume)
                             && let Err(why) = self.open(state, volume).await
                         {
-                            tracing::error!(volume = %volume.name, why, "a volume cannot be served");
+                            tracing::error!(volume = %volume.name, "cannot open volume: {why}");
                         }
                     }
                     Event::DeviceReopened { .. } => {
@@ -653,7 +659,7 @@ impl Node for RunningNode {
                             |id| !self.book.lock().expect("no panic while held").open.contains_key(&id);
                         for volume in state.log_volumes().filter(|volume| is_closed(VolumeId(volume.id.0))) {
                             if let Err(why) = self.open(state, volume).await {
-                                tracing::error!(volume = %volume.name, why, "a volume cannot be served yet");
+                                tracing::error!(volume = %volume.name, "cannot open volume yet: {why}");
                             }
                         }
                     }
@@ -663,13 +669,16 @@ impl Node for RunningNode {
                         for volume in volumes.iter().filter_map(|id| state.volumes().get(id)) {
                             let resized = self.resize(VolumeId(volume.id.0), volume.size_bytes).await;
                             if let Err(why) = resized {
-                                tracing::error!(volume = %volume.name, why, "a restored volume has another size");
+                                tracing::error!(
+                                    volume = %volume.name,
+                                    "cannot resize a restored volume: {why}"
+                                );
                             }
                         }
                     }
                     Event::VolumeResized { volume, size_bytes, .. } => {
                         if let Err(why) = self.resize(VolumeId(volume.0), *size_bytes).await {
-                            tracing::error!(volume = %volume, why, "a volume does not have its new size");
+                            tracing::error!(volume = %volume, "cannot apply the new volume size: {why}");
                         }
                     }
                     _ => {}

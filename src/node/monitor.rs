@@ -22,7 +22,7 @@ use super::probe::identity_of;
 use super::returning::{LOOK, Tries};
 
 /// Why a disk is not in use whose path leads nowhere.
-const ABSENT: &str = "the disk is absent; it is used again when it is back";
+const ABSENT: &str = "the disk is missing; it comes back online when it is reconnected";
 
 /// Tracks the disks and addresses that the node should have and does not.
 pub(crate) struct Monitor {
@@ -144,7 +144,7 @@ impl Monitor {
             Wanted::Image(..) => return,
         };
         if block_on(self.control.submit(action)).is_ok() {
-            tracing::info!(disk = %disk.id(), "a disk that was missing is in use again");
+            tracing::info!(disk = %disk.id(), "missing disk is back online");
         }
     }
 
@@ -187,10 +187,14 @@ fn change_of(disk: Wanted<'_>, location: &Location) -> Option<Action> {
     match location {
         Location::At { path, identity } => {
             if path != disk.path() {
-                tracing::warn!(disk = %disk.id(), from = disk.path(), to = path, "a disk has a new path");
+                tracing::warn!(disk = %disk.id(), from = disk.path(), to = path, "disk has a new path");
             }
             if disk.identity().matches(identity) == Some(false) {
-                tracing::warn!(device = %disk.id(), path, "a device is used from a copy of the file that it was on");
+                tracing::warn!(
+                    device = %disk.id(),
+                    path,
+                    "device was opened from a copy of its original file"
+                );
             }
             let is_recorded = path == disk.path() && identity == disk.identity() && !disk.is_displaced();
             let (disk, path, identity) = (disk.id(), path.clone(), Some(identity.clone()));

@@ -21,7 +21,8 @@ pub(super) fn place(wanted: &Reactors, usable: &[u32], machine: &Topology) -> Re
         usable.retain(|&core| on(core, Some(node)));
         if usable.is_empty() {
             return Err(format!(
-                "reactors.numa_node is {node}, and this process may use no core of such a node (see `lscpu`)"
+                "reactors.numa_node is {node}, but this process may not use any core of that NUMA node (see \
+                 `lscpu`)"
             ));
         }
     }

@@ -283,7 +283,9 @@ impl Reactor {
                 self.images.borrow_mut().insert(spec.id, disk);
                 return Ok(volume);
             }
-            Backing::Log(..) => return Err("a volume of the engine is opened where the engine is".into()),
+            Backing::Log(..) => {
+                return Err("a log-structured volume must be opened on the reactor of its lane".into());
+            }
         };
         self.pass_through(spec, NodeDisk::Device(device), control)
     }
@@ -360,7 +362,7 @@ impl Reactor {
 
     /// Serves the disk of a volume that is there again.
     pub fn put_in(&self, volume: VolumeId, device: OpenDevice) -> Result<(), String> {
-        let disk = self.image(volume).ok_or("the volume is not served here")?;
+        let disk = self.image(volume).ok_or("the volume is not open on this reactor")?;
         disk.reinsert(device.attach(&self.env).map_err(|error| error.to_string())?)
     }
 
@@ -390,7 +392,7 @@ impl Reactor {
                 self.publish(volume)
             }
             Some(AnyVolume::Remote(_) | AnyVolume::Striped(_)) | None => {
-                return Err("the volume is not served here".into());
+                return Err("the volume is not open on this reactor".into());
             }
         };
         self.exchange.announce(info);

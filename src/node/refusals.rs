@@ -35,7 +35,15 @@ impl Refusals {
             let Rejection { host, target, peer: from, local: at, reason: why } = refused;
             let (host, target) = (shown(host), shown(target));
             let left_out = Some(left_out).filter(|count| *count > 0);
-            tracing::warn!(%protocol, %from, %at, ?host, ?target, left_out, "a host was turned away: {why}");
+            tracing::warn!(
+                %protocol,
+                peer = %from,
+                local = %at,
+                ?host,
+                ?target,
+                suppressed = left_out,
+                "host connection rejected: {why}"
+            );
         })
     }
 }

@@ -67,7 +67,7 @@ const GROUPS: [Row<GroupView>; 6] = [
     ("ashlar_group_shared", "Other live data of the group: shared blocks, snapshots and maps", |group| {
         group.space.shared_bytes
     }),
-    ("ashlar_group_compressed", "Space saved by compression in the group's volumes", |group| {
+    ("ashlar_group_compression_saved", "Space saved by compression in the group's volumes", |group| {
         group.space.compression_saved_bytes
     }),
     ("ashlar_group_physical", "Device space used by the group, including reclaimable space", |group| {
@@ -91,7 +91,7 @@ const VOLUMES: [Row<VolumeView>; 7] = [
         "Data that the volume shares with snapshots, clones or offloaded copies",
         |volume| volume.space.shared_bytes,
     ),
-    ("ashlar_volume_compressed", "Space saved by compression in the volume", |volume| {
+    ("ashlar_volume_compression_saved", "Space saved by compression in the volume", |volume| {
         volume.space.compression_saved_bytes
     }),
     ("ashlar_volume_physical", "Data exclusive to the volume, summed over all replicas", |volume| {

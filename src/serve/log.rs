@@ -81,7 +81,7 @@ impl Queue {
 
     /// Adds the count of dropped lines to the metrics.
     pub fn register(&self, registry: &mut Registry) {
-        let help = "Log lines that were dropped because standard error was stalled or closed";
+        let help = "Log lines dropped because standard error was stalled or closed";
         registry.register("ashlar_log_dropped_lines", help, self.dropped_total.clone());
     }
 

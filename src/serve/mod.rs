@@ -31,7 +31,7 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
         Err(error) => {
             let _ = writeln!(
                 std::io::stderr(),
-                "error: start a thread: {error}\n  check pids.max and `ulimit -a`"
+                "error: cannot start a thread: {error}\n  help: check pids.max and `ulimit -a`"
             );
             return ExitCode::FAILURE;
         }
@@ -42,10 +42,10 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
     let code = match serve(config, &resources, &log, embedded, drop_newer) {
         Ok(()) => ExitCode::SUCCESS,
         Err(refusal) => {
-            let mut text = format!("error: {}: {}\n", refusal.request, refusal.cause);
-            for line in [&refusal.impact, &refusal.hint] {
+            let mut text = format!("error: cannot {}: {}\n", refusal.request, refusal.cause);
+            for (prefix, line) in [("", &refusal.impact), ("help: ", &refusal.hint)] {
                 if !line.is_empty() {
-                    text += &format!("  {line}\n");
+                    text += &format!("  {prefix}{line}\n");
                 }
             }
             log.push(text.into());
@@ -65,7 +65,7 @@ fn serve(
 ) -> Result<(), ApiError> {
     // First of all, so that a signal during startup does not kill the node.
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
-    let mut signals = signals.map_err(|error| failed("watch for signals", &error))?;
+    let mut signals = signals.map_err(|error| failed("install signal handlers", &error))?;
     let data = &config.node.data;
     let what = format!("create the data directory {}", data.display());
     // An empty control state in its place would tell hosts that their targets do not exist.
@@ -126,13 +126,13 @@ fn serve(
     tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
 
     let signal = wait_for_the_end(&mut signals);
-    tracing::info!(signal, "stopping: no new connections, what is in flight is finished");
+    tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
     node.drain();
     stop.stop();
     match serving.join() {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!(%error, "the control plane ended badly"),
-        Err(_) => tracing::error!("the control thread has panicked"),
+        Ok(Err(error)) => tracing::error!(%error, "the control plane exited with an error"),
+        Err(_) => tracing::error!("the control thread panicked"),
     }
     node.stop();
     tracing::info!("stopped");
@@ -145,26 +145,30 @@ fn tell_of_open_targets(state: &State) {
     let open: Vec<_> = open.map(|target| target.name.as_str()).collect();
     if !open.is_empty() {
         let targets = open.join(", ");
-        tracing::info!(targets, "any host is let in; `ashlar target deny TARGET --any-host` changes that");
+        tracing::info!(
+            targets,
+            "targets allow any host; restrict them with `ashlar target deny TARGET --any-host`"
+        );
     }
 }
 
 /// Builds the error for a listener that failed. The reactor reports only the error text, so this binds again
 /// to get the error kind.
 fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> ApiError {
-    let what = format!("serve {protocol} on {address}");
+    let what = format!("listen for {protocol} on {address}");
     let table = protocol.table();
     match TcpListener::bind(address).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => {
-            ApiError::new(ApiErrorKind::InUse, what, "the address is in use: another program listens there")
-                .hint(format!(
-                    "stop it (`ss -ltnp sport = :{}` shows it), or set {table} listen",
+            ApiError::new(ApiErrorKind::InUse, what, "the address is in use by another process").hint(
+                format!(
+                    "stop that process (`ss -ltnp sport = :{}` shows it), or change {table} listen",
                     address.port()
-                ))
+                ),
+            )
         }
         Err(ErrorKind::AddrNotAvailable) => {
             ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
-                .hint(format!("`ip address` shows those it has; set {table} listen to some of them"))
+                .hint(format!("set {table} listen to addresses that `ip address` shows"))
         }
         Err(ErrorKind::PermissionDenied) => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
             .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
@@ -179,15 +183,15 @@ fn wait_for_the_end(signals: &mut Signals) -> &'static str {
             SIGTERM => return "SIGTERM",
             SIGINT => return "SIGINT",
             SIGHUP => tracing::warn!(
-                "SIGHUP: nothing is reloaded; targets, volumes and hosts are changed with `ashlar`, and the \
-                 configuration file is read by a restart"
+                "SIGHUP ignored: restart the node to reload the configuration file; change targets, volumes \
+                 and hosts with `ashlar`"
             ),
             // SIGXFSZ: a write exceeded the file size limit. The write itself fails, and the signal must not
             // kill the node.
             _ => {}
         }
     }
-    "the end of signals"
+    "none"
 }
 
 fn failed(what: &str, error: &dyn std::error::Error) -> ApiError {
@@ -207,8 +211,8 @@ fn node_name(config: &Config) -> Result<Name, ApiError> {
     };
     let name = name.split('.').next().unwrap_or_default();
     Name::parse(name).map_err(|error| {
-        ApiError::new(ApiErrorKind::Invalid, format!("call this node {name:?}"), error.to_string())
-            .hint("give it a name: [node] name = \"...\"")
+        ApiError::new(ApiErrorKind::Invalid, format!("use {name:?} as the node name"), error.to_string())
+            .hint("set a valid name in the configuration: [node] name = \"...\"")
     })
 }
 

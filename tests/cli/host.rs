@@ -27,7 +27,7 @@ fn sent<'a>(body: &'a Value, key: &str) -> &'a str {
 fn a_host_needs_one_of_its_names() {
     let arguments = ["host", "add", "esx1", "--iqn", IQN];
     let (stdout, _, seen) = run_with(&arguments, vec![(201, view("esx1", "none"))], 0);
-    assert_eq!(stdout, "added esx1; let it in with: ashlar target allow TARGET esx1\n");
+    assert_eq!(stdout, "added esx1; grant it access with: ashlar target allow TARGET esx1\n");
     assert_eq!(seen[0].1, json!({ "name": "esx1", "iqn": IQN }));
 }
 
@@ -38,7 +38,7 @@ fn drawn_secrets_are_shown_once_and_differ() {
     let (chap, mutual) = (sent(&seen[0].1, "chap_secret"), sent(&seen[0].1, "mutual_chap_secret"));
     assert!(chap.len() == 16 && mutual.len() == 16 && chap != mutual, "{chap} {mutual}");
     let lines = [
-        "Note this now, it is shown this once:\n".to_owned(),
+        "Save these credentials now; they cannot be shown again:\n".to_owned(),
         format!("  CHAP user           {IQN}\n  CHAP secret         {chap}\n"),
         format!("  mutual CHAP secret  {mutual}\n"),
     ];
@@ -79,7 +79,7 @@ fn a_secret_that_may_be_in_force_is_shown() {
     // The second reply cannot be parsed.
     for (arguments, reply) in [(&add[..], (503, late)), (&rotate, (200, Value::Null))] {
         let (_, stderr, seen) = run_with(arguments, vec![reply], 1);
-        assert!(stderr.contains("it holds if the change was made after all"), "{stderr}");
+        assert!(stderr.contains("The change may have been applied"), "{stderr}");
         for key in ["chap_secret", "mutual_chap_secret"] {
             assert!(stderr.contains(sent(&seen[0].1, key)), "{key} in {stderr}");
         }
@@ -112,7 +112,7 @@ fn secrets_of_files_are_not_shown() {
     let both = (sent(&body, "chap_secret"), sent(&body, "mutual_chap_secret"));
     assert_eq!(both, ("from-a-file-1", "from-standard-input"));
     let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(said.contains("warning: a CHAP secret of 19 characters"), "{said}");
+    assert!(said.contains("warning: the CHAP secret has 19 characters"), "{said}");
     assert!(!said.contains(both.0) && !said.contains(both.1), "{said}");
 
     std::fs::write(&file, "elevenchars").unwrap();
@@ -144,7 +144,7 @@ fn rotation_makes_new_secrets_for_what_there_is() {
     let (stdout, _, seen) = run_with(&sure, vec![(204, Value::Null), ok("none")], 0);
     assert_eq!(
         (stdout.as_str(), seen[0].0.as_str()),
-        ("esx1 needs no CHAP now\n", "DELETE /v1/hosts/esx1/chap")
+        ("disabled CHAP for esx1\n", "DELETE /v1/hosts/esx1/chap")
     );
 }
 

@@ -65,7 +65,7 @@ fn wrong_usage_is_2_and_names_the_word() {
         (&["volume", "create", "db", "--size", "1G", "--memory", "--thick"], "--thick"),
         (&["volume", "create", "db", "--null", "--size", "1G", "--compress", "lz4"], "--compress"),
         (&["volume", "create", "db", "--size", "1G", "--compress", "zip"], "none, lz4, zstd"),
-        (&["volume", "create", "a/db", "--size", "1G", "--group", "b"], "leave one of them out"),
+        (&["volume", "create", "a/db", "--size", "1G", "--group", "b"], "omit one of them"),
         (&["volume", "clone", "vm@a"], "<NAME>"),
         (&["snapshot", "create"], "<SNAPSHOT>"),
         (&["snapshot", "diff", "vm"], "GROUP@SNAPSHOT"),
@@ -88,7 +88,7 @@ fn wrong_usage_is_2_and_names_the_word() {
         (&["host", "add", "esx1"], "--iqn"),
         (&["host", "rotate", "esx1", "--chap", "--no-chap"], "--no-chap"),
         (&["completions", "cmd"], "fish"),
-        (&["man", "nothing"], "no command"),
+        (&["man", "nothing"], "unknown command"),
         (&["status", "--output", "xml"], "json"),
     ] {
         let (stdout, stderr) = run(ashlar(arguments), 2);
@@ -182,9 +182,9 @@ fn volumes_are_listed_as_table_and_as_json() {
     let list = json!({ "volumes": [volume("db", 10 << 30), volume("logs", 1_000_204_886_016)] });
     let (stdout, _, seen) = run_with(&["volume", "list"], vec![(200, list.clone())], 0);
     let expected = "\
-NAME       SIZE  BLOCK  BACKING              LOGICAL  STORED  SHARED  COMPRESSED  PHYSICAL  RESERVED  STATE  ATTACHED
-db       10 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
-logs  931.5 GiB    512  image /srv/disk.raw        -       -       -           -         -         -  ok     vm:1
+NAME       SIZE  BLOCK  BACKING              LOGICAL  STORED  SHARED  SAVED  PHYSICAL  RESERVED  STATE  ATTACHED
+db       10 GiB    512  image /srv/disk.raw        -       -       -      -         -         -  ok     vm:1
+logs  931.5 GiB    512  image /srv/disk.raw        -       -       -      -         -         -  ok     vm:1
 ";
     assert_eq!(stdout, expected);
     assert_eq!(seen[0].0, "GET /v1/volumes");
@@ -199,7 +199,7 @@ fn an_image_is_named_by_its_absolute_path() {
     let mut command = ashlar(&["volume", "create", "lab", "--image", "disk.raw", "--api", &node.address]);
     command.current_dir(folder.path());
     let (stdout, _) = run(command, 0);
-    assert_eq!(stdout, "created lab: 1 MiB, blocks of 512 B, image /srv/disk.raw\n");
+    assert_eq!(stdout, "created lab: 1 MiB, block size 512 B, image /srv/disk.raw\n");
     let (line, body) = node.seen().remove(0);
     assert_eq!(line, "POST /v1/volumes");
     let path = folder.path().canonicalize().unwrap().join("disk.raw");
@@ -224,7 +224,7 @@ fn nothing_is_deleted_without_a_yes() {
         (["target", "delete", "vm"], target("vm"), "DELETE /v1/targets/vm?force=false"),
     ] {
         let (_, stderr, seen) = run_with(&arguments, vec![(200, view.clone())], 2);
-        assert!(stderr.contains("--yes") && stderr.contains("nothing was done"), "{stderr}");
+        assert!(stderr.contains("--yes") && stderr.contains("nothing was changed"), "{stderr}");
         assert_eq!(seen.len(), 1);
 
         let sure = [&arguments[..], &["--yes"]].concat();
@@ -259,7 +259,7 @@ fn targets_are_given_volumes_and_hosts() {
     assert_eq!(stdout, "attached db to vm as namespace 1\n");
     assert_eq!(seen[0], ("POST /v1/targets/vm/volumes".to_owned(), json!({ "volume": "db" })));
     let (stdout, _, seen) = run_with(&["target", "allow", "vm", "esx1"], vec![ok()], 0);
-    assert_eq!(stdout, "vm now lets in: esx1\n");
+    assert_eq!(stdout, "vm now allows: esx1\n");
     assert_eq!(seen[0].1, json!({ "host": "esx1" }));
     let (_, _, seen) = run_with(&["target", "allow", "vm", "--any-host"], vec![ok()], 0);
     assert_eq!(seen[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "any_host": true })));
@@ -293,17 +293,18 @@ fn connect_help_prints_commands_to_paste() {
 fn status_succeeds_only_when_the_node_is_ready() {
     let (stdout, _, _) = run_with(&["status"], vec![(200, status("ready"))], 0);
     let expected = "\
-Node       a, ready, for 1 min 1 s
-Health     ok
-Version    0.1.0, 2 reactors
-NVMe/TCP   127.0.0.1:4420
-iSCSI      127.0.0.1:3260
-Volumes    1, 1 GiB provisioned
-Devices    none
-Targets    1
-Hosts      0; 1 controller, 2 sessions, 3 connections
-Attention  one
-           two
+Node      a, ready, up 1 min 1 s
+Health    ok
+Version   0.1.0, 2 reactors
+NVMe/TCP  127.0.0.1:4420
+iSCSI     127.0.0.1:3260
+Volumes   1, 1 GiB provisioned
+Devices   0
+Capacity  0 B
+Targets   1
+Hosts     0; 1 controller, 2 sessions, 3 connections
+Warnings  one
+          two
 ";
     assert_eq!(stdout, expected);
     let mut full = status("ready");
@@ -311,8 +312,8 @@ Attention  one
     full["capacity"] =
         json!({ "provisioned_bytes": 0, "device_bytes": 4_u64 << 30, "used_bytes": 3_u64 << 30 });
     for (stale, said) in [
-        (1_u64 << 20, "2, 3 GiB of 4 GiB used\n"),
-        (2 << 30, "used; 2 GiB of that is free when it is needed\n"),
+        (1_u64 << 20, "Devices   2\nCapacity  4 GiB, 3 GiB used\n"),
+        (2 << 30, "Capacity  4 GiB, 3 GiB used (2 GiB reclaimable)\n"),
     ] {
         full["capacity"]["reclaimable_bytes"] = json!(stale);
         let (stdout, _, _) = run_with(&["status"], vec![(200, full.clone())], 0);

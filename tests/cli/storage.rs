@@ -57,7 +57,7 @@ fn a_volume_is_log_structured_unless_told_otherwise() {
     let created = || vec![(201, volume("vm/boot", unknown_space()))];
     let arguments = ["volume", "create", "boot", "--size", "10GiB", "--group", "vm", "--compress", "lz4"];
     let (stdout, _, seen) = run_with(&arguments, created(), 0);
-    assert_eq!(stdout, "created vm/boot: 10 GiB, blocks of 4 KiB, log\n");
+    assert_eq!(stdout, "created vm/boot: 10 GiB, block size 4 KiB, log\n");
     let expected = json!({
         "name": "vm/boot", "backing": { "type": "log", "thick": false }, "size_bytes": 10_u64 << 30,
         "read_only": false, "compression": "lz4",
@@ -71,7 +71,7 @@ fn a_volume_is_log_structured_unless_told_otherwise() {
 fn a_clone_is_a_volume() {
     let reply = vec![(201, volume("vm/test", unknown_space()))];
     let (stdout, _, seen) = run_with(&["volume", "clone", "vm@a/boot", "test"], reply, 0);
-    assert_eq!(stdout, "cloned vm@a/boot to vm/test: 10 GiB, blocks of 4 KiB, log\n");
+    assert_eq!(stdout, "cloned vm@a/boot to vm/test: 10 GiB, block size 4 KiB, log\n");
     assert_eq!(seen[0], ("POST /v1/clones".to_owned(), json!({ "from": "vm@a/boot", "name": "test" })));
 }
 
@@ -80,14 +80,18 @@ fn space_is_shown_where_it_is_known() {
     let list = json!({ "volumes": [volume("db", space()), volume("vm/boot", unknown_space())] });
     let (stdout, _, _) = run_with(&["volume", "list"], vec![(200, list)], 0);
     let expected = "\
-NAME       SIZE  BLOCK  BACKING  LOGICAL  STORED  SHARED  COMPRESSED  PHYSICAL  RESERVED  STATE  ATTACHED
-db       10 GiB   4096  log        3 GiB   1 GiB   1 GiB       1 GiB   2.5 GiB     7 GiB  ok     -
-vm/boot  10 GiB   4096  log            -       -       -           -         -         -  ok     -
+NAME       SIZE  BLOCK  BACKING  LOGICAL  STORED  SHARED  SAVED  PHYSICAL  RESERVED  STATE  ATTACHED
+db       10 GiB   4096  log        3 GiB   1 GiB   1 GiB  1 GiB   2.5 GiB     7 GiB  ok     -
+vm/boot  10 GiB   4096  log            -       -       -      -         -         -  ok     -
 ";
     assert_eq!(stdout, expected);
     let (stdout, _, _) = run_with(&["volume", "show", "db"], vec![(200, volume("db", space()))], 0);
-    for line in ["Snapshots    2\n", "Cloned from  vm@a\n", "Compressed   1 GiB\n", "Physical     2.5 GiB\n"]
-    {
+    for line in [
+        "Snapshots    2\n",
+        "Cloned from  vm@a\n",
+        "Saved        1 GiB by compression\n",
+        "Physical     2.5 GiB\n",
+    ] {
         assert!(stdout.contains(line), "{line} in {stdout}");
     }
     let (stdout, _, _) = run_with(&["volume", "show", "db"], vec![(200, volume("db", unknown_space()))], 0);
@@ -102,19 +106,19 @@ fn groups_are_shown_and_changed() {
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
     let expected = "\
-NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  COPIES  HEALTH  LOGICAL  PHYSICAL
-vm          2  3 GiB          4  lz4          1       ok        3 GiB   2.5 GiB
+NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL
+vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB
 ";
     assert_eq!(stdout, expected);
     let mut short = group.clone();
     (short["replicas"], short["health"]) = (json!(2), json!("degraded"));
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, short)], 0);
-    assert!(stdout.contains("Copies       2\nHealth       degraded\n"), "{stdout}");
+    assert!(stdout.contains("Replicas     2\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
     assert!(stdout.contains("Stored       1 GiB\n"), "{stdout}");
     let set = ["group", "set", "vm", "--compress", "lz4"];
     let (stdout, _, seen) = run_with(&set, vec![(200, group)], 0);
-    assert_eq!(stdout, "vm is now compressed with: lz4\n");
+    assert_eq!(stdout, "compression of vm: lz4\n");
     assert_eq!(seen[0], ("PATCH /v1/groups/vm".to_owned(), json!({ "compression": "lz4" })));
 }
 
@@ -122,7 +126,7 @@ vm          2  3 GiB          4  lz4          1       ok        3 GiB   2.5 GiB
 fn snapshots_are_made_shown_and_deleted() {
     let one = || (200, snapshot("vm@a"));
     let (stdout, _, seen) = run_with(&["snapshot", "create", "vm@a"], vec![one()], 0);
-    assert_eq!(stdout, "created vm@a of 2 volumes\n");
+    assert_eq!(stdout, "created vm@a (2 volumes)\n");
     assert_eq!(seen[0], ("POST /v1/snapshots".to_owned(), json!({ "name": "vm@a" })));
     let list = || vec![(200, json!({ "snapshots": [snapshot("vm@a")] }))];
     let (stdout, _, seen) = run_with(&["snapshot", "list"], list(), 0);
@@ -138,7 +142,7 @@ fn snapshots_are_made_shown_and_deleted() {
     assert!(stderr.contains("--yes") && seen.len() == 1, "{stderr}");
     let sure = ["snapshot", "rm", "vm@a", "-y"];
     let (stdout, _, seen) = run_with(&sure, vec![one(), (204, Value::Null)], 0);
-    assert_eq!(stdout, "deleted vm@a; 1 MiB come back\n");
+    assert_eq!(stdout, "deleted vm@a; 1 MiB will be reclaimed\n");
     assert_eq!(seen[1].0, "DELETE /v1/snapshots/vm%40a");
 }
 
@@ -146,11 +150,11 @@ fn snapshots_are_made_shown_and_deleted() {
 fn a_restore_says_what_is_lost() {
     let one = || (200, snapshot("vm@a"));
     let (_, stderr, seen) = run_with(&["snapshot", "restore", "vm@a"], vec![one()], 2);
-    assert!(stderr.contains("What was written to vm/boot, vm/data since "), "{stderr}");
-    assert!(stderr.contains("nothing was done") && seen.len() == 1, "{stderr}");
+    assert!(stderr.contains("All writes to vm/boot, vm/data since "), "{stderr}");
+    assert!(stderr.contains("nothing was changed") && seen.len() == 1, "{stderr}");
     let sure = ["snapshot", "restore", "vm@a", "--force", "--yes"];
     let (stdout, _, seen) = run_with(&sure, vec![one(), one()], 0);
-    assert_eq!(stdout, "vm/boot, vm/data are as in vm@a again\n");
+    assert_eq!(stdout, "restored vm/boot, vm/data to vm@a\n");
     assert_eq!(seen[1], ("POST /v1/snapshots/vm%40a/restore".to_owned(), json!({ "force": true })));
 }
 
@@ -187,7 +191,7 @@ vm/data: 4 KiB in 1 extent
     let one = ["snapshot", "diff", "vm@a/boot", "vm@b", "--output", "json"];
     let (stdout, _, seen) = run_with(&one, replies, 0);
     let found: Value = serde_json::from_str(&stdout).unwrap();
-    assert_eq!(found["volumes"][0]["extents"].as_array().unwrap().len(), 1, "they adjoin");
+    assert_eq!(found["volumes"][0]["extents"].as_array().unwrap().len(), 1, "adjacent extents are merged");
     assert_eq!(seen[0].0, diff("0&to=vm%40b&volume=boot"));
 }
 
@@ -201,14 +205,14 @@ fn devices_are_added_and_removed() {
     let (_, _, seen) = run_with(&make, vec![(201, device("active"))], 0);
     assert_eq!(seen[0].1["size_bytes"], 64_u64 << 30);
     let (_, stderr) = run(ashlar(&["device", "add", "/dev/x", "--force"]), 2);
-    assert!(stderr.contains("What /dev/x holds is lost") && stderr.contains("--yes"), "{stderr}");
+    assert!(stderr.contains("All data on /dev/x will be erased") && stderr.contains("--yes"), "{stderr}");
 
     let list = json!({ "devices": [device("active"), device("failed")] });
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, list)], 0);
     let expected = "\
-PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -     active
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -     failed
+PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed
 ";
     assert_eq!(stdout, expected);
     let on = |path: &str, backend: &str, fallback_reason: Value| {
@@ -222,11 +226,11 @@ PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
     let devices = [&devices[..], &[on("pci:0000:3b:00.0", "vfio", Value::Null)]].concat();
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, json!({ "devices": devices }))], 0);
     let below: Vec<&str> = stdout.lines().skip(4).collect();
-    assert_eq!(below, ["no shorter backend to /dev/a, /dev/b: it has zones"], "{stdout}");
+    assert_eq!(below, ["fallback reason for /dev/a, /dev/b: it has zones"], "{stdout}");
 
     let remove = ["device", "remove", "/dev/nvme1n1"];
     let (_, stderr, _) = run_with(&remove, vec![(200, device("active"))], 2);
-    assert!(stderr.contains("emptied and closed; volumes go on"), "{stderr}");
+    assert!(stderr.contains("drained and closed; volumes stay online"), "{stderr}");
     let sure = [&remove[..], &["--yes"]].concat();
     let replies = vec![(200, device("active")), (202, operation("running", 0))];
     let (stdout, _, seen) = run_with(&sure, replies, 0);
@@ -234,7 +238,7 @@ PATH           SIZE     USED  RESERVED  FREE  ROAD  STATE
     assert_eq!(seen[0].0, "GET /v1/devices/%2Fdev%2Fnvme1n1");
     assert_eq!(seen[1].0, format!("DELETE /v1/devices/{UUID}?force=false"));
     let (stdout, _, _) = run_with(&sure, vec![(200, device("removed")), (204, Value::Null)], 0);
-    assert_eq!(stdout, "forgot /dev/nvme1n1\n");
+    assert_eq!(stdout, "removed /dev/nvme1n1\n");
     let force = [&sure[..], &["--force"]].concat();
     let (_, _, seen) = run_with(&force, vec![(200, device("failed")), (204, Value::Null)], 0);
     assert!(seen[1].0.ends_with("?force=true"), "{seen:?}");
@@ -260,9 +264,9 @@ fn an_operation_is_watched_to_its_end() {
     assert_eq!(stdout, "drain device /dev/nvme1n1: done, after 1 min 1 s\n");
     let lines: Vec<&str> = stderr.lines().collect();
     let line = |percent: u8| format!("drain device /dev/nvme1n1: {percent} % of 4 GiB");
-    assert_eq!(lines, [line(25), line(75)], "a line for each percent, not for each look");
+    assert_eq!(lines, [line(25), line(75)], "one line per change of percentage, not per poll");
     let (_, stderr, _) = run_with(&watch, end("failed"), 1);
-    assert!(stderr.contains("operation 3 did not drain device /dev/nvme1n1: the other"), "{stderr}");
+    assert!(stderr.contains("operation 3 failed to drain device /dev/nvme1n1: the other"), "{stderr}");
 
     let remove = ["device", "remove", "/dev/nvme1n1", "--yes", "--watch", "--output", "json"];
     let mut replies = vec![(200, device("active")), (202, operation("running", 0))];

@@ -60,7 +60,7 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     write(&mut host, MIB, 0xD8);
     let (code, said) = node.cli(&["debug", "check"]);
     assert!(
-        code == 0 && said.contains("group db: 32 blocks") && said.contains("nothing is damaged\n"),
+        code == 0 && said.contains("group db: 32 blocks") && said.contains("no corruption found\n"),
         "{said}"
     );
 
@@ -83,10 +83,10 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     drop(initiator);
     let (code, said) = node.cli(&["debug", "check", "db"]);
     assert_eq!(code, 1, "{said}");
-    let line = said.lines().find(|line| line.starts_with("damaged: ")).expect("it is named");
+    let line = said.lines().find(|line| line.starts_with("corrupt: ")).expect("it is named");
     assert!(line.contains("volume db, block 256 of 4 KiB: it has a wrong checksum"), "{said}");
     assert!(line.contains(&format!("on {}, slot ", disk.display())), "{said}");
-    assert!(said.contains("\n1 damage found\n"), "{said}");
+    assert!(said.contains("\n1 corruption found\n"), "{said}");
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|said| said.starts_with("volume db, block 256")), "{warnings:?}");
 
@@ -108,7 +108,7 @@ fn a_running_node_names_what_rots_and_disturbs_nothing() {
     // live or not.
     flip(&disk, rotten);
     let (code, said) = node_less(&["debug", "check", "--data", place.data().to_str().unwrap()]);
-    assert!(code == 0 && said.ends_with("nothing is damaged\n"), "{code} {said}");
+    assert!(code == 0 && said.ends_with("no corruption found\n"), "{code} {said}");
 }
 
 fn node_less(arguments: &[&str]) -> (i32, String) {
@@ -163,7 +163,7 @@ fn a_check_goes_on_beside_writers_and_ends_when_it_is_told_to() {
     let node = place.start();
     let failure = || node.client.operation(last.id).unwrap().failure;
     node.wait_until("it is ended", || failure().is_some());
-    assert_eq!(failure().as_deref(), Some("the node was stopped meanwhile"));
+    assert_eq!(failure().as_deref(), Some("it was interrupted by a shutdown of the node"));
     let (code, said) = node.cli(&["operation", "stop", &last.id.to_string()]);
     assert_eq!(code, 0, "what has ended need not be stopped: {said}");
     node.stop();
@@ -187,10 +187,10 @@ fn what_another_copy_has_is_mended() {
     let node = place.start();
     flip(&disks[1], find(&disks[1], 0xD7));
     let (code, said) = node.cli(&["debug", "check", "safe"]);
-    assert!(code == 0 && said.contains("mended: volume safe, block 0 of 4 KiB: "), "{code} {said}");
+    assert!(code == 0 && said.contains("repaired: volume safe, block 0 of 4 KiB: "), "{code} {said}");
     assert!(said.contains(&format!("on {}, slot ", disks[1].display())), "{said}");
     let (code, said) = node.cli(&["debug", "check", "safe"]);
-    assert!(code == 0 && !said.contains("mended"), "{code} {said}");
+    assert!(code == 0 && !said.contains("repaired"), "{code} {said}");
     node.stop();
 }
 
@@ -214,16 +214,13 @@ fn what_cannot_be_verified_is_not_called_sound() {
         for arguments in [&["debug", "check"][..], &["debug", "check", "db"]] {
             let (code, said) = node.cli(arguments);
             assert_eq!(code, 1, "{said}");
-            assert!(
-                said.contains("group db is not served") && !said.contains("nothing is damaged"),
-                "{said}"
-            );
+            assert!(said.contains("group db is offline") && !said.contains("no corruption found"), "{said}");
         }
         node.stop();
         std::fs::rename(&away, disk).unwrap();
     }
     let node = place.start();
     let said = done(&node, &["debug", "check"]);
-    assert!(said.contains("nothing is damaged\n"), "{said}");
+    assert!(said.contains("no corruption found\n"), "{said}");
     node.stop();
 }

@@ -47,7 +47,7 @@ fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
     let before = changed();
     let (code, said) = debug(&["check"], &disk);
     assert!(code == 0 && said.contains("1 volume, 1 snapshot"), "{code} {said}");
-    assert!(said.ends_with("nothing is damaged\n"), "{said}");
+    assert!(said.ends_with("no corruption found\n"), "{said}");
     let (code, slots) = debug(&["dump", "slots"], &disk);
     assert!(code == 0 && slots.contains("(log)"), "{code} {slots}");
     let segment = slots.lines().find(|line| line.contains("(log)")).unwrap();
@@ -66,10 +66,10 @@ fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
     flip(&disk, 40);
     let (code, said) = debug(&["check", "--output", "json"], &disk);
     let report: serde_json::Value = serde_json::from_str(&said).unwrap();
-    assert_eq!((code, &report["sound"]), (1, &serde_json::Value::Bool(false)), "{said}");
-    let damage = &report["damages"][0];
-    assert!(damage["what"].as_str().unwrap().contains("superblock"), "{said}");
-    assert_eq!(report["damages"].as_array().unwrap().len(), 1, "{said}");
+    assert_eq!((code, &report["healthy"]), (1, &serde_json::Value::Bool(false)), "{said}");
+    let damage = &report["corruptions"][0];
+    assert!(damage["description"].as_str().unwrap().contains("superblock"), "{said}");
+    assert_eq!(report["corruptions"].as_array().unwrap().len(), 1, "{said}");
     let (code, said) = debug(&["dump", "superblock"], &disk);
     assert!(code == 0 && said.contains("its checksum does not match"), "{code} {said}");
 
@@ -127,7 +127,7 @@ fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
     let (code, said) = node.cli(&["volume", "clone", "db@a", "copy"]);
     assert!(code != 0 && said.contains("stored data is damaged: "), "{code} {said}");
     let warnings = node.client.status().unwrap().warnings;
-    let is_named = |said: &String| said.starts_with("group db takes no more writes: stored data is damaged");
+    let is_named = |said: &String| said.starts_with("group db is read-only: stored data is damaged");
     assert!(warnings.iter().any(is_named), "{warnings:?}");
     assert_ne!(host.write(1, 0, &[9; 4096]), Status::SUCCESS);
     assert_eq!(host.write(2, 8, &[9; 4096]), Status::SUCCESS);

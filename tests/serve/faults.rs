@@ -76,7 +76,7 @@ fn an_image_that_comes_after_the_start_is_served_from_then_on() {
     drop(host);
     // Reopening a healthy volume changes nothing. Reopening one that has no disk of its own is an error.
     let (code, said) = node.cli(&["volume", "reopen", "late"]);
-    assert!(code == 0 && said.contains("served again: late"), "{said}");
+    assert!(code == 0 && said.contains("reopened late"), "{said}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     let (code, said) = node.cli(&["volume", "reopen", "ram"]);
     assert!(code == 4 && said.contains("serves no disk or file as it is"), "{said}");

@@ -182,7 +182,7 @@ fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
     fs::rename(&b, place.path("original")).unwrap();
     copy(&place.path("original"), &b);
     let node = place.start();
-    assert!(warnings(&node).contains("cannot be told apart"), "{}", warnings(&node));
+    assert!(warnings(&node).contains("cannot be distinguished"), "{}", warnings(&node));
     done(&node, &["device", "add", text(&b)]);
     assert_filled(&node, 1);
 }
@@ -219,7 +219,7 @@ fn a_replacement_at_the_path_of_a_missing_device_does_not_keep_it_out() {
     place.image("disk", GIB);
     let node = place.start();
     let said = warnings(&node);
-    assert!(said.contains("another disk is there now") && !said.contains("--force"), "{said}");
+    assert!(said.contains("a different disk") && !said.contains("--force"), "{said}");
     done(&node, &["device", "add", text(&path)]);
     done(&node, &["device", "add", text(&away)]);
     assert_filled(&node, 1);
@@ -265,7 +265,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     copy(&away, &image);
     let node = place.start();
     assert!(warnings(&node).contains("volume reopen lab --image"), "{}", warnings(&node));
-    assert_refused(&node, &["volume", "reopen", "lab", "--yes"], "another disk is there now");
+    assert_refused(&node, &["volume", "reopen", "lab", "--yes"], "a different disk");
     assert_refused(&node, &["volume", "create", "twin", "--image", text(&away)], "disk of volume lab");
     done(&node, &["volume", "reopen", "lab", "--image", text(&image), "--yes"]);
     assert_filled(&node, 1);

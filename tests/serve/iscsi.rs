@@ -216,9 +216,9 @@ fn the_log_says_who_was_turned_away_and_why() {
     login(&node, STRANGER, "vm").err().unwrap();
 
     let log = node.log();
-    let lines: Vec<&str> = log.lines().filter(|line| line.contains("a host was turned away: ")).collect();
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("host connection rejected: ")).collect();
     let expected: [&[&str]; 5] = [
-        &["not allowed to access", STRANGER, &iqn("vm"), "protocol=iSCSI from=127.0.0.1:", &node.iscsi],
+        &["not allowed to access", STRANGER, &iqn("vm"), "protocol=iSCSI peer=127.0.0.1:", &node.iscsi],
         &["no such target", WIN1, &iqn("none")],
         &["wrong secret", WIN1, &iqn("vm")],
         &["violated the login protocol", r#"host="iqn.a\nforged \"line\"""#],

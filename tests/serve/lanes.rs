@@ -83,7 +83,7 @@ fn a_volume_in_several_lanes_is_like_any_other() {
     assert_ne!(host.call(beyond, Data::FromController(TRANSFER_BYTES as u32), &[]).0, Status::SUCCESS);
     places().step_by(2).for_each(|lba| assert_filled(&mut host, 1, lba, 0xB2));
     let checked = done(&node, &["debug", "check", "vm"]);
-    assert!(checked.contains("group vm: ") && checked.contains("nothing is damaged"), "{checked}");
+    assert!(checked.contains("group vm: ") && checked.contains("no corruption found"), "{checked}");
     done(&node, &["snapshot", "restore", "vm@a", "--force", "--yes"]);
     places().for_each(|lba| assert_filled(&mut host, 1, lba, 0xA1));
     let zeros = io::write_zeroes(1, STRIPE - 8, 16);

@@ -161,8 +161,8 @@ fn who_is_let_in_without_a_configuration_is_not_with_one() {
         code=$?
         kill $node; wait $node; exit $code"#;
     let Some(said) = in_own_network(&place, script) else { return };
-    assert!(said.lines().any(|line| line.starts_with("Lets in") && line.ends_with("any host")), "{said}");
-    assert!(said.contains("vm still lets in any host") && !said.contains("lets no host in"), "{said}");
+    assert!(said.lines().any(|line| line.starts_with("Hosts") && line.ends_with("any host")), "{said}");
+    assert!(said.contains("vm still allows any local host") && !said.contains("lets no host in"), "{said}");
 
     place.configure(&["0.0.0.0:0"], "127.0.0.1:0");
     let node = place.start();
@@ -173,7 +173,7 @@ fn who_is_let_in_without_a_configuration_is_not_with_one() {
     node.client.set_any_host("vm", true).unwrap();
     node.stop();
     let node = place.start();
-    assert!(node.log().contains("any host is let in"), "{}", node.log());
+    assert!(node.log().contains("targets allow any host"), "{}", node.log());
     Host::connect(&node.host("vm")).unwrap();
     node.stop();
 }

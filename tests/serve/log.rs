@@ -234,7 +234,7 @@ fn a_device_is_emptied_and_taken_out_under_use() {
     let mut host = node.connect("t");
     host.assert_has(1, 7, 0x77);
     host.assert_has(1, 255, 255);
-    assert_eq!(done(&node, &["device", "remove", first, "--yes"]), format!("forgot {first}\n"));
+    assert_eq!(done(&node, &["device", "remove", first, "--yes"]), format!("removed {first}\n"));
     assert_eq!(node.client.devices().unwrap().devices.len(), 1);
 }
 
@@ -321,7 +321,7 @@ fn a_group_is_not_made_anew_while_a_device_is_missing() {
     let node = place.start();
     done(&node, &["volume", "delete", "vm/log", "--yes"]);
     let (code, said) = node.cli(&["volume", "create", "vm/new", "--size", "64MiB"]);
-    assert!(code != 0 && said.contains("a device is missing"), "{code} {said}");
+    assert!(code != 0 && said.contains("a missing device may hold older data"), "{code} {said}");
     create(&node, "other");
     fs::rename(&away, &path).unwrap();
     let path = path.to_str().unwrap();
@@ -356,13 +356,13 @@ fn a_device_that_never_comes_back_can_be_given_up() {
     let (code, said) = node.cli(&["device", "remove", gone, "--yes"]);
     assert!(code == 3 && said.contains("missing") && said.contains("--force"), "{code} {said}");
     let (code, said) = node.cli(&["device", "remove", gone, "--force"]);
-    assert!(code == 2 && said.contains("with what it held and is nowhere else"), "{code} {said}");
-    assert_eq!(done(&node, &["device", "remove", gone, "--force", "--yes"]), format!("forgot {gone}\n"));
+    assert!(code == 2 && said.contains("data that has no other replica will be lost"), "{code} {said}");
+    assert_eq!(done(&node, &["device", "remove", gone, "--force", "--yes"]), format!("removed {gone}\n"));
     wait_until("what is left is not served", || fault("kept").is_none());
     node.connect("t").assert_has(1, 7, 0xA7);
     assert!(fault("lost/a").is_some());
     let (code, said) = node.cli(&["volume", "create", "lost/b", "--size", "64MiB"]);
-    assert!(code != 0 && said.contains("cannot be reached"), "{code} {said}");
+    assert!(code != 0 && said.contains("its group is offline"), "{code} {said}");
     node.stop();
     assert!(place.start().client.volume("lost/a").unwrap().fault.is_some());
 }

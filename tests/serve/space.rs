@@ -32,7 +32,8 @@ fn told(node: &Node, expected: &[(&str, [u64; 4])]) -> Option<String> {
     let (volumes, groups) = (list(node, "volume", "name"), list(node, "group", "name"));
     let devices = list(node, "device", "path");
     for (name, wanted) in expected {
-        let space = ["logical", "stored", "shared", "compressed"].map(|kind| bytes(&volumes[*name], kind));
+        let space =
+            ["logical", "stored", "shared", "compression_saved"].map(|kind| bytes(&volumes[*name], kind));
         if space != wanted.map(Some) {
             return Some(format!("{name} takes {space:?}, not {wanted:?}"));
         }
@@ -40,7 +41,7 @@ fn told(node: &Node, expected: &[(&str, [u64; 4])]) -> Option<String> {
     }
     assert_eq!(volumes.len(), expected.len());
     for (name, group) in &groups {
-        for kind in ["logical", "stored", "compressed"] {
+        for kind in ["logical", "stored", "compression_saved"] {
             let all = volumes.values().filter(|volume| volume["group"] == name.as_str());
             let sum = all.map(|volume| bytes(volume, kind)).sum();
             if bytes(group, kind) != sum {

@@ -47,7 +47,7 @@ fn everything_works_on_a_group_that_was_never_written() {
     assert_eq!(host.read(1, 30_000, BLOCK as u32), [0; BLOCK]);
     assert_eq!(host.call(io::write_zeroes(3, 0, 1024), Data::None, &[]).0, Status::SUCCESS);
     assert_eq!(host.flush(3), Status::SUCCESS);
-    assert!(done(&node, &["debug", "check"]).contains("nothing is"));
+    assert!(done(&node, &["debug", "check"]).contains("no corruption found"));
     assert_eq!(node.client.volume("wide").unwrap().space.physical_bytes, Some(0));
     drop(host);
     node.crash();

@@ -95,17 +95,18 @@ fn strictest(modes: impl Iterator<Item = ChapMode>) -> ChapMode {
 /// The command list of a purely informational step.
 const NOTHING: [&str; 0] = [];
 
-const CHAP: &str = "CHAP, with the secrets that `ashlar host add` or `ashlar host rotate` showed";
+const CHAP: &str = "configure CHAP with the secrets from `ashlar host add` or `ashlar host rotate`";
 
 impl Login<'_> {
     fn linux(&self) -> Vec<Step> {
         let iqn = self.iqn;
         let update =
             |key: &str, value: &str| format!("iscsiadm -m node -T {iqn} -o update -n {key} -v {value}");
-        let mut steps = vec![Step::new("once", ["systemctl enable --now iscsid"])];
+        let mut steps =
+            vec![Step::new("once: enable the initiator service", ["systemctl enable --now iscsid"])];
         let discover =
             self.addresses.first().map(|at| format!("iscsiadm -m discovery -t sendtargets -p {at}"));
-        steps.push(Step::new("what this node offers to this host", discover));
+        steps.push(Step::new("discover the targets that this host may access", discover));
         if self.chap != ChapMode::None {
             let mut commands = vec![
                 update("node.session.auth.authmethod", "CHAP"),
@@ -122,10 +123,10 @@ impl Login<'_> {
             if self.addresses.len() > 1 { "log in, one path per address" } else { "log in" },
             [format!("iscsiadm -m node -T {iqn} --login")],
         ));
-        steps.push(Step::new("and at every start of this host", [update("node.startup", "automatic")]));
+        steps.push(Step::new("log in automatically at boot", [update("node.startup", "automatic")]));
         if self.addresses.len() > 1 {
             steps.push(Step::new(
-                "once: one disk of the paths, with multipath-tools; I/O waits for 5 minutes when there is none",
+                "once: configure multipath-tools; I/O is queued for 5 minutes if all paths fail",
                 [
                     "mkdir -p /etc/multipath/conf.d",
                     MULTIPATH,
@@ -133,10 +134,13 @@ impl Login<'_> {
                     "multipathd reconfigure",
                 ],
             ));
-            steps.push(Step::new("the disk, /dev/mapper/ and its name", ["multipath -ll"]));
+            steps.push(Step::new(
+                "show the multipath device, which appears under /dev/mapper/",
+                ["multipath -ll"],
+            ));
         }
         steps.push(Step::new(
-            "look, and log out",
+            "show the session, and log out",
             ["iscsiadm -m session -P 3".to_owned(), format!("iscsiadm -m node -T {iqn} --logout")],
         ));
         steps
@@ -144,9 +148,15 @@ impl Login<'_> {
 
     fn esxi(&self) -> Vec<Step> {
         let mut steps = vec![
-            Step::new("once: the software adapter", ["esxcli iscsi software set --enabled=true"]),
-            Step::new("once, before disks are found: use all paths in turn", [SATP_RULE]),
-            Step::new("its name (yours for vmhba64 below)", ["esxcli iscsi adapter list"]),
+            Step::new(
+                "once: enable the software iSCSI adapter",
+                ["esxcli iscsi software set --enabled=true"],
+            ),
+            Step::new("once, before discovery: use round-robin path selection", [SATP_RULE]),
+            Step::new(
+                "find the adapter's name, and use it in place of vmhba64 below",
+                ["esxcli iscsi adapter list"],
+            ),
         ];
         let chap = |direction: &str, name: &str, secret: &str| {
             format!(
@@ -164,17 +174,20 @@ impl Login<'_> {
         let add = |at: &SocketAddr| {
             format!("esxcli iscsi adapter discovery sendtarget add --adapter=vmhba64 --address={at}")
         };
-        steps.push(Step::new("where to look for targets", self.addresses.iter().map(add)));
+        steps.push(Step::new("add the discovery portals", self.addresses.iter().map(add)));
         steps.push(Step::new("log in", ["esxcli storage core adapter rescan --adapter=vmhba64"]));
         steps.push(Step::new(
-            "look",
+            "verify the connection",
             [
                 "esxcli iscsi session list --adapter=vmhba64",
                 "esxcli storage core path list",
                 "esxcli storage nmp device list",
             ],
         ));
-        steps.push(Step::new("copies (XCOPY) between volumes of one target are made by the node", NOTHING));
+        steps.push(Step::new(
+            "copies between volumes of one target are offloaded to the node (XCOPY)",
+            NOTHING,
+        ));
         steps
     }
 
@@ -183,23 +196,25 @@ impl Login<'_> {
         let at = |at: &SocketAddr| {
             format!("-TargetPortalAddress {} -TargetPortalPortNumber {}", at.ip(), at.port())
         };
-        let mut steps =
-            vec![Step::new("once", ["Set-Service MSiSCSI -StartupType Automatic", "Start-Service MSiSCSI"])];
+        let mut steps = vec![Step::new(
+            "once: enable the initiator service",
+            ["Set-Service MSiSCSI -StartupType Automatic", "Start-Service MSiSCSI"],
+        )];
         let several = self.addresses.len() > 1;
         if several {
             steps.push(Step::new(
-                "once, for several paths; asks for a restart",
+                "once: enable MPIO (requires a reboot)",
                 ["Install-WindowsFeature Multipath-IO", "Enable-MSDSMAutomaticClaim -BusType iSCSI"],
             ));
         }
         if self.chap == ChapMode::Mutual {
             steps.push(Step::new(
-                "mutual CHAP: the target's secret, which `ashlar host add` or `ashlar host rotate` showed",
+                "mutual CHAP: set the target's secret from `ashlar host add` or `ashlar host rotate`",
                 [format!("Set-IscsiChapSecret -ChapSecret '{TARGET_SECRET}'")],
             ));
         }
         let portal = |address: &SocketAddr| format!("New-IscsiTargetPortal {}", at(address));
-        steps.push(Step::new("where to look for targets", self.addresses.iter().map(portal)));
+        steps.push(Step::new("add the discovery portals", self.addresses.iter().map(portal)));
         let multipath = if several { " -IsMultipathEnabled $true" } else { "" };
         let chap = match self.chap {
             ChapMode::None => String::new(),
@@ -210,9 +225,13 @@ impl Login<'_> {
             let at = at(address);
             format!("Connect-IscsiTarget -NodeAddress {iqn} {at} -IsPersistent $true{multipath}{chap}")
         };
-        steps.push(Step::new("log in, now and at every start", self.addresses.iter().map(connect)));
-        steps.push(Step::new("look", ["Get-IscsiSession", "Get-Disk | Where-Object BusType -eq iSCSI"]));
-        steps.push(Step::new("copies (ODX) between volumes of one target are made by the node", NOTHING));
+        steps.push(Step::new("log in, now and at every boot", self.addresses.iter().map(connect)));
+        steps.push(Step::new(
+            "verify the connection",
+            ["Get-IscsiSession", "Get-Disk | Where-Object BusType -eq iSCSI"],
+        ));
+        steps
+            .push(Step::new("copies between volumes of one target are offloaded to the node (ODX)", NOTHING));
         steps
     }
 
@@ -249,14 +268,14 @@ impl Login<'_> {
         };
         vec![
             Step::new(
-                "a disk of a guest: add to the options of qemu-system",
+                "attach the volume to a guest: add these options to qemu-system",
                 [format!(
                     "{object}-blockdev driver=iscsi,node-name=disk0,transport=tcp,portal={at},target={iqn},lun={lun},\
                      initiator-name={host}{user} -device virtio-blk-pci,drive=disk0"
                 )],
             ),
             Step::new(
-                "look, with libiscsi-bin",
+                "verify the connection, with libiscsi-bin",
                 [
                     format!("{environment}iscsi-ls -i {host} -s {}", url("")),
                     format!("{environment}iscsi-inq -i {host} {}", url(&format!("/{iqn}/{lun}"))),
@@ -292,8 +311,8 @@ mod tests {
             "  iscsiadm -m discovery -t sendtargets -p 10.0.0.11:3260\n",
             "  iscsiadm -m node -T iqn.2026-11.io.ashlar:vm --login\n",
             "  esxcli iscsi adapter discovery sendtarget add --adapter=vmhba64 --address=[fd00::11]:3261\n",
-            "  # copies (XCOPY) between volumes of one target are made by the node\n",
-            "  # copies (ODX) between volumes of one target are made by the node\n",
+            "  # copies between volumes of one target are offloaded to the node (XCOPY)\n",
+            "  # copies between volumes of one target are offloaded to the node (ODX)\n",
             "  New-IscsiTargetPortal -TargetPortalAddress fd00::11 -TargetPortalPortNumber 3261\n",
             "  Connect-IscsiTarget -NodeAddress iqn.2026-11.io.ashlar:vm -TargetPortalAddress 10.0.0.11 \
              -TargetPortalPortNumber 3260 -IsPersistent $true -IsMultipathEnabled $true\n",

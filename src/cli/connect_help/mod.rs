@@ -148,15 +148,15 @@ fn notes(question: &Question<'_>) -> Vec<String> {
     let name = &target.name;
     let mut notes = Vec::new();
     if addresses.is_empty() {
-        notes.push("this node does not offer the target on any address it listens on".to_owned());
+        notes.push("the target is unreachable: this node listens on none of its addresses".to_owned());
     }
     if addresses.iter().any(|address| is_wildcard(address)) {
-        notes.push("put an address of the node for the wildcard below".to_owned());
+        notes.push("replace the wildcard address below with an address of the node".to_owned());
     }
     if !addresses.is_empty() && addresses.iter().all(|address| address.ip().is_loopback()) {
         notes.push(
-            "the node listens on loopback only, so these work on the node itself; for other hosts set \
-             nvmeof.listen and iscsi.listen in its configuration"
+            "the node listens on loopback only, so these commands work only on the node itself; for other \
+             hosts, set nvmeof.listen and iscsi.listen in its configuration"
                 .to_owned(),
         );
     }
@@ -165,13 +165,14 @@ fn notes(question: &Question<'_>) -> Vec<String> {
     }
     if !target.any_host && target.hosts.is_empty() {
         notes.push(format!(
-            "no host is let in yet: ashlar host add HOST --nqn \"$(cat /etc/nvme/hostnqn)\" with the host's own \
-             file, or --iqn with the name of its iSCSI initiator, then ashlar target allow {name} HOST"
+            "no host is allowed yet: run `ashlar host add HOST` with --nqn (the host's /etc/nvme/hostnqn) \
+             or --iqn (its iSCSI initiator name), then `ashlar target allow {name} HOST`"
         ));
     }
     if target.any_host && hosts.iter().any(|host| host.chap != ChapMode::None) {
         notes.push(format!(
-            "any host is let in, without CHAP, also where hosts have it: ashlar target deny {name} --any-host"
+            "any host is allowed, so CHAP is not enforced; to enforce it: ashlar target deny {name} \
+             --any-host"
         ));
     }
     notes
@@ -262,7 +263,7 @@ mod tests {
         let notes = help(&["10.0.0.11:4420"], None).notes.join("\n");
         assert!(notes.contains("ashlar target attach vm VOLUME"), "{notes}");
         assert!(notes.contains("ashlar target allow vm HOST"), "{notes}");
-        assert!(help(&[], None).notes[0].contains("does not offer"));
+        assert!(help(&[], None).notes[0].contains("is unreachable"));
     }
 
     #[test]

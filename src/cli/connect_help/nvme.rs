@@ -21,15 +21,15 @@ fn linux(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
     };
     let first = |verb: &str| each(verb, "").into_iter().take(1).collect();
     vec![
-        Step::new("once after boot", ["modprobe nvme-tcp"]),
-        Step { what: "what this node offers to this host", commands: first("discover") },
+        Step::new("load the driver after each boot", ["modprobe nvme-tcp"]),
+        Step { what: "discover the targets that this host may access", commands: first("discover") },
         Step {
             what: if addresses.len() > 1 { "connect, one path per address" } else { "connect" },
             commands: each("connect", &format!(" -n {nqn}")),
         },
-        Step { what: "or connect to all targets that let this host in", commands: first("connect-all") },
+        Step { what: "or connect to all targets that allow this host", commands: first("connect-all") },
         Step::new(
-            "look, and disconnect",
+            "verify the connection, and disconnect",
             ["nvme list".to_owned(), "nvme list-subsys".to_owned(), format!("nvme disconnect -n {nqn}")],
         ),
     ]
@@ -42,13 +42,16 @@ fn esxi(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
     let connect = at.iter().map(|at| format!("esxcli nvme fabrics connect -a vmhba64 {at} -s {nqn}"));
     vec![
         Step::new(
-            "once: NVMe/TCP on the storage uplink and its vmkernel port (yours for vmnic1 and vmk1)",
+            "once: enable NVMe/TCP on the storage uplink and its VMkernel port (replace vmnic1 and vmk1)",
             [
                 "esxcli nvme fabrics enable -p TCP -d vmnic1",
                 "esxcli network ip interface tag add -i vmk1 -t NVMeTCP",
             ],
         ),
-        Step::new("the adapter this made (yours for vmhba64 below)", ["esxcli nvme adapter list"]),
+        Step::new(
+            "find the new adapter's name, and use it in place of vmhba64 below",
+            ["esxcli nvme adapter list"],
+        ),
         Step { what: "discover", commands: discover.collect() },
         Step { what: "connect", commands: connect.collect() },
     ]

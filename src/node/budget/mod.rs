@@ -302,7 +302,7 @@ impl Budget {
         for (key, _, bytes, most) in
             sizes.iter().filter(|(_, set, bytes, most)| set.is_none() && *bytes < most.get())
         {
-            reduced.push(format!("{key} is {}, not {most}: {limit}", size(*bytes)));
+            reduced.push(format!("{key} is {} instead of {most}: {limit}", size(*bytes)));
         }
         // The next startup sets aside the full number before it looks at memory.
         let files_for_disks_and_hosts = open_files - files.fixed - files.api_connections;
@@ -357,7 +357,8 @@ impl Budget {
             return Ok(());
         }
         let why = format!(
-            "a memory volume of {} does not fit: {}, which leaves {} for memory volumes, and others take {}",
+            "a memory volume of {} does not fit: {}, which leaves {} for memory volumes, and existing ones \
+             use {}",
             size(size_bytes),
             self.memory,
             size(self.memory_volume_bytes),
@@ -457,7 +458,7 @@ fn fit_connections(
     let iscsi_max = iscsi_wanted.min(available - nvmeof_max);
     let mut lower = |key: &str, limit: &mut u32, most: u32| {
         if most < *limit {
-            reduced.push(format!("{key} is {most}, not {limit}: {cause}"));
+            reduced.push(format!("{key} is {most} instead of {limit}: {cause}"));
             *limit = most;
         }
     };

@@ -127,7 +127,10 @@ fn connections_get_the_descriptors_that_are_left() {
     let budget = fit("", &files(4096), 2).unwrap();
     let (nvme, iscsi) = connections(&budget);
     assert!(nvme > 2500 && iscsi > 800, "{budget:?}");
-    assert_says(&budget.reduced[0], &["nvmeof.limits.max_connections", "not 8192", "open files is 4096"]);
+    assert_says(
+        &budget.reduced[0],
+        &["nvmeof.limits.max_connections", "instead of 8192", "open files is 4096"],
+    );
     assert!(connections(&fit("iscsi.listen = []", &files(4096), 2).unwrap()).0 > nvme + iscsi);
     let few = "[nvmeof.limits]\nmax_connections = 100\nmax_connections_per_host = 100";
     assert_eq!(connections(&fit(few, &files(4096), 2).unwrap()), (100, nvme + iscsi - 100));

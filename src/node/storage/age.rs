@@ -26,9 +26,10 @@ const DEVICES: GroupId = GroupId(u64::MAX - 1);
 const PARTED: u64 = 1 << 32;
 
 /// What an operator is told.
-const OLDER: &str = "the control state is older than what is on the devices, as after a restore from a backup: volumes and \
-                     snapshots that it does not know are kept, and not served. Stop the node and put the newest control.redb \
-                     back; if there is none, start it once with `ashlar serve --drop-newer`, which deletes them";
+const OLDER: &str = "the control state is older than the data on the devices, probably because it was \
+     restored from a backup. Newer volumes and snapshots are retained but offline. Stop the node and \
+     restore the latest control.redb; if it is lost, start the node once with `ashlar serve \
+     --drop-newer`, which deletes them";
 
 impl Home {
     /// How far the newest control state had grown, as far as the devices that are there know.
@@ -64,7 +65,7 @@ impl Home {
                 && !pool.stores().is_empty()
                 && let Err(error) = pool.fence(group, Epoch(number)).await
             {
-                tracing::warn!("the devices do not know how new the control state is: {error}");
+                tracing::warn!("cannot record the control state generation on the devices: {error}");
             }
         }
     }
@@ -103,7 +104,7 @@ impl NodeStorage {
         }
         if !knows_all {
             tracing::error!(
-                "the control state does not know all devices: no log-structured volume is served"
+                "the control state does not list all devices; all log-structured volumes are offline"
             );
         }
         knows_all
@@ -114,7 +115,7 @@ impl NodeStorage {
         let Some(control) = self.control.get() else { return };
         let growth = self.remembered().await;
         if let Err(refusal) = control.submit(Action::CatchUp { growth }).await {
-            tracing::error!("what is newer than the control state was not given up: {}", refusal.cause);
+            tracing::error!("cannot delete the data that is newer than the control state: {}", refusal.cause);
         }
     }
 
@@ -140,8 +141,10 @@ impl NodeStorage {
     /// Whether devices may be added.
     pub(super) fn check_age(&self) -> Result<(), Reason> {
         if self.is_older() {
-            let why = "the control state is older than what is on the devices";
-            return Err(Reason::new(ApiErrorKind::Conflict, why).hint("`ashlar status` says what to do"));
+            let why = "the control state is older than the data on the devices";
+            return Err(
+                Reason::new(ApiErrorKind::Conflict, why).hint("see `ashlar status` for the recovery steps")
+            );
         }
         Ok(())
     }

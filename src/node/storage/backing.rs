@@ -63,19 +63,19 @@ impl BackingMonitor {
             (Level::Enough, _) => return None,
             (Level::Low, free) => {
                 return Some(format!(
-                    "the file system that holds it is nearly full ({} free); writes will fail before the device \
-                     is full. Free space on that file system, or enlarge it",
+                    "its file system is nearly full ({} free); writes will fail before the device is full. \
+                     Free space on that file system, or enlarge it",
                     free?
                 ));
             }
             (Level::Full, Some(free)) => {
-                format!("the file system that holds it is full, or a quota is reached ({free} free)")
+                format!("its file system is full, or a quota is reached ({free} free)")
             }
-            (Level::Full, None) => "the thin pool or file system below it is full".to_owned(),
+            (Level::Full, None) => "the underlying thin pool or file system is full".to_owned(),
         };
         Some(format!(
-            "{cause}; writes that need space on it fail, and no data was lost. Free space there: writes resume \
-             automatically"
+            "{cause}; writes that need new space fail, but no data was lost. Writes resume automatically \
+             once space is freed there"
         ))
     }
 
@@ -87,11 +87,11 @@ impl BackingMonitor {
         if now.level != before.level {
             match self.warning(report) {
                 Some(warning) => tracing::warn!(%device, "{warning}"),
-                None => tracing::info!(%device, "the storage below the device has space again"),
+                None => tracing::info!(%device, "underlying storage has free space again"),
             }
         }
         if let Some(error) = now.error.as_ref().filter(|_| now.error != before.error) {
-            tracing::warn!(%device, "the device could not be probed or resized: {error}");
+            tracing::warn!(%device, "cannot probe or resize device: {error}");
         }
         *before = now;
     }

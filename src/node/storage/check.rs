@@ -177,9 +177,9 @@ fn missed(before: &Wanted, after: &Wanted, verified: &[EngineGroup]) -> Option<S
     let names: Vec<_> = before.iter().filter(is_missed).map(|(name, _)| name.as_str()).collect();
     match names[..] {
         [] => None,
-        [name] => Some(format!("group {name} is not served, so nobody knows how it is: see `ashlar status`")),
+        [name] => Some(format!("group {name} is offline and was not checked; see `ashlar status`")),
         _ => Some(format!(
-            "{} groups are not served, so nobody knows how they are: {}; see `ashlar status`",
+            "{} groups are offline and were not checked: {}; see `ashlar status`",
             names.len(),
             names.join(", ")
         )),
@@ -208,7 +208,7 @@ pub(super) fn joined(found: Vec<CheckedGroup>) -> Vec<CheckedGroup> {
 fn checked_group(lane: &Lane, found: &Verified) -> CheckedGroup {
     let miscounted = found.miscounted.iter().map(|(segment, counted, met)| Damaged {
         place: Some((segment.0, 0)),
-        what: format!("{counted} granules of 64 bytes are counted as live, and {met} are"),
+        what: format!("space accounting records {counted} live granules of 64 bytes, but {met} were found"),
         ..Damaged::default()
     });
     CheckedGroup {

@@ -39,15 +39,16 @@ impl Home {
     pub fn check_drain(&self, device: Uuid, copies: usize, live: &[(u64, u8)]) -> Result<(), Reason> {
         let pool = self.groups.pool();
         let Some((used, room)) = self.room_beside(device) else {
-            let why = "it is missing, so what it holds cannot be moved";
-            return Err(Reason::new(ApiErrorKind::NotFound, why)
-                .hint("reconnect it, under any name: `ashlar device add PATH` takes it back with its data. Only if it is \
-                 gone for good, --force abandons the data that has no other replica"));
+            let why = "the device is missing, so its data cannot be moved";
+            return Err(Reason::new(ApiErrorKind::NotFound, why).hint(
+                "reconnect it at any path; `ashlar device add PATH` brings it back online with its \
+                     data. If it is permanently lost, --force abandons the data that has no other \
+                     replica",
+            ));
         };
         let takes = pool.devices_that_take() - usize::from(pool.takes(device));
         if takes < copies {
-            let why =
-                format!("groups have {copies} copies, and without it there are {takes} devices for them");
+            let why = format!("groups need {copies} replicas, but only {takes} device(s) would remain");
             return Err(Reason::new(ApiErrorKind::Conflict, why)
                 .hint("add another device first: ashlar device add PATH"));
         }
@@ -62,7 +63,7 @@ impl Home {
         if hold < needed && room < used {
             let [needed, hold] = [needed, hold].map(|chunks| Bytes::new(chunks * chunk_bytes).rounded());
             let why = format!(
-                "what is stored and reserved takes {needed}, and without the device there would be {hold} for it"
+                "stored data and reservations need {needed}, but the remaining devices hold only {hold}"
             );
             return Err(Reason::new(ApiErrorKind::NoSpace, why).hint("add a device first, or delete data"));
         }
@@ -106,7 +107,7 @@ impl Home {
         let pool = self.groups.pool();
         match pool.groups_on(device).len() {
             0 => pool.close(device).map_err(|error| error.to_string()),
-            groups => Err(format!("{groups} groups have something on it again")),
+            groups => Err(format!("{groups} group(s) wrote to the device again during the drain")),
         }
     }
 

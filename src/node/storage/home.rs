@@ -238,13 +238,14 @@ impl Sum {
 /// What a lane's error means for whoever asked.
 pub(super) fn reason(error: &LaneError) -> Reason {
     if *error == LaneError::Store(StoreError::NoDevice) {
-        return Reason::new(ApiErrorKind::Conflict, "fewer devices can be used than there are to be copies")
-            .hint("`ashlar device list` shows them; add one with `ashlar device add PATH`");
+        return Reason::new(ApiErrorKind::Conflict, "there are fewer usable devices than replicas")
+            .hint("check `ashlar device list`, or add a device with `ashlar device add PATH`");
     }
     if let LaneError::Unreserved { what, bytes, bytes_max } = error {
         let (bytes, most) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
         let message = format!(
-            "{bytes} would have to be reserved, so that {what}, and {most} can be, beside what compaction needs"
+            "{bytes} must be reserved so that {what}, but only {most} is available outside the compaction \
+             reserve"
         );
         return Reason::new(ApiErrorKind::NoSpace, message)
             .hint("delete or unmap data, or add a device with `ashlar device add PATH`");
@@ -269,7 +270,7 @@ fn reason_of_size(error: &LaneError, lanes: usize, before: u64) -> Reason {
             // Exact, so that it can be asked for as it stands.
             let largest = Bytes::new((before + bytes_max) / MIB * MIB);
             let others = reason.hint.clone();
-            reason.hint(format!("ask for a size of {largest} at most, which can be had now; or {others}"))
+            reason.hint(format!("request a size of at most {largest}; or {others}"))
         }
         _ => reason,
     }
@@ -344,8 +345,8 @@ impl Home {
     ) -> Result<(), String> {
         if store.device() != id {
             return Err(format!(
-                "another disk is there now (device {}, not {id}). Nothing was changed; `ashlar device add PATH` \
-                 takes each disk back with its data",
+                "a different disk is now at its path (device {}, not {id}). Nothing was changed; `ashlar \
+                 device add PATH` brings each disk back online with its data",
                 store.device()
             ));
         }
@@ -372,7 +373,9 @@ impl Home {
         // Another device is refused below, and must not be changed.
         if store.device() == id {
             if self.knows_newer_history(&store, open) {
-                return Err("it holds newer data than the groups that are open, as after a restore of the control state from a backup".into());
+                return Err("it holds newer data than the open groups, probably because the control state \
+                     was restored from a backup"
+                    .into());
             }
             let deleted = self.groups.pool().delete_obsolete(&store, open).await;
             deleted.map_err(|error| format!("its obsolete segments cannot be deleted: {error}"))?;
@@ -410,7 +413,12 @@ impl Home {
         let Some(near) = self.groups.near() else { return };
         match device.attach_read_only(&self.env) {
             Ok(disk) => near.lend(id, disk),
-            Err(error) => tracing::debug!(device = %id, "it is read by its own reactor alone: {error}"),
+            Err(error) => {
+                tracing::debug!(
+                    device = %id,
+                    "cannot share a read handle; only the device's own reactor will read it: {error}"
+                )
+            }
         }
     }
 
@@ -425,7 +433,7 @@ impl Home {
     pub async fn close(&self, device: Uuid) {
         // What is on it is not needed any more, or is lost with it.
         if let Err(error) = self.groups.pool().remove(device, true) {
-            tracing::warn!(%device, "the device was not closed: {error}");
+            tracing::warn!(%device, "cannot close device: {error}");
         }
     }
 
@@ -448,11 +456,8 @@ impl Home {
             return Ok(());
         }
         if !new.is_first && !self.groups.is_open(group) {
-            return Err(Reason::new(
-                ApiErrorKind::Unavailable,
-                "the data of its group cannot be reached now; they stay as they are",
-            )
-            .hint("`ashlar status` says why; bring back the device that is missing"));
+            return Err(Reason::new(ApiErrorKind::Unavailable, "its group is offline; no data was changed")
+                .hint("reconnect the missing device; see `ashlar status` for details"));
         }
         let made = if new.thick {
             self.groups.create_thick_volume_in(group, copies, id, new.size_bytes, compression).await
@@ -509,16 +514,17 @@ impl Home {
             return Err("it is not log-structured".into());
         };
         let block_bytes = spec.block_size.bytes();
-        let slot = self.log_disk(group, volume, block_bytes).ok_or(
-            "its data cannot be reached now; they stay as they are, and the log of the node says why",
-        )?;
+        let slot = self
+            .log_disk(group, volume, block_bytes)
+            .ok_or("its group is offline; no data was changed. See the node's log for the cause")?;
         let slot = Rc::new(RefCell::new(slot));
         let disk = NodeDisk::Log(Rc::clone(&slot));
         let (has_bytes, wanted_bytes) = (disk.info().size_bytes, spec.size_bytes);
         if has_bytes != wanted_bytes {
             if !may_change {
                 return Err(format!(
-                    "it has {has_bytes} bytes on the devices, and {wanted_bytes} to the control state, which is older"
+                    "its size is {has_bytes} bytes on the devices, but {wanted_bytes} bytes in the outdated \
+                     control state"
                 ));
             }
             disk.resize(wanted_bytes).await.map_err(|error| error.to_string())?;

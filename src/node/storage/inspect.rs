@@ -37,8 +37,8 @@ pub(in crate::node) fn check_not_member(
     let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
     let why = format!("it is device {id} of this node, recorded at {}, or a copy of it", device.path);
     Err(Reason::new(ApiErrorKind::InUse, why).hint(
-        "Ashlar never overwrites such a disk; `ashlar device add PATH` takes a missing device back with its \
-         data, and `ashlar device list` shows those in use",
+        "Ashlar never overwrites such a disk; `ashlar device add PATH` brings a missing device back online \
+         with its data, and `ashlar device list` shows the devices in use",
     ))
 }
 
@@ -49,14 +49,14 @@ pub(super) fn not_formatted(error: &FormatError, devices: &BTreeMap<Uuid, state:
         FormatError::AlreadyFormatted { device, .. } => match check_not_member(devices, *device) {
             Err(reason) => return reason,
             Ok(()) => {
-                "its volumes are served by the node whose data directory (control.redb) it was used with: check \
-                 that the right directory is mounted and configured. Only if none of them is needed, --force \
+                "its volumes belong to the node whose data directory (control.redb) it was used with; check \
+                 that the right directory is mounted and configured. If none of them is needed, --force \
                  erases the disk"
             }
         },
         FormatError::Occupied(OpenError::Foreign) => {
-            "check that this is the right disk (`lsblk -f`), since names change between boots. Only if nothing \
-             on it is needed, --force erases it"
+            "check that this is the right disk (`lsblk -f`), because device names can change between boots. \
+             If nothing on it is needed, --force erases it"
         }
         FormatError::Silent => return Reason::new(ApiErrorKind::Failed, error.to_string()),
         _ => "",

@@ -58,7 +58,7 @@ impl KeptDecisions {
         async move {
             loop {
                 let Some(control) = control.get() else {
-                    return Err(Refused("the control plane is not there yet".into()));
+                    return Err(Refused("the control plane has not started yet".into()));
                 };
                 match control.submit(action.clone()).await {
                     Ok(_) => return Ok(()),
@@ -73,7 +73,10 @@ impl KeptDecisions {
                         if !passes(&refusal) || !waits || env.now() >= end {
                             return Err(Refused(refusal.cause));
                         }
-                        tracing::warn!("the control state cannot be written, writes wait: {}", refusal.cause);
+                        tracing::warn!(
+                            "cannot write the control state; host writes are paused: {}",
+                            refusal.cause
+                        );
                     }
                 }
                 env.sleep_until(env.now().plus(AGAIN)).await;
@@ -93,7 +96,7 @@ impl Home {
             };
             let end = Action::FinishOperation { operation, failure: failure.clone() };
             let Err(refusal) = control.submit(end).await else { return };
-            tracing::error!(operation, "the end of an operation was not kept: {}", refusal.cause);
+            tracing::error!(operation, "cannot record the end of an operation: {}", refusal.cause);
             if !passes(&refusal) {
                 return;
             }
@@ -157,7 +160,10 @@ impl Coordinator for KeptDecisions {
             let forgotten = self.keep(lane, LaneNote::Forget);
             self.env.spawn(async move {
                 if let Err(refused) = forgotten.await {
-                    tracing::warn!(group = ?GroupId(lane.group.0), "what was kept of a log stays: {refused}");
+                    tracing::warn!(
+                        group = ?GroupId(lane.group.0),
+                        "cannot delete a lane's recovery metadata: {refused}"
+                    );
                 }
             });
         }

@@ -30,7 +30,7 @@ impl NodeStorage {
         if lanes <= lanes_max {
             return Ok(());
         }
-        let devices = if all_open { "its devices allow" } else { "while a device is missing it allows" };
+        let devices = if all_open { "its devices allow" } else { "with a device missing the limit is" };
         let why = format!("the node's groups would have {lanes} lanes in total, and {devices} {lanes_max}");
         Err(Reason::new(ApiErrorKind::Limit, why).hint(
             "put the volume into an existing group (GROUP/NAME), ask for fewer lanes, or delete a group",

@@ -165,7 +165,7 @@ pub(super) fn unrestored(error: &Unrestored) -> Reason {
     match error {
         Unrestored::Untouched(error) => reason(error),
         Unrestored::Halfway(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
-            .hint("`ashlar status` says what is missing; hosts wait meanwhile"),
+            .hint("see `ashlar status` for the cause; host I/O waits until the restore completes"),
     }
 }
 

@@ -73,8 +73,7 @@ const SLOW_DEVICE: Duration = Duration::from_secs(2);
 const SILENT_DEVICE: Duration = Duration::from_secs(5);
 
 /// Why a disk is not opened that hangs.
-const SILENT: &str =
-    "it does not answer, and was left as it is; the kernel's log may say what is wrong with it";
+const SILENT: &str = "the disk does not respond and was not modified; check the kernel log";
 
 /// How long to wait for a device that this node has closed.
 const CLOSING: Duration = Duration::from_secs(2);
@@ -141,7 +140,7 @@ impl NodeStorage {
             let engine = engine.clone();
             let set_up = reactor.call(move |env, mesh| async move { home::set_up(&env, &mesh, engine) });
             if let Err(error) = set_up.wait() {
-                tracing::error!("the storage engine does not run: {error}");
+                tracing::error!("cannot start the storage engine: {error}");
             }
         }
         self
@@ -201,7 +200,7 @@ impl NodeStorage {
                     Err(why) => Ok(Err(why)),
                 };
                 if let Err(why) = opened.unwrap_or_else(|reason| Err(reason.cause)) {
-                    tracing::error!(path = device.path, "a device cannot be used: {why}");
+                    tracing::error!(path = device.path, "cannot open device: {why}");
                     self.faults.lock().expect("no panic while held").insert(id, why);
                 }
             }
@@ -242,7 +241,7 @@ impl NodeStorage {
         let failed: Vec<_> = failed.map(|device| device.id).collect();
         let used = self.seats.run(move |home| async move { home.use_failed(&failed, needed) }).await;
         for device in used.unwrap_or_default() {
-            tracing::warn!(%device, "a device that had failed is used again, since there are too few others");
+            tracing::warn!(%device, "failed device is back in use because too few other devices remain");
         }
     }
 
@@ -292,7 +291,7 @@ impl NodeStorage {
                     && !is_older
                     && let Err(error) = self.discard(group).await
                 {
-                    tracing::error!(?group, "what was left of a deleted group stays: {error}");
+                    tracing::error!(?group, "cannot delete the remaining data of a deleted group: {error}");
                 }
                 continue;
             };
@@ -334,14 +333,14 @@ impl NodeStorage {
             Ok(Ok(recovery)) => {
                 let reactor = self.seats.of(group).id().0;
                 self.open_errors.lock().expect("no panic while held").remove(&group);
-                tracing::info!(?group, reactor, replayed = recovery.replayed, "recovered a group");
+                tracing::info!(?group, reactor, replayed = recovery.replayed, "recovered group");
             }
             Ok(Err(error)) => {
-                tracing::error!(?group, "a group cannot be opened: {error}");
+                tracing::error!(?group, "cannot open group: {error}");
                 self.open_errors.lock().expect("no panic while held").insert(group, error.to_string());
                 return Err(error);
             }
-            Err(reason) => tracing::error!(?group, "a group cannot be opened: {}", reason.cause),
+            Err(reason) => tracing::error!(?group, "cannot open group: {}", reason.cause),
         }
         Ok(())
     }
@@ -355,7 +354,7 @@ impl NodeStorage {
     /// Ends a check that was under way when the node stopped.
     async fn end_check(&self, operation: u64) {
         let control = Control::clone(&self.control);
-        let failure = Some("the node was stopped meanwhile".to_owned());
+        let failure = Some("it was interrupted by a shutdown of the node".to_owned());
         let end = move |home: Rc<Home>| async move {
             let env = home.env().clone();
             env.spawn(async move { home.finish(operation, failure, &control).await });
@@ -380,7 +379,7 @@ impl NodeStorage {
         };
         let dropped = self.seats.run_in_lanes(group, drop).await;
         if let Some(error) = first_failure(dropped) {
-            tracing::error!(?group, "what was not kept could not be deleted: {error}");
+            tracing::error!(?group, "cannot delete orphaned volumes and snapshots: {error}");
         }
     }
 
@@ -440,7 +439,7 @@ impl NodeStorage {
             if let Some(error) = first_failure(self.seats.run_in_lanes(group, shrink).await) {
                 tracing::error!(
                     ?group,
-                    "a share keeps the size that was refused until the next start: {error}"
+                    "cannot roll back the resize of a lane, will retry at the next startup: {error}"
                 );
             }
             return Err(reason);
@@ -522,8 +521,11 @@ impl NodeStorage {
         let open = self.open_groups().await?;
         if unreachable.iter().any(|lane| open.contains(lane)) {
             // The device's chunks of that lane would be taken for obsolete.
-            return Err(Reason::new(ApiErrorKind::Unavailable, "a group that needs it could not be closed")
-                .hint("try again"));
+            return Err(Reason::new(
+                ApiErrorKind::Unavailable,
+                "a group that uses the device could not be closed",
+            )
+            .hint("try again"));
         }
         let reopen = move |home: Rc<Home>| async move { home.reopen(opened, id, failed, &open).await };
         let reopened = self.seats.run(reopen).await?;
@@ -539,7 +541,7 @@ impl NodeStorage {
             Err(why) => {
                 faults.insert(id, why.clone());
                 Err(Reason::new(ApiErrorKind::Conflict, why)
-                    .hint("no data was lost; a restart of the node looks for the device again"))
+                    .hint("no data was lost; restart the node to search for the device again"))
             }
         }
     }

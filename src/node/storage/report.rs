@@ -75,8 +75,9 @@ impl Home {
             let path = state.devices().get(&store.device()).map_or("?", |device| &device.path);
             (lost > 0).then(|| {
                 format!(
-                    "device {path}: what {lost} of its slots hold is not known, since both headers are damaged; \
-                     `ashlar debug check` on the stopped node names what is missing"
+                    "device {path}: both headers of {lost} slot(s) are corrupt, so their contents are \
+                     unknown; stop the node and run `ashlar debug check --data DIR` to list the affected \
+                     data"
                 )
             })
         };
@@ -87,7 +88,7 @@ impl Home {
             let lane = self.seats.lane(group);
             sentences.extend(found.iter().take(DAMAGES_TOLD).map(|damage| sentence(state, &lane, damage)));
             if let more @ 1.. = found.len().saturating_sub(DAMAGES_TOLD) {
-                sentences.push(format!("group {}: {more} more are damaged", group_name(state, lane.of)));
+                sentences.push(format!("group {}: {more} more corruption(s)", group_name(state, lane.of)));
             }
         }
         for group in self.groups.open_groups() {
@@ -95,11 +96,12 @@ impl Home {
             let name = || group_name(state, self.seats.lane(group).of);
             match failure {
                 Some(why @ LaneError::Damaged(_)) => sentences.push(format!(
-                    "group {} takes no more writes: {why}. What can be read of it is served: copy that to another group",
+                    "group {} is read-only: {why}. Intact data can still be read; copy it to another group",
                     name()
                 )),
                 Some(why) if is_refusal(&why) => sentences.push(format!(
-                    "group {} takes no writes: {why}. It does again, by itself, soon after the control state can be written",
+                    "group {} rejects writes: {why}. Writes resume automatically once the control state is \
+                     writable",
                     name()
                 )),
                 _ => {}
@@ -144,8 +146,8 @@ fn outage(lane: &PoolLane<ReactorEnv, Device>) -> Option<String> {
         (Some(failure), _) => Some(format!("writes fail: {failure}")),
         (None, 0) => None,
         (None, lost) => Some(format!(
-            "{lost} of its segments have no replica left. Reads of their blocks fail until these are \
-             overwritten or deleted; the rest is served"
+            "{lost} of its segments have no replica left. Reads of their blocks fail until the blocks are \
+             overwritten or deleted; all other data is available"
         )),
     }
 }
@@ -162,8 +164,8 @@ fn sentence(state: &State, lane: &Lane, damage: &ScrubDamage) -> String {
     let what = &damage.what;
     match (volume, damage.block.map(|block| lane.whole_block(block))) {
         (Some(volume), Some(block)) => format!(
-            "volume {}, block {block} of 4 KiB: {what} ({place}); the rest is served. Write it again, or restore it from \
-             a snapshot or a copy",
+            "volume {}, block {block} of 4 KiB: {what} ({place}); other blocks are unaffected. Overwrite \
+             the block, or restore it from a snapshot or backup",
             volume.name
         ),
         _ => format!("group {}: {what} ({place})", group_name(state, lane.of)),

@@ -37,10 +37,10 @@ fn open_new(new: &NewDevice, roads: &Roads) -> Result<OpenDevice, Reason> {
         (true, _) => roads.open(path),
         (false, Some(size_bytes)) => OpenDevice::create(path, size_bytes, OpenOptions::default()),
         (false, None) => {
-            let why = format!("{} does not exist, and no size was given to make it", new.path);
+            let why = format!("{} does not exist, and no size was given to create it", new.path);
             return Err(Reason::new(ApiErrorKind::NotFound, why).hint(
-                "check that the disk is connected or its file system mounted; to create a new file, say how \
-                 large, e.g. --size 100GiB",
+                "check that the disk is connected or its file system is mounted; to create a new file, \
+                 specify a size, such as --size 100GiB",
             ));
         }
     };
@@ -125,20 +125,19 @@ impl Storage for NodeStorage {
             let is_missing = self.faults.lock().expect("no panic while held").contains_key(&id);
             if !is_missing && device.state == DeviceState::Draining {
                 // It would have to be closed, with what has not been moved yet.
-                return Err(Reason::new(
-                    ApiErrorKind::Conflict,
-                    "what it holds is being moved to other devices",
-                )
-                .hint("add it again when that has ended: `ashlar operation list` shows how far it is"));
+                return Err(Reason::new(ApiErrorKind::Conflict, "it is being drained")
+                    .hint("add it again after the drain; `ashlar operation list` shows the progress"));
             }
             if !is_missing && device.state != DeviceState::Failed {
                 // Where it has failed since it was opened, it has to be opened anew.
                 let used = self.seats.run(move |home| async move { home.use_again(id) }).await?;
                 if !used {
                     if self.groups_on(state, id).await?.iter().any(|group| group.policy.replicas > 1) {
-                        let why = "groups with copies went on without it, and still read what it has of them";
+                        let why = "replicated groups continued without it, and still read their older \
+                             replicas from it";
                         return Err(Reason::new(ApiErrorKind::Conflict, why).hint(
-                            "a restart of the node takes it back; `ashlar device remove` moves its data elsewhere",
+                            "restart the node to bring it back online, or drain it with `ashlar device \
+                             remove`",
                         ));
                     }
                     self.lose_device(state, id).await?;
@@ -163,8 +162,8 @@ impl Storage for NodeStorage {
             self.roads.forget(id);
             // If a reactor is too busy to answer, this is repeated before the device rejoins.
             let _ = self.close_unreachable().await;
-            let why = "it was taken away; what it holds is served again when it is back";
-            tracing::error!(device = %id, "a device is not there any more: {why}");
+            let why = "the disk was hot-removed; its data becomes available again when it returns";
+            tracing::error!(device = %id, "device is offline: {why}");
             self.faults.lock().expect("no panic while held").insert(id, why.to_owned());
             Ok(())
         })
@@ -223,9 +222,10 @@ impl Storage for NodeStorage {
             let group = EngineGroup(new.group.0);
             let is_missing = !self.faults.lock().expect("no panic while held").is_empty();
             if new.is_first && !new.is_new && is_missing {
-                let why = "a device is missing, and may have data of the group from before: they would be taken for newer ones";
+                let why = "a missing device may hold older data of this group, which would be mistaken for \
+                     newer data when the device returns";
                 return Err(Reason::new(ApiErrorKind::Unavailable, why)
-                    .hint("bring the device back (`ashlar status` names it), or choose another group"));
+                    .hint("reconnect the missing device (see `ashlar status`), or choose another group"));
             }
             self.seats.spread(group, new.policy.lanes);
             let mut made = self.create_in_lanes(new).await;
@@ -251,7 +251,7 @@ impl Storage for NodeStorage {
                 tracing::error!(
                     ?group,
                     ?volume,
-                    "a volume was not deleted, the next start tries again: {error}"
+                    "cannot delete volume, will retry at the next startup: {error}"
                 );
             }
         })
@@ -264,7 +264,10 @@ impl Storage for NodeStorage {
                 home.set_compression(lane.group, policy.compression).await
             };
             if let Some(error) = first_failure(self.seats.run_in_lanes(group, set).await) {
-                tracing::error!(?group, "the policy was not set, the next start tries again: {error}");
+                tracing::error!(
+                    ?group,
+                    "cannot set the group policy, will retry at the next startup: {error}"
+                );
             }
         })
     }
@@ -291,7 +294,7 @@ impl Storage for NodeStorage {
                 tracing::error!(
                     ?group,
                     snapshot,
-                    "a snapshot was not deleted, the next start tries again: {error}"
+                    "cannot delete snapshot, will retry at the next startup: {error}"
                 );
             }
         })
@@ -375,7 +378,7 @@ impl Storage for NodeStorage {
             let reports = self.seats.run_on_all(|home| async move { home.report() }).await;
             let mut live = LiveStorage { is_incomplete: reports.is_err(), ..LiveStorage::default() };
             reports.unwrap_or_default().into_iter().for_each(|report| report::add_report(&mut live, report));
-            let closed = "it is closed until its devices are available; no data was lost";
+            let closed = "it is offline until its devices are available; no data was lost";
             live.unavailable.extend(self.away().into_iter().map(|group| (group, closed.to_owned())));
             for (lane, why) in self.open_errors.lock().expect("no panic while held").iter() {
                 live.unavailable.insert(GroupId(self.seats.lane(*lane).of.0), why.clone());

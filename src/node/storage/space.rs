@@ -51,9 +51,9 @@ impl Gauge {
             (false, true) => tracing::warn!(
                 free_bytes,
                 total_bytes,
-                "space is low: writes to thin volumes fail when nothing is free"
+                "free space is low; writes to thin volumes will fail when it runs out"
             ),
-            (true, false) => tracing::info!(free_bytes, total_bytes, "there is enough space again"),
+            (true, false) => tracing::info!(free_bytes, total_bytes, "free space is no longer low"),
             _ => {}
         }
         space

@@ -43,7 +43,7 @@ impl NodeStorage {
                 // Recovery fails on what an interrupted first write has left.
                 open_errors.remove(&lane.group);
                 if let Err(why) = opened {
-                    tracing::error!(group = %name, lane = number, "a group cannot be opened: {why}");
+                    tracing::error!(group = %name, lane = number, "cannot open group: {why}");
                     open_errors.insert(lane.group, why);
                 }
             }

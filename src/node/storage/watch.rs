@@ -45,17 +45,21 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
                 continue;
             }
             if let Err(refusal) = control.submit(Action::FailDevice { device, why }).await {
-                tracing::warn!(%device, "a failure was not kept: {}", refusal.cause);
+                tracing::warn!(%device, "cannot record a device failure: {}", refusal.cause);
             }
         }
         for device in home.lost_devices() {
             if let Err(refusal) = control.submit(Action::LoseDevice { device }).await {
-                tracing::warn!(%device, "a device that is gone is not given up yet: {}", refusal.cause);
+                tracing::warn!(
+                    %device,
+                    "cannot record the removal of a device, will retry: {}",
+                    refusal.cause
+                );
             }
         }
         for device in home.recovered_devices(&control.state()) {
             if let Err(refusal) = control.submit(Action::ReopenDevice { device, again: true }).await {
-                tracing::warn!(%device, "that it works again was not kept: {}", refusal.cause);
+                tracing::warn!(%device, "cannot record that a device has recovered: {}", refusal.cause);
             }
         }
         let takes = home.groups.pool().devices_that_take();
@@ -86,7 +90,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
             && home.misses_copies().await
             && let Err(refusal) = control.submit(Action::RebuildReplicas).await
         {
-            tracing::warn!("copies are not made yet: {}", refusal.cause);
+            tracing::warn!("cannot start rebuilding replicas, will retry: {}", refusal.cause);
         }
     }
 }
@@ -141,7 +145,7 @@ impl Home {
         let Some(device) = self.one_to_serve_by(&control.state(), refused).await else { return true };
         let served = control.submit(Action::ReopenDevice { device, again: false }).await;
         if let Err(refusal) = &served {
-            tracing::warn!("groups are not served yet: {}", refusal.cause);
+            tracing::warn!("cannot bring groups back online, will retry: {}", refusal.cause);
         }
         served.is_ok()
     }

@@ -34,7 +34,7 @@ impl NodeStorage {
                 Err(reason) => reason.cause,
             }
         };
-        tracing::error!(?group, "a group is not served: {why}");
+        tracing::error!(?group, "group is offline: {why}");
         self.leave(group).await;
     }
 
@@ -94,7 +94,10 @@ impl NodeStorage {
                 if has[lane.number] { home.groups.delete_volume(lane.group, volume).await } else { Ok(()) }
             };
             if let Some(error) = first_failure(self.seats.run_in_lanes(group, delete).await) {
-                tracing::error!(?group, "what was made in part is deleted with the next start: {error}");
+                tracing::error!(
+                    ?group,
+                    "cannot delete a partially created volume, will retry at the next startup: {error}"
+                );
             }
         }
         made

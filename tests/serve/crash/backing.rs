@@ -48,9 +48,7 @@ fn assert_recovers(small: &Small, place: Place, replicas: u8, restarts: bool) {
     let mut writer = Writer::new(&node);
     (0..20).for_each(|mib| assert_eq!(writer.write(mib, 1), Status::SUCCESS));
     let filler = small.fill();
-    node.wait_until("it warns before a write has failed", || {
-        warns(&node, "file system that holds it is full")
-    });
+    node.wait_until("it warns before a write has failed", || warns(&node, "its file system is full"));
     let mut end = write_until_full(&mut writer, 20);
     if restarts {
         small.fill();

@@ -19,7 +19,7 @@ const ADDING_MS: u64 = 60;
 /// Returns the number of log entries that each recovered group replayed, according to the node's log.
 fn replayed(node: &Node) -> Vec<u64> {
     let log = node.log();
-    let lines = log.lines().filter(|line| line.contains("recovered a group"));
+    let lines = log.lines().filter(|line| line.contains("recovered group"));
     let number = |line: &str| line.split_once("replayed=").unwrap().1.trim().parse().unwrap();
     lines.map(number).collect()
 }
@@ -75,7 +75,7 @@ fn a_volume_whose_device_is_missing_is_a_fault_and_comes_back_with_it() {
     for thick in [&[][..], &["--thick"]] {
         let create = [&["volume", "create", "new", "--group", "db", "--size", "8MiB"][..], thick].concat();
         let (code, said) = node.cli(&create);
-        assert!(code != 0 && said.contains("cannot be reached"), "{said}");
+        assert!(code != 0 && said.contains("its group is offline"), "{said}");
     }
     drop(host);
     node.assert_well();

@@ -96,7 +96,7 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     let (first, first_away) = (bench.place.path("disk0"), bench.place.path("away"));
     let node = create(&bench);
     let (code, said) = node.cli(&["group", "show", "db"]);
-    assert!(code == 0 && said.contains("Copies       2\n"), "{said}");
+    assert!(code == 0 && said.contains("Replicas     2\n"), "{said}");
     load_and_kill(&mut bench, node);
 
     // Without the second device, all data is readable and writes continue.
@@ -116,7 +116,7 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     node.crash();
     fs::rename(&away, &second).unwrap();
     let (code, said) = checked(&bench, &[&first, &second]);
-    assert!(code == 0 && said.contains("nothing is damaged"), "{code} {said}");
+    assert!(code == 0 && said.contains("no corruption found"), "{code} {said}");
     let node = bench.start();
     let load = bench.load(&node);
     load.wait_for(200);
@@ -273,13 +273,13 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
     });
     let failed = failed.expect("the device does not fail") % PIECES;
     let says_so =
-        || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db takes no writes"));
+        || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db rejects writes"));
     assert!(says_so(), "{}", node.log());
     // Existing data stays readable, because the group is not closed until it can be reopened.
-    node.wait_until("it is tried again", || node.log().contains("groups are not served yet"));
+    node.wait_until("it is tried again", || node.log().contains("cannot bring groups back online"));
     let other = (failed + 1) % PIECES;
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
-    assert!(!node.log().contains("a group cannot be opened"), "{}", node.log());
+    assert!(!node.log().contains("cannot open group"), "{}", node.log());
 
     fs::remove_file(filler).unwrap();
     node.wait_until("writes go on", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
@@ -357,7 +357,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     .find(|(_, check)| state(*check) == OperationState::Running)
     .expect("a check takes longer than to fill the control state");
     node.client.stop_operation(check).unwrap();
-    node.wait_until("its end is refused", || node.log().contains("the end of an operation was not kept"));
+    node.wait_until("its end is refused", || node.log().contains("cannot record the end of an operation"));
     assert_eq!(state(check), OperationState::Running);
     fs::remove_file(filler).unwrap();
     node.wait_until("it ends", || state(check) != OperationState::Running);

@@ -204,7 +204,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     // The error for an oversized request states the maximum size.
     let create = |size: &str| node.cli(&["volume", "create", "most", "--size", size, "--thick"]);
     let (code, said) = create("1TiB");
-    let largest = said.split_once("ask for a size of ").and_then(|(_, rest)| rest.split_once(" at most"));
+    let largest = said.split_once("request a size of at most ").and_then(|(_, rest)| rest.split_once(';'));
     let largest = largest.unwrap_or_else(|| panic!("{code}: {said}")).0.replace(' ', "");
     let (code, said) = create(&largest);
     assert_eq!(code, 0, "{largest}: {said}");
@@ -224,9 +224,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     let refused = |arguments: &[&str]| {
         let (code, said) = node.cli(arguments);
         assert!(
-            code != 0
-                && said.contains("MiB would have to be reserved")
-                && said.contains("nothing was changed"),
+            code != 0 && said.contains("MiB must be reserved") && said.contains("nothing was changed"),
             "{said}"
         );
     };
@@ -427,7 +425,7 @@ fn a_device_that_is_being_emptied_is_not_taken_back() {
     let state = || node.client.device(&id.to_string()).unwrap().state;
     node.wait_until("the drain has ended", || state() != DeviceState::Draining);
     if let Err(refusal) = early {
-        assert!(refusal.to_string().contains("is being moved"), "{refusal}");
+        assert!(refusal.to_string().contains("is being drained"), "{refusal}");
         // The log segment that was open at the failure stays on the device.
         assert_eq!(state(), DeviceState::Failed, "{}", node.log());
         add(&disk).unwrap();
