@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::future::Future;
 use std::rc::Rc;
 
-use ashlar_engine::groups::UnwrittenDisk;
 use ashlar_engine::lane::VolumeDisk;
+use ashlar_engine::lane_set::UnwrittenDisk;
 use ashlar_engine::remote::AnyStore;
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, DiskInfo, Durability};

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_cluster::state::{Backing, Device, DiskIdentity, State, Volume};
-use ashlar_engine::store::format::PAGE_BYTES;
+use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_runtime::{PCI_PREFIX, PciPath, Sysfs, unclaimed_block_devices};
 use uuid::Uuid;
 

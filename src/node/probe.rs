@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use ashlar_cluster::state::DiskIdentity;
-use ashlar_engine::store::format::{Damage, Geometry, PAGE_BYTES, Superblock};
+use ashlar_engine::format::store::{Damage, Geometry, PAGE_BYTES, Superblock};
 use ashlar_runtime::{DiskNames, DiskProbe, spawn_blocking};
 use uuid::Uuid;
 

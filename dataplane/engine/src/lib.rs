@@ -9,20 +9,19 @@
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
 //! * [`remote`] lets lanes run on reactors other than the one that owns the devices.
-//! * [`groups`] manages the lanes of one reactor, one per group, over a local or remote pool of devices.
+//! * [`lane_set`] manages the lanes of one reactor over a local or remote pool of devices.
 //! * [`format`](mod@format) defines the on-disk structures.
 //! * [`debug`] verifies a stopped store and dumps its on-disk structures.
 //!
 //! **Architecture invariant:** this crate accesses disks, time, randomness and tasks only through
 //! `ashlar-env`. It has no global state and no simulator-specific code paths.
 
-mod awake;
 pub mod chunks;
 pub mod debug;
 pub mod format;
-pub mod groups;
 pub mod ids;
 pub mod lane;
+pub mod lane_set;
 pub mod log;
 pub mod map;
 pub mod remote;
@@ -32,4 +31,4 @@ pub mod signal;
 pub mod store;
 #[doc(hidden)]
 pub mod testing;
-mod wire;
+mod timeout;

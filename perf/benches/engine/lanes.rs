@@ -12,9 +12,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Arguments, two_reactors, value};
-use ashlar_engine::groups::Groups;
 use ashlar_engine::ids::GroupId;
 use ashlar_engine::lane::{Compression, LaneConfig, VolumeDisk};
+use ashlar_engine::lane_set::Groups;
 use ashlar_engine::remote::{AnyStore, PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::Durability;

@@ -6,7 +6,7 @@ use ashlar_cluster::service::Progress;
 use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_config::Bytes;
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::groups::reserve_slots;
+use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::pool::PoolError;
 use ashlar_env::Spawn;
 use uuid::Uuid;

@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use ashlar_cluster::service::ControlHandle;
 use ashlar_cluster::state::{Reason, State};
-use ashlar_engine::groups::UnwrittenGroup;
 use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::lane_set::UnwrittenGroup;
 use ashlar_env::units::VolumeId;
 
 use super::NodeStorage;

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use ashlar_engine::chunks::Seal;
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::store::format::{
+use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES, SlotHeader, Superblock,
 };
+use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use ashlar_engine_fuzz::{Patch, segment_format, store_format, store_open};
 use uuid::Uuid;
 

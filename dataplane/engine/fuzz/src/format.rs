@@ -1,6 +1,6 @@
 //! The decoders of superblock, slot header and fence page.
 
-use ashlar_engine::store::format::{
+use ashlar_engine::format::store::{
     COMPATIBLE_KNOWN, FencePage, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
 

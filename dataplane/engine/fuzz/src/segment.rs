@@ -10,11 +10,12 @@ use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
 use ashlar_engine::format::checkpoint::{self, State};
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::map_page;
+use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::translation::Runs;
 use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::log::record::{self, Extent, decode_header, encode_header};
-use ashlar_engine::map::{Address, page};
+use ashlar_engine::map::Address;
 
 /// The lane that owns the segment.
 pub const LANE: LaneId = LaneId { group: GroupId(1), lane: 2 };
@@ -137,10 +138,10 @@ fn batches(bytes: &[u8]) {
     for item in items.iter().filter(|item| item.kind != ItemKind::Block) {
         let start = item.position as usize * GRANULE_BYTES;
         let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
-        if let Some(entries) = stored.and_then(|stored| page::decode(stored, FANOUT)) {
+        if let Some(entries) = stored.and_then(|stored| map_page::decode(stored, FANOUT)) {
             let mut again = Vec::new();
-            page::encode(entries.iter().copied(), &mut again);
-            assert_eq!(page::decode(&again, FANOUT), Some(entries));
+            map_page::encode(entries.iter().copied(), &mut again);
+            assert_eq!(map_page::decode(&again, FANOUT), Some(entries));
         }
     }
     if let Some(tail) = bytes.get(..header.bytes().next_multiple_of(ALIGN)) {

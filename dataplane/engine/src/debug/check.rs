@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use super::scan::{Scanned, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
-use crate::groups::Groups;
 use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
 use crate::lane::{CheckReport, DamagedBlock, LaneConfig, LaneError};
+use crate::lane_set::Groups;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
 use crate::store::{ChunkStore, OpenReport};
 

@@ -10,10 +10,10 @@ use super::text::{
 };
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Spot, State};
-use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
-use crate::store::format::{
+use crate::format::store::{
     Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
+use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
 
 const PAGE: usize = PAGE_BYTES as usize;
 

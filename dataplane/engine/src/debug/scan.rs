@@ -4,9 +4,9 @@ use ashlar_codec::crc32c;
 
 use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
 use crate::format::checkpoint::State;
+use crate::format::record::{Extent, Record, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
-use crate::log::record::{Extent, Record, RecordError, decode_header, verify_payload};
 
 /// A corrupt range of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -238,9 +238,9 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::format::record::MAGIC;
     use crate::format::relocation_index::Arrivals;
     use crate::ids::{GroupId, LaneId, SegmentId};
-    use crate::log::record::MAGIC;
 
     #[test]
     fn damage_to_where_blocks_came_from_is_found() {

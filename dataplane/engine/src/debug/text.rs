@@ -10,11 +10,12 @@ use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Root, SegmentState, State};
 use crate::format::control::Control;
 use crate::format::delta::{self, Told};
+use crate::format::map_page;
+use crate::format::record::{BlockSum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
+use crate::format::store::{Content, Damage, Superblock};
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
-use crate::log::record::{BlockSum, Extent, Record, verify_payload};
-use crate::map::{Entry, page};
-use crate::store::format::{Content, Damage, Superblock};
+use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
     writeln!(out, "{:width$}{text}", "", width = depth * 2).expect("strings take all");
@@ -203,7 +204,7 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     let Some(stored) = stored.filter(|stored| crc32c(stored) == item.crc) else {
         return line(out, 2, "damaged: it does not have its checksum");
     };
-    let Some(entries) = page::decode_any(stored) else { return line(out, 2, "damaged: it is no page") };
+    let Some(entries) = map_page::decode_any(stored) else { return line(out, 2, "damaged: it is no page") };
     for (nth, found) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_empty()) {
         let name = match item.kind {
             ItemKind::Page(0) => format!("block {}", item.block.saturating_add(nth as u64)),

@@ -6,9 +6,9 @@
 
 use ashlar_codec::{crc32c, crc32c_append};
 
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{GroupId, LaneId, SegmentId};
 use crate::map::Address;
-use crate::wire::{Reader, Writer};
 
 /// Size of the batch header, in bytes.
 pub const HEADER_BYTES: usize = 64;

@@ -12,11 +12,11 @@ use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use crate::log::Position;
 use crate::map::{Address, Entry};
 use crate::segment::ShardSet;
-use crate::wire::{Reader, Writer};
 
 /// Size of the header, which contains the checkpoint's length, in bytes.
 pub const HEADER_BYTES: usize = 32;

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
+use crate::format::map_entry::ENTRY_BYTES;
+use crate::format::record::is_range;
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX};
-use crate::log::record::is_range;
 use crate::map::Entry;
-use crate::map::entry::ENTRY_BYTES;
-use crate::wire::{Reader, Writer};
 
 /// A control operation on a lane's volumes and snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]

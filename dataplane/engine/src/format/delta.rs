@@ -9,11 +9,11 @@
 use smallvec::SmallVec;
 
 use crate::format::control::Control;
+use crate::format::record::{DATA_BLOCKS_MAX, is_range};
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
-use crate::log::record::{DATA_BLOCKS_MAX, is_range};
 use crate::log::recover::Event;
 use crate::log::{Applied, AppliedOp, BlockSum, Place};
-use crate::wire::{Reader, Writer};
 
 /// Bytes per block in a delta: its granule count and checksum.
 const SUM_BYTES: usize = 5;
@@ -177,7 +177,7 @@ fn is_place(place: Place, sums: &[BlockSum]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::record::BLOCK_END_MAX;
+    use crate::format::record::BLOCK_END_MAX;
     use proptest::prelude::*;
 
     fn applied(op: Applied<'_>) -> Event<'_> {

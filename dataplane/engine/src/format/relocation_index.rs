@@ -14,8 +14,8 @@ use ashlar_codec::{crc32c, crc32c_append};
 
 use crate::format::batch::{self, HEADER_BYTES, Header, Item};
 use crate::format::translation::{Run, Runs};
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{LaneId, SegmentId};
-use crate::wire::{Reader, Writer};
 
 const MAGIC: [u8; 8] = *b"ASHLarr\n";
 const END_BYTES: usize = 16;

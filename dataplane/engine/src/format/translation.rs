@@ -2,9 +2,9 @@
 
 use smallvec::SmallVec;
 
+use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
 use crate::map::Address;
-use crate::wire::{Reader, Writer};
 
 /// A relocated extent: `granules` granules from position `from` are now at position `to` of segment `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

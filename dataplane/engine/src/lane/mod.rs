@@ -30,8 +30,8 @@ use ashlar_env::buf::BufPool;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
+use crate::format::record::stored_bytes;
 use crate::ids::{Epoch, LaneId, SegmentId};
-use crate::log::record::stored_bytes;
 use crate::log::{Applied, AppliedOp, Coordinator, Event, Log, Op, Sink};
 use crate::map::Entry;
 use crate::segment::Segments;

@@ -6,15 +6,15 @@ use std::task::Waker;
 use ashlar_env::Env;
 use ashlar_env::join::join_until;
 
-use crate::awake::awake;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::segment::{Replica, ShardError, ShardSet, no_answer};
+use crate::timeout::awake;
 
 use super::op::{Applied, AppliedOp, LogError, Op, Place, Position, Sink, runs};
-use super::record::stored_bytes;
 use super::state::{InFlight, Item, State};
 use super::writer::{Done, Shared};
+use crate::format::record::stored_bytes;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Handles the completion of an append to one replica.

@@ -4,7 +4,7 @@
 //! # Writing
 //!
 //! [`Log::append`] queues an operation immediately, so call order is log order. The log's driver task
-//! (`writer.rs`) batches queued operations into a record ([`record`]) and sends it to every replica as soon
+//! (`writer.rs`) batches queued operations into a record ([`crate::format::record`]) and sends it to every replica as soon
 //! as fewer than [`LogConfig::window`] records are in flight. At queue depth 1 there is no batching delay; at
 //! depth 128 one record carries dozens of operations. A record is *applied* once it and all earlier records
 //! are durable on every replica: the [`Sink`] is notified of each operation and its location, and then the
@@ -44,21 +44,20 @@ mod assemble;
 mod config;
 mod coordinator;
 mod latency;
-mod leave;
 mod op;
-pub mod record;
+mod preallocate;
+mod reconfigure;
 pub mod recover;
 mod send;
-mod spare;
+mod slow_replica;
 mod state;
 mod waiters;
-mod watch;
 mod writer;
 
+pub use crate::format::record::BlockSum;
 pub use config::{LogConfig, Planted};
 pub use coordinator::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 pub use op::{Applied, AppliedOp, LogError, Op, Place, Position, Sink};
-pub use record::BlockSum;
 pub use recover::{Event, RecoverError, Recovered, recover};
 pub use waiters::Append;
 pub use writer::Log;

@@ -7,7 +7,7 @@ use crate::chunks::StoreError;
 use crate::ids::SegmentId;
 use crate::segment::{ShardError, ShardSet};
 
-use super::record::{BlockSum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
+use crate::format::record::{BlockSum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
 
 /// An operation to be logged.
 #[derive(Debug)]

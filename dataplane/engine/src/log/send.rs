@@ -14,12 +14,12 @@ use crate::ids::GRANULE_BYTES;
 
 use super::assemble::Pieces;
 use super::op::{LogError, Op, Sink, runs};
-use super::record::{
+use super::state::{InFlight, Item, Queued, Spare, State};
+use super::writer::{Attempt, Done, Shared};
+use crate::format::record::{
     BlockSum, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header, PAYLOAD_BYTES_MAX, SUM_BYTES,
     encode_header,
 };
-use super::state::{InFlight, Item, Queued, Spare, State};
-use super::writer::{Attempt, Done, Shared};
 
 /// Placeholder volume, first block and checksums for an operation without data.
 const NO_DATA: (u32, u64, &[BlockSum]) = (0, 0, &[]);

@@ -1,6 +1,6 @@
 //! Pending changes to a leaf that is not in memory.
 
-use super::entry::Entry;
+use crate::format::map_entry::Entry;
 
 /// One entry for a run of consecutive blocks. Only holes form runs longer than 1.
 #[derive(Clone, Copy)]

@@ -1,18 +1,16 @@
 //! The map from a volume's block numbers to the addresses of their data.
 //!
-//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s, in memory and on disk; [`page`] defines
+//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s, in memory and on disk; [`crate::format::map_page`] defines
 //! the on-disk format of its nodes. This module does no I/O: it reports a page that is not in memory as
 //! [`Missing`], and the caller loads and installs it.
 
 mod changes;
-pub mod entry;
 pub mod node;
-pub mod page;
 pub mod save;
 mod tree;
 
+pub use crate::format::map_entry::{Address, Entry};
 pub use changes::Changes;
-pub use entry::{Address, Entry};
 pub use tree::{Counts, Missing, NotAPage, Shape, Tree, merge_with};
 
 #[cfg(test)]

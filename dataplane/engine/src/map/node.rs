@@ -12,7 +12,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use super::changes::Changes;
-use super::entry::Entry;
+use crate::format::map_entry::Entry;
 
 /// A child of an inner node, or a root.
 #[derive(Clone, Default)]

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use super::entry::Entry;
 use super::node::{Body, Node, Slot};
-use super::page;
 use super::tree::{Shape, Tree};
+use crate::format::map_entry::Entry;
+use crate::format::map_page;
 
 /// A dirty node.
 #[derive(Clone)]
@@ -79,5 +79,5 @@ pub fn encode(node: &Node, out: &mut Vec<u8>) -> usize {
 }
 
 fn encode_entries(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut Vec<u8>) -> usize {
-    if entries.clone().all(Entry::is_empty) { 0 } else { page::encode(entries, out) }
+    if entries.clone().all(Entry::is_empty) { 0 } else { map_page::encode(entries, out) }
 }

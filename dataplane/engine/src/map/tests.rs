@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::save::{encode, unsaved, unsaved_leaves};
 use super::*;
+use crate::format::map_page;
 use crate::ids::SegmentId;
 
 const BLOCKS: u64 = 200;
@@ -104,7 +105,7 @@ impl World {
             };
             // The failed call dirtied the nodes on the path without reporting their bytes.
             let on_the_way = u64::from(tree.level() - missing.level);
-            self.unsaved_bytes += on_the_way * (page::page_bytes_max(tree.shape().fanout()) as u64 + 64);
+            self.unsaved_bytes += on_the_way * (map_page::page_bytes_max(tree.shape().fanout()) as u64 + 64);
             let bytes = self.page(missing.page);
             tree.install(missing, &bytes, self).unwrap();
         }

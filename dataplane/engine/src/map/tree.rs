@@ -3,9 +3,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use super::entry::{ENTRY_BYTES, Entry};
 use super::node::{Base, Body, Leaf, Node, Slot};
-use super::page;
+use crate::format::map_entry::{ENTRY_BYTES, Entry};
+use crate::format::map_page;
 use crate::ids::GRANULE_BYTES;
 
 /// The shape of all trees of an engine.
@@ -191,7 +191,7 @@ impl Tree {
         bytes: &[u8],
         counts: &mut impl Counts,
     ) -> Result<(), NotAPage> {
-        let entries = page::decode(bytes, self.shape.fanout()).ok_or(NotAPage)?;
+        let entries = map_page::decode(bytes, self.shape.fanout()).ok_or(NotAPage)?;
         let level = self.level;
         if level == missing.level {
             match &self.root {
@@ -477,7 +477,7 @@ fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
         Slot::Loaded(node) if !node.is_dirty() => node.latest(),
         Slot::Loaded(node) if Rc::strong_count(node) == 1 => return 0,
         // The dirty node is shared with another version, so both will need a page.
-        Slot::Loaded(_) => return page::page_bytes_max(shape.fanout()) + GRANULE_BYTES,
+        Slot::Loaded(_) => return map_page::page_bytes_max(shape.fanout()) + GRANULE_BYTES,
     };
     // Add one granule for the page header and one for its batch item.
     (usize::from(before.granules()) + 2) * GRANULE_BYTES
@@ -619,7 +619,7 @@ pub fn merge_with(
     bytes: &[u8],
     counts: &mut impl Counts,
 ) -> Result<(), NotAPage> {
-    let entries = page::decode(bytes, shape.fanout()).ok_or(NotAPage)?;
+    let entries = map_page::decode(bytes, shape.fanout()).ok_or(NotAPage)?;
     merge(node, shape.fanout(), &mut Some((page, entries)), counts);
     Ok(())
 }

@@ -20,10 +20,10 @@
 
 mod any;
 mod calls;
-mod near;
-mod pool;
-mod post;
-mod serve;
+mod client;
+mod read_handles;
+mod sender;
+mod server;
 mod store;
 
 use std::time::Duration;
@@ -37,9 +37,9 @@ use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
 use crate::segment::SHARDS_MAX;
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
-pub use near::Near;
-pub use pool::RemotePool;
-pub use serve::PoolServer;
+pub use client::RemotePool;
+pub use read_handles::Near;
+pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 
 /// Interval at which the server checks the pool for changes to report.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use ashlar_env::buf::{Buf, BufMut};
 use uuid::Uuid;
 
-use super::pool::{Client, Known, Mirror, done};
+use super::client::{Client, Known, Mirror, done};
 use super::{Answer, Request};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId};

@@ -9,8 +9,8 @@
 //! and replaces the original once it is sealed, so redundancy never decreases. Log recovery rebuilds replicas
 //! this way, as does the lane's repair of missing or corrupt replicas.
 
-mod late;
-mod set;
+mod failover;
+mod replica_set;
 mod writer;
 
 use std::cell::{Cell, RefCell};
@@ -26,12 +26,12 @@ use ashlar_env::join::{join, join_until};
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use crate::awake::before;
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::timeout::before;
 
-use late::Lateness;
-pub use set::{SHARDS_MAX, ShardSet};
+use failover::Lateness;
+pub use replica_set::{SHARDS_MAX, ShardSet};
 pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.

@@ -20,10 +20,10 @@ use ashlar_env::disk::FileSpace;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Disk, DiskError, Env};
 
-use super::format::SLOT_HEADERS_BYTES;
 use super::table::Taken;
 use super::{ChunkStore, Inner, trim};
 use crate::chunks::{ChunkStat, StoreError};
+use crate::format::store::SLOT_HEADERS_BYTES;
 use crate::ids::{ChunkId, Epoch, SegmentKind};
 
 /// Headroom that host data leaves on the file system, in slots; at most 1/8 of the file system.

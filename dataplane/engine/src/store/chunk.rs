@@ -25,10 +25,10 @@ use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 
 use super::carry::Carried;
-use super::format::{Content, Label};
 use super::wait::Waiters;
 use super::{ChunkStore, Inner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
+use crate::format::store::{Content, Label};
 use crate::ids::Epoch;
 
 /// The lifecycle state of a chunk. See the diagram in the module documentation.

@@ -6,8 +6,8 @@ use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::disk::{DiskError, Durability};
 use ashlar_env::{Disk, Env};
 
-use super::format::PAGE_BYTES;
 use crate::chunks::StoreError;
+use crate::format::store::PAGE_BYTES;
 
 /// Maximum number of buffers for headers and fence pages per store. They are allocated on demand, one per
 /// metadata write in flight. The reactor's pool is not used because callers waiting for the store may hold

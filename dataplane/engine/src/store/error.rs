@@ -3,7 +3,7 @@
 use ashlar_env::DiskError;
 use uuid::Uuid;
 
-use super::format::VERSION;
+use crate::format::store::VERSION;
 
 /// An error from formatting a device. Unless stated otherwise, the device is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

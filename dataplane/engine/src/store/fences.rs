@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 use super::device::Side;
-use super::format::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 use super::wait::Waiters;
+use crate::format::store::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 use crate::ids::{Epoch, GroupId};
 
 /// An entry of a fence page.

@@ -12,11 +12,11 @@ use std::rc::Rc;
 
 use ashlar_env::{Disk, DiskError, Env};
 
-use super::format::Superblock;
-use super::prepare::{FLUSH_MAX, Writer};
+use super::mkfs::{FLUSH_MAX, Writer};
 use super::{ChunkStore, Inner, OpenError};
-use crate::awake::while_answered;
 use crate::chunks::StoreError;
+use crate::format::store::Superblock;
+use crate::timeout::while_answered;
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns the size of the device as the store uses it, in bytes.

@@ -1,6 +1,6 @@
 //! The chunk store of one device. A [`pool`] combines several stores.
 //!
-//! The store holds all data of a storage node. It deals in chunks, not volumes. [`format`](mod@format)
+//! The store holds all data of a storage node. It deals in chunks, not volumes. [`crate::format::store`]
 //! defines the device layout. Fences and slot headers are the only metadata, and there is no journal: the
 //! slot table is rebuilt from the headers when the store is opened.
 //!
@@ -49,11 +49,10 @@ mod chunk;
 mod device;
 mod error;
 mod fences;
-pub mod format;
 mod grow;
+mod mkfs;
 mod open;
 pub mod pool;
-mod prepare;
 mod reserve;
 mod table;
 mod trim;
@@ -69,10 +68,10 @@ use ashlar_env::buf::BufMut;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use self::format::{Content, FenceEntry, Label, SlotHeader, Superblock};
-use crate::awake::{awake, before};
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
+use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentKind};
+use crate::timeout::{awake, before};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 use carry::{Carried, Carrier};
@@ -81,9 +80,9 @@ use chunk::{Held, State};
 use device::{Device, Side};
 pub use error::{FormatError, OpenError};
 use fences::Fences;
+pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
-pub use prepare::FormatOptions;
 use table::{Table, Taken};
 use wait::Waiters;
 
@@ -219,7 +218,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns how many lanes can have a fence on this device. The number is fixed when it is formatted.
     #[must_use]
     pub fn fences_max(&self) -> usize {
-        self.inner.superblock.get().geometry.fence_pages as usize * format::FENCE_PAGE_ENTRIES
+        self.inner.superblock.get().geometry.fence_pages as usize * crate::format::store::FENCE_PAGE_ENTRIES
     }
 
     /// Returns the fence of `group`, or epoch 0 if it has none.

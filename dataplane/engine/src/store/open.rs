@@ -20,14 +20,14 @@ use super::chunk::{Held, State};
 use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
-use super::format::{
-    Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
-};
 use super::table::Table;
 use super::wait::Waiters;
 use super::{ChunkStore, Inner};
-use crate::awake::while_answered;
 use crate::chunks::Seal;
+use crate::format::store::{
+    Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+};
+use crate::timeout::while_answered;
 
 /// Response timeout while opening a device. A device that times out stays excluded until the next startup if
 /// groups are used without it.

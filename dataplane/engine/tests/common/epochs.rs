@@ -1,6 +1,6 @@
 //! Checks that each log segment has a single writer.
 
-use ashlar_engine::log::record::decode_header;
+use ashlar_engine::format::record::decode_header;
 
 /// Checks that all records of a sealed log segment have the same epoch: a writer never appends to a segment
 /// that another writer started. `bytes` is the whole segment.

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, Seal};
 use ashlar_engine::debug::scan::scan;
-use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
-use ashlar_engine::segment::SHARDS_MAX;
-use ashlar_engine::store::format::{
+use ashlar_engine::format::store::{
     Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
+use ashlar_engine::segment::SHARDS_MAX;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::Clock;
 use ashlar_sim::{DiskImage, Profile, Sim, SimEnv};

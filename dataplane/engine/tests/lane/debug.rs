@@ -12,9 +12,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::debug::{Found, StoreCheck, What, check, dump};
-use ashlar_engine::groups::Groups;
 use ashlar_engine::ids::{GroupId, SegmentId};
 use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane_set::Groups;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};

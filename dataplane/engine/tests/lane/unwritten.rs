@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::groups::{Groups, UnwrittenGroup};
 use ashlar_engine::ids::{GroupId, LaneId, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane_set::{Groups, UnwrittenGroup};
 use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
-use ashlar_engine::groups::reserve_slots;
 use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
+use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::log::{
     CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig, Refused,
 };

@@ -9,8 +9,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_engine::format::record::decode_header;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
-use ashlar_engine::log::record::decode_header;
 use ashlar_engine::log::{
     Applied, AppliedOp, BlockSum, Event, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
     RecoverError, Sink, recover,

@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_engine::format::record::{BlockSum, stored_bytes};
 use ashlar_engine::ids::{GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::log::record::{BlockSum, stored_bytes};
 use ashlar_engine::log::{
     Applied, AppliedOp, Coordinator, Decision, LocalCoordinator, Op, Place, Refused, Sink,
 };

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{Epoch, GroupId};
-use ashlar_engine::store::format::{
+use ashlar_engine::format::store::{
     Content, Geometry, HEADER_BYTES, Label, SLOT_HEADERS_BYTES, SlotHeader, Superblock,
 };
+use ashlar_engine::ids::{Epoch, GroupId};
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{DiskError, Env};

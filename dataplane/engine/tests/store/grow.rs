@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
+use ashlar_engine::format::store::{Content, Geometry, Label, SlotHeader};
 use ashlar_engine::ids::Epoch;
-use ashlar_engine::store::format::{Content, Geometry, Label, SlotHeader};
 use ashlar_engine::store::{ChunkStore, OpenError};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::Durability;

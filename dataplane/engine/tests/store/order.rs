@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
+use ashlar_engine::format::store::{Geometry, HEADER_BYTES, SlotHeader};
 use ashlar_engine::ids::{Epoch, GroupId};
-use ashlar_engine::store::format::{Geometry, HEADER_BYTES, SlotHeader};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};

@@ -8,12 +8,13 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
+use ashlar_engine::format::map_page;
+use ashlar_engine::format::record::{BlockSum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::Arrivals;
 use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
 use ashlar_engine::lane::Compression;
-use ashlar_engine::log::record::{BlockSum, Extent, Header, encode_header};
 use ashlar_engine::log::{Place, Position};
-use ashlar_engine::map::{Address, Entry, page};
+use ashlar_engine::map::{Address, Entry};
 use ashlar_engine::segment::ShardSet;
 use ashlar_engine_fuzz::{ALIGN, LANE, SEGMENT};
 use ashlar_env::units::VolumeId;
@@ -143,7 +144,7 @@ fn pages() -> Vec<u8> {
         let mut entries = vec![Entry::EMPTY; 512];
         (0..used).for_each(|at| entries[at * 9] = entry(at as u32 * 64));
         let mut bytes = Vec::new();
-        page::encode(entries.into_iter(), &mut bytes);
+        map_page::encode(entries.into_iter(), &mut bytes);
         bytes
     };
     items(vec![(ItemKind::Page(0), page(9)), (ItemKind::Page(1), page(1))]).0

@@ -6,10 +6,10 @@ use ashlar_env::spawn::yield_now;
 use crate::chunks::Chunks;
 use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
 use crate::format::control::Control;
+use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
-use crate::log::record::{Extent, decode_header};
 use crate::map::Address;
 
 /// Bytes read between yields.

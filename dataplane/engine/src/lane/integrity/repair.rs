@@ -18,12 +18,12 @@ use ashlar_env::spawn::yield_now;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES};
+use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::log::CheckpointMin;
-use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::segment::{Replica, SegmentWriter, ShardSet, no_answer};
 use crate::signal::Signal;
 

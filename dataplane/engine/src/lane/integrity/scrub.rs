@@ -25,12 +25,12 @@ use ashlar_env::{Env, Instant};
 use crate::chunks::{Chunks, StoreError};
 use crate::debug::scan::{Flaw, scan};
 use crate::format::batch::{self, HEADER_BYTES};
+use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane};
-use crate::log::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::segment::no_answer;
 
 /// Maximum size of one read, in bytes.

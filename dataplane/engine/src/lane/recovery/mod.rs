@@ -23,7 +23,6 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
-use crate::awake::awake;
 use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{SegmentState, State};
@@ -44,6 +43,7 @@ use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
 use crate::segment::{Segments, ShardSet};
+use crate::timeout::awake;
 
 /// Relocation targets whose indexes are read concurrently.
 const TOGETHER: usize = 16;

@@ -2,7 +2,7 @@
 //! and applies them.
 //!
 //! A valid checksum is not enough to trust an event: one that no writer could have produced is corruption and
-//! changes no map. The decoders check that blocks and addresses are in range ([`crate::log::record`],
+//! changes no map. The decoders check that blocks and addresses are in range ([`crate::format::record`],
 //! [`crate::format::delta`], [`crate::format::control`]); this module checks that the objects an event refers
 //! to exist.
 //!
@@ -12,10 +12,10 @@
 use crate::format::checkpoint::State;
 use crate::format::control::Control;
 use crate::format::delta::Told;
+use crate::format::record::BLOCK_END_MAX;
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::lane::state::{Core, Snapshot, SnapshotNumber, VolumeNumber, blocks_of, tree_of};
 use crate::lane::{LaneError, Shared};
-use crate::log::record::BLOCK_END_MAX;
 use crate::log::{Applied, AppliedOp, Sink};
 use crate::map::{Entry, Shape};
 

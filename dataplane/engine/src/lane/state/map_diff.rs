@@ -8,11 +8,12 @@ use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
+use crate::format::map_page;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};
 use crate::map::node::Slot;
 use crate::map::save::Unsaved;
-use crate::map::{Entry, Shape, Tree, page};
+use crate::map::{Entry, Shape, Tree};
 
 /// Maximum number of leaves whose pages are read concurrently. A walk ramps up to it.
 const TOGETHER_MAX: usize = 16;
@@ -237,7 +238,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn decode(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
         let bytes = self.page(stored).await?;
-        page::decode(&bytes, fanout).ok_or_else(|| LaneError::Damaged("a page of the map".into()))
+        map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Damaged("a page of the map".into()))
     }
 }
 

@@ -8,9 +8,9 @@ use crate::ids::{ChunkId, SegmentKind};
 use crate::salvage::read_around;
 
 use super::super::op::Position;
-use super::super::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 use super::walk::Walked;
 use super::{RecoverError, Recovery};
+use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 
 /// A location to search for records.
 struct Place {

@@ -40,7 +40,7 @@
 //! segment that a seal already names is found empty and passed over.)
 
 mod end;
-mod mend;
+mod repair;
 mod scan;
 mod table;
 mod walk;
@@ -50,10 +50,10 @@ use std::future::Future;
 use ashlar_env::Env;
 use ashlar_env::join::join_until;
 
-use crate::awake::awake;
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::segment::{Replicas, Segments, ShardError, ShardSet};
+use crate::timeout::awake;
 
 use super::config::{LogConfig, Planted};
 use super::coordinator::{Coordinator, Decision};

@@ -10,7 +10,7 @@ use crate::segment::Replicas;
 
 use super::super::config::Planted;
 use super::super::op::{Applied, AppliedOp, Place};
-use super::super::record::{BlockSum, Extent, Record, decode_header, verify_payload};
+use crate::format::record::{BlockSum, Extent, Record, decode_header, verify_payload};
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl<K: Chunk> Reader<K> {
 
     /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
-        let mut need = super::super::record::FIXED_BYTES;
+        let mut need = crate::format::record::FIXED_BYTES;
         loop {
             if !self.fill(pool, chain, need).await {
                 return false;
@@ -113,7 +113,7 @@ impl<K: Chunk> Reader<K> {
             match decode_header(bytes) {
                 Ok(record) if record.total_bytes() <= bytes.len() => return chain.accepts(&record, bytes),
                 Ok(record) => need = record.total_bytes(),
-                Err(super::super::record::RecordError::Short { need: more }) => need = more,
+                Err(crate::format::record::RecordError::Short { need: more }) => need = more,
                 Err(_) => return false,
             }
         }

@@ -6,7 +6,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::Pool;
-use super::promise::{most_segments, most_segments_beside};
+use super::reservation::{most_segments, most_segments_beside};
 use crate::chunks::Chunks;
 use crate::ids::GroupId;
 

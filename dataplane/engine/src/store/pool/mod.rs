@@ -13,15 +13,15 @@
 //! other lanes with [`Chunks::ask_others`].
 
 mod capacity;
-mod copies;
 mod drain;
 mod error;
-mod help;
-mod patience;
+mod gc_requests;
+mod lane_ops;
 mod placement;
-mod promise;
 mod rejoin;
-mod whole;
+mod replica_store;
+mod reservation;
+mod timeouts;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,23 +37,23 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::carry::{Carried, Carrier};
-use super::format::FenceEntry;
 use super::table::first_of;
 use super::wait::Waiters;
 use super::{ChunkStore, LocalChunk};
-use crate::awake::awake;
 use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
+use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
 use crate::segment::SHARDS_MAX;
 use crate::signal::Signal;
+use crate::timeout::awake;
 pub use capacity::Capacity;
-pub use copies::CopyStore;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
-use help::Helpers;
-use patience::Patience;
+use gc_requests::Helpers;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
-use promise::{Places, Promises};
+pub use replica_store::CopyStore;
+use reservation::{Places, Promises};
+use timeouts::Patience;
 
 /// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
 /// timeout for the whole fence.

@@ -1,7 +1,7 @@
 //! The placement rule: which device gets a new chunk. It is a pure function, [`choose`].
 //!
 //! **Capacity.** Placing each segment of N replicas on the N devices with the most free slots fills a pool as
-//! far as the replica count allows, for any mix of device sizes (see `promise.rs`). The rule stays close to
+//! far as the replica count allows, for any mix of device sizes (see `reservation.rs`). The rule stays close to
 //! that.
 //!
 //! **Safety.** The log tracks failures by replica index, and it has several segments open at a time: the
@@ -105,7 +105,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::promise::most_segments;
+    use super::super::reservation::most_segments;
     use super::*;
 
     fn candidates(free: &[u32]) -> Vec<Candidate> {

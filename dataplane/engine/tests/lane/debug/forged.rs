@@ -8,10 +8,11 @@ use std::rc::Rc;
 use ashlar_codec::crc32c;
 use ashlar_engine::debug::Found;
 use ashlar_engine::format::checkpoint::{Root, SegmentState, State};
-use ashlar_engine::groups::Groups;
+use ashlar_engine::format::map_page;
 use ashlar_engine::ids::{GroupId, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
-use ashlar_engine::map::{Entry, page};
+use ashlar_engine::lane_set::Groups;
+use ashlar_engine::map::Entry;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
@@ -215,12 +216,12 @@ impl World {
         let at = self.data_start(address.segment.0).await + u64::from(address.position) * 64;
         let len = usize::from(root.page.granules()) * 64;
         let bytes = self.control.image(self.disk).read(at, len);
-        let mut entries = page::decode(&bytes, FANOUT).unwrap();
+        let mut entries = map_page::decode(&bytes, FANOUT).unwrap();
         let used: Vec<_> = (0..FANOUT).filter(|at| !entries[*at].is_empty()).collect();
         let (one, other) = (used[rng.index(used.len())], used[rng.index(used.len())]);
         entries[one] = if rng.below(4) == 0 { entries[other] } else { spoil_entry(rng, entries[one]) };
         let mut spoiled = Vec::new();
-        page::encode(entries.iter().copied(), &mut spoiled);
+        map_page::encode(entries.iter().copied(), &mut spoiled);
         if spoiled.len() == len {
             self.overwrite(at, &spoiled).await;
             root.page = Entry::new(address, root.page.granules(), crc32c(&spoiled), root.page.birth());

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use ashlar_engine::debug::What;
-use ashlar_engine::groups::Groups;
 use ashlar_engine::lane::{Compression, LaneConfig, ScrubProgress, ScrubReport};
+use ashlar_engine::lane_set::Groups;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env};

@@ -3,8 +3,8 @@
 
 use ashlar_engine::format::checkpoint::{SnapshotState, State};
 use ashlar_engine::format::control::Control;
-use ashlar_engine::groups::Groups;
 use ashlar_engine::lane::{LaneConfig, LaneError};
+use ashlar_engine::lane_set::Groups;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Env;
 use ashlar_env::disk::{Disk, Durability};

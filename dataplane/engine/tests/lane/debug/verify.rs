@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_engine::groups::Groups;
 use ashlar_engine::lane::{Damage, LaneConfig, Verified};
+use ashlar_engine::lane_set::Groups;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};

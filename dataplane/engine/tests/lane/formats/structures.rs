@@ -9,16 +9,17 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::map_page;
+use ashlar_engine::format::record::{Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::{Arrivals, bytes_max};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
-use ashlar_engine::lane::Compression;
-use ashlar_engine::log::record::{Extent, Header, encode_header};
-use ashlar_engine::log::{BlockSum, Place, Position};
-use ashlar_engine::map::{Address, Entry, page};
-use ashlar_engine::segment::ShardSet;
-use ashlar_engine::store::format::{
+use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
+use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::lane::Compression;
+use ashlar_engine::log::{BlockSum, Place, Position};
+use ashlar_engine::map::{Address, Entry};
+use ashlar_engine::segment::ShardSet;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
@@ -378,7 +379,7 @@ fn a_page_of_a_map_in_both_forms() {
     for (used, form) in [(3, 1), (500, 0)] {
         let entries: Vec<_> = (0..512).map(|nth| if nth < used { entry } else { Entry::EMPTY }).collect();
         let mut bytes = Vec::new();
-        page::encode(entries.iter().copied(), &mut bytes);
+        map_page::encode(entries.iter().copied(), &mut bytes);
         let head = [("entries", if form == 0 { 512 } else { used as u128 }), ("form", form)];
         same(&read("page", &bytes[..8]), &head);
         assert_eq!(super::reader::entries(&Document::load(), &bytes, 512).len(), used);

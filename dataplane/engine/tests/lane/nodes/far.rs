@@ -21,8 +21,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
-use ashlar_engine::groups::reserve_slots;
 use ashlar_engine::ids::{ChunkId, Epoch, GroupId};
+use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, BufMut, Clock, Listener, Net, Spawn, Stream};

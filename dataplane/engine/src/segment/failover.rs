@@ -14,10 +14,10 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::{Inner, Replica, Segments, no_answer, own_memory};
-use crate::awake::before;
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::SegmentId;
 use crate::signal::Signal;
+use crate::timeout::before;
 
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
 const LOOKS: u64 = 2;

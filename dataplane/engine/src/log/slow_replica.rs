@@ -3,7 +3,7 @@
 //! A replica is slow if its oldest append has taken longer than both a multiple of its own recent p99.9
 //! latency and a floor. A slow replica is treated as failed, provided that another one is not slow: timeouts
 //! affect performance, never durability. A single timer is armed for the earliest deadline, so there is no
-//! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::awake`]).
+//! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::timeout`]).
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,9 +13,9 @@ use std::time::Duration;
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Env, Instant};
 
-use crate::awake::STEPS;
 use crate::chunks::{Chunks, StoreError};
 use crate::segment::{ShardError, ShardSet};
+use crate::timeout::STEPS;
 
 use super::op::Sink;
 use super::writer::Shared;

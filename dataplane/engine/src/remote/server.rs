@@ -13,7 +13,7 @@ use ashlar_env::{Disk, Env};
 use rustc_hash::{FxHashMap, FxHasher};
 use uuid::Uuid;
 
-use super::post::{Post, way};
+use super::sender::{Post, way};
 use super::{Answer, Changed, Facts, LOOK, Message, Notice, Request, Shown, StoreMessage};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};

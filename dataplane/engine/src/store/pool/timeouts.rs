@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_env::Env;
 use uuid::Uuid;
 
-use crate::awake::{awake, before};
+use crate::timeout::{awake, before};
 
 /// Response timeout of a device.
 const ANSWER_MAX: Duration = Duration::from_secs(5);

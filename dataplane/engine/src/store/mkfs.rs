@@ -16,12 +16,12 @@ use uuid::Uuid;
 
 use super::ChunkStore;
 use super::error::{FormatError, OpenError};
-use super::format::{
+use super::open::{ANSWER_MAX, superblock};
+use crate::format::store::{
     Content, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SLOT_HEADERS_BYTES,
     SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use super::open::{ANSWER_MAX, superblock};
-use crate::awake::while_answered;
+use crate::timeout::while_answered;
 
 /// Maximum number of structure writes in flight.
 const WRITES_MAX: usize = 32;

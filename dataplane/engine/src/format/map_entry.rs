@@ -41,7 +41,7 @@ impl Entry {
     pub const EMPTY: Self = Self { segment: 0, place: 0, crc: 0, birth: 0 };
 
     /// Marks a node that needs no page. Never stored.
-    pub(super) const VACANT: Self = Self { segment: u32::MAX, place: 0, crc: 0, birth: 0 };
+    pub(crate) const VACANT: Self = Self { segment: u32::MAX, place: 0, crc: 0, birth: 0 };
 
     /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
     /// [`Self::EMPTY`].

@@ -12,7 +12,7 @@ use ashlar_env::{Disk, Env};
 
 use super::drain::is_sealed;
 use super::placement::Pin;
-use super::promise::most_segments;
+use super::reservation::most_segments;
 use super::{Inner, Pool, PoolChunk, Wish};
 use crate::chunks::{ChunkStat, Chunks, Help, Promise, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};

@@ -9,7 +9,7 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use uuid::Uuid;
 
 use super::calls::{Call, Calls};
-use super::post::{Post, way};
+use super::sender::{Post, way};
 use super::store::RemoteStore;
 use super::{Answer, Facts, Message, Request, Shown, StoreMessage};
 use crate::chunks::{ChunkStat, StoreError, StoreInfo};

@@ -6,8 +6,8 @@
 
 use crate::ids::GRANULE_BYTES;
 
-use super::entry::{ENTRY_BYTES, Entry};
-use super::tree::Shape;
+use super::map_entry::{ENTRY_BYTES, Entry};
+use crate::map::Shape;
 
 const HEADER_BYTES: usize = 8;
 const FORM_ALL: u16 = 0;
@@ -103,8 +103,8 @@ pub fn decode_any(bytes: &[u8]) -> Option<Box<[Entry]>> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::entry::Address;
     use super::*;
+    use crate::format::map_entry::Address;
     use crate::ids::SegmentId;
     use proptest::prelude::*;
 

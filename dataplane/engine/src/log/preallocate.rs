@@ -6,10 +6,10 @@ use std::task::Poll;
 
 use ashlar_env::Env;
 
-use crate::awake::awake;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::segment::{Replicas, ShardError, ShardSet};
+use crate::timeout::awake;
 
 use super::op::{LogError, Sink};
 use super::state::{Open, Spare};

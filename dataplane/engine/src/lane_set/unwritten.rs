@@ -22,12 +22,12 @@ use ashlar_env::{Disk, Env};
 
 use super::{Groups, PoolLane, lane_of};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, StoreError};
+use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::ids::{GroupId, SegmentKind};
 use crate::lane::{
     Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
 };
 use crate::log::Inventory;
-use crate::log::record::{HEADER_BYTES_MAX, decode_header};
 use crate::remote::AnyStore;
 use crate::segment::own_memory;
 use crate::signal::Signal;

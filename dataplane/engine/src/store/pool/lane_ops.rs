@@ -3,7 +3,7 @@
 use ashlar_env::{Disk, Env};
 
 use super::Pool;
-use super::patience::Patience;
+use super::timeouts::Patience;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::LaneId;
 use crate::lane::delete_chunk;
