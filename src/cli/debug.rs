@@ -9,7 +9,7 @@ use ashlar_cluster::state::{LaneRecord, State};
 use ashlar_cluster::store::{FILE_NAME, Store, refused_beside};
 use ashlar_config::Bytes;
 use ashlar_engine::debug::{self, Found, Known, StoreCheck, What};
-use ashlar_engine::ids::{Epoch, GroupId, LaneId, SegmentId};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
 use ashlar_engine::segment::ShardSet;
 use ashlar_runtime::{
@@ -84,19 +84,19 @@ enum Structure {
     Segment {
         /// The segment, as listed by `dump slots`
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
-        segment: (GroupId, u16, SegmentId),
+        segment: (LaneKey, u16, SegmentId),
     },
     /// The newest checkpoint of a group's lane, with all its parts
     Checkpoint {
         /// The group and lane
         #[arg(value_name = "GROUP/LANE", value_parser = lane)]
-        lane: (GroupId, u16),
+        lane: (LaneKey, u16),
     },
     /// A page of a volume's map, with its entries
     Page {
         /// The segment that a root or an entry points to
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
-        segment: (GroupId, u16, SegmentId),
+        segment: (LaneKey, u16, SegmentId),
         /// The byte offset of the page in the segment
         byte: u32,
     },
@@ -104,22 +104,22 @@ enum Structure {
     Record {
         /// The segment, as listed by `dump slots`
         #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
-        segment: (GroupId, u16, SegmentId),
+        segment: (LaneKey, u16, SegmentId),
         /// The byte offset in the segment, as shown by `dump segment`
         byte: u32,
     },
 }
 
 /// Parses `GROUP/LANE`, with the group in hexadecimal.
-fn lane(text: &str) -> Result<(GroupId, u16), String> {
+fn lane(text: &str) -> Result<(LaneKey, u16), String> {
     let wrong = || format!("`{text}` is not GROUP/LANE, such as 00c0ffee00c0ffee/0");
     let (group, lane) = text.split_once('/').ok_or_else(wrong)?;
     let group = u64::from_str_radix(group, 16).map_err(|_| wrong())?;
-    Ok((GroupId(group), lane.parse().map_err(|_| wrong())?))
+    Ok((LaneKey(group), lane.parse().map_err(|_| wrong())?))
 }
 
 /// Parses `GROUP/LANE/SEGMENT`, with the group in hexadecimal.
-fn segment(text: &str) -> Result<(GroupId, u16, SegmentId), String> {
+fn segment(text: &str) -> Result<(LaneKey, u16, SegmentId), String> {
     let wrong = || format!("`{text}` is not GROUP/LANE/SEGMENT, such as 00c0ffee00c0ffee/0/7");
     let (of, number) = text.rsplit_once('/').ok_or_else(wrong)?;
     let (group, lane) = lane(of).map_err(|_| wrong())?;
@@ -275,11 +275,11 @@ fn known_of_groups(state: &State) -> Known {
     let mut known = Known::default();
     for group in state.groups().values() {
         let copies = group.policy.replicas.into();
-        known.copies.extend(group.lanes().map(|lane| (GroupId(lane.0), copies)));
+        known.copies.extend(group.lanes().map(|lane| (LaneKey(lane.0), copies)));
     }
     for (group, lanes) in state.lanes() {
         for (&lane, record) in lanes {
-            known_of(LaneId { group: GroupId(group.0), lane }, record, &mut known);
+            known_of(LaneId { key: LaneKey(group.0), index: lane }, record, &mut known);
         }
     }
     known
@@ -328,15 +328,15 @@ fn as_json(report: &StoreCheck) -> Value {
             "bytes": device.bytes, "records": device.whole,
         })
     });
-    let groups = report.groups.iter().map(|group| {
+    let groups = report.lanes.iter().map(|group| {
         json!({
-            "group": group_name(group.group), "opened": group.opened, "volumes": group.volumes,
+            "group": group_name(group.key), "opened": group.opened, "volumes": group.volumes,
             "snapshots": group.snapshots, "blocks": group.blocks, "pages": group.pages, "replayed": group.replayed,
         })
     });
     let found = |found: &Found| {
         json!({
-            "device": found.device, "group": found.group.map(group_name), "volume": found.volume.map(|id| id.0),
+            "device": found.device, "group": found.key.map(group_name), "volume": found.volume.map(|id| id.0),
             "snapshot": found.snapshot, "block": found.block, "segment": found.segment, "byte": found.byte,
             "description": found.what,
         })
@@ -350,7 +350,7 @@ fn as_json(report: &StoreCheck) -> Value {
     })
 }
 
-fn group_name(group: GroupId) -> String {
+fn group_name(group: LaneKey) -> String {
     format!("{:016x}", group.0)
 }
 
@@ -366,11 +366,11 @@ fn as_text(report: &StoreCheck) -> String {
             Bytes::new(device.bytes).rounded()
         ));
     }
-    for group in &report.groups {
+    for group in &report.lanes {
         let state = if group.opened { "" } else { ", recovery failed" };
         lines.push(format!(
             "group {}: {}, {}, {}, {}, {} replayed{state}",
-            group_name(group.group),
+            group_name(group.key),
             count(group.volumes, "volume"),
             count(group.snapshots, "snapshot"),
             count(group.blocks, "block"),
@@ -391,7 +391,7 @@ fn as_text(report: &StoreCheck) -> String {
 fn found_line(found: &Found) -> String {
     let mut places = Vec::new();
     places.extend(found.device.clone());
-    places.extend(found.group.map(|group| format!("group {}", group_name(group))));
+    places.extend(found.key.map(|group| format!("group {}", group_name(group))));
     places.extend(found.volume.map(|volume| format!("volume {}", volume.0)));
     places.extend(found.snapshot.map(|snapshot| format!("snapshot {snapshot}")));
     places.extend(found.block.map(|block| format!("block {block}")));
@@ -406,8 +406,8 @@ mod tests {
 
     #[test]
     fn segments_are_named_as_they_are_printed() {
-        assert_eq!(segment("00c0ffee/0/7"), Ok((GroupId(0xC0_FFEE), 0, SegmentId(7))));
-        assert_eq!(lane("11/2"), Ok((GroupId(0x11), 2)));
+        assert_eq!(segment("00c0ffee/0/7"), Ok((LaneKey(0xC0_FFEE), 0, SegmentId(7))));
+        assert_eq!(lane("11/2"), Ok((LaneKey(0x11), 2)));
         for wrong in ["", "7", "x/0/7", "1/2", "1/2/3/4", "1/70000/3"] {
             assert!(segment(wrong).is_err(), "{wrong}");
         }

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::reservation::HostId;
@@ -132,7 +132,7 @@ pub(crate) struct VolumeSpec {
 pub(crate) enum Backing {
     Device(OpenDevice),
     /// A volume of the engine, in this group.
-    Log(GroupId, VolumeId),
+    Log(LaneKey, VolumeId),
     Memory,
     Null,
 }

@@ -9,7 +9,7 @@ use std::future::{Future, pending, ready};
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::DiskError;
 
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId};
 
 /// An error from a chunk store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -249,13 +249,13 @@ pub trait Chunks: Clone + 'static {
     /// Returns the chunk's metadata, if it exists.
     fn stat(&self, id: ChunkId) -> Option<ChunkStat>;
 
-    /// Returns the chunks of `group`, or of all groups, ordered by ID.
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat>;
+    /// Returns the chunks of `key`, or of all groups, ordered by ID.
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat>;
 
     /// Deletes a chunk. Completes when the deletion is durable; only then can its slot be reused.
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
-    /// Durably fences `group`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
+    /// Durably fences `key`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
     /// with [`StoreError::Fenced`].
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }

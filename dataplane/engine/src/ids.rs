@@ -17,23 +17,27 @@ pub const BLOCK_GRANULES: u8 = (BLOCK_BYTES / GRANULE_BYTES) as u8;
 /// Maximum size of a chunk, in granules (16 MiB). Positions take 18 bits of a map entry.
 pub const CHUNK_GRANULES_MAX: u32 = 1 << 18;
 
-/// The engine's ID of a volume group. Generated randomly at creation and never reused.
+/// The key under which a lane's chunks and fences are stored. Never reused.
+///
+/// The first lane of a volume group has the group's random ID as its key; further lanes have the following
+/// numbers. The engine does not know which lanes form a group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GroupId(pub u64);
+pub struct LaneKey(pub u64);
 
-impl fmt::Debug for GroupId {
+impl fmt::Debug for LaneKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "group {:016x}", self.0)
+        write!(f, "lane {:016x}", self.0)
     }
 }
 
-/// A reactor's share of a group.
+/// A lane's identity as recorded in on-disk structures. A lane is one reactor's share of a volume group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LaneId {
-    /// The group.
-    pub group: GroupId,
-    /// The lane's number in its group.
-    pub lane: u16,
+    /// The lane's key.
+    pub key: LaneKey,
+    /// Distinguishes lanes that share a key, and therefore a fence. Always 0 in a node, where each lane has
+    /// its own key.
+    pub index: u16,
 }
 
 /// A segment's number in its lane, from 1; never reused. At 16 MiB each, 32 bits last for 64 PiB of writes.

@@ -15,7 +15,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, BufMut, Env};
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId};
+use crate::ids::{ChunkId, Epoch, LaneKey};
 
 /// The faults that a medium injects.
 #[derive(Clone, Copy, Debug, Default)]
@@ -53,7 +53,7 @@ struct Inner {
 #[derive(Default)]
 struct State {
     chunks: BTreeMap<ChunkId, Stored>,
-    fences: BTreeMap<GroupId, Epoch>,
+    fences: BTreeMap<LaneKey, Epoch>,
     /// The old contents of freed slots.
     leftovers: Vec<Vec<u8>>,
     next_append: u64,
@@ -138,12 +138,11 @@ impl Medium {
         torn
     }
 
-    /// Returns true if an append to `group` with an epoch below `epoch` is in flight.
-    fn is_appending(&self, group: GroupId, epoch: Epoch) -> bool {
+    /// Returns true if an append to `key` with an epoch below `epoch` is in flight.
+    fn is_appending(&self, key: LaneKey, epoch: Epoch) -> bool {
         let state = self.inner.state.borrow();
         let mut chunks = state.chunks.iter();
-        chunks
-            .any(|(id, stored)| id.lane.group == group && stored.epoch < epoch && !stored.pending.is_empty())
+        chunks.any(|(id, stored)| id.lane.key == key && stored.epoch < epoch && !stored.pending.is_empty())
     }
 
     /// Returns the bytes and the seal of a chunk.
@@ -255,8 +254,8 @@ impl<E: Env> MemoryStore<E> {
     }
 }
 
-fn check_fence(state: &State, group: GroupId, epoch: Epoch) -> Result<(), StoreError> {
-    match state.fences.get(&group) {
+fn check_fence(state: &State, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
+    match state.fences.get(&key) {
         Some(&fence) if epoch < fence => Err(StoreError::Fenced { fence: fence.0 }),
         _ => Ok(()),
     }
@@ -285,7 +284,7 @@ impl<E: Env> Chunks for MemoryStore<E> {
         let store = self.clone();
         async move {
             let made = store.go(move |state, inner| {
-                check_fence(state, id.lane.group, epoch)?;
+                check_fence(state, id.lane.key, epoch)?;
                 if state.chunks.contains_key(&id) {
                     return Err(StoreError::Exists);
                 }
@@ -312,9 +311,9 @@ impl<E: Env> Chunks for MemoryStore<E> {
         state.chunks.get(&id).map(|stored| ChunkStat { id, epoch: stored.epoch, sealed: stored.sealed })
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let mut list = self.medium.list();
-        list.retain(|stat| group.is_none_or(|group| group == stat.id.lane.group));
+        list.retain(|stat| key.is_none_or(|key| key == stat.id.lane.key));
         list
     }
 
@@ -322,7 +321,7 @@ impl<E: Env> Chunks for MemoryStore<E> {
         let store = self.clone();
         async move {
             let gone = store.go(move |state, _| {
-                check_fence(state, id.lane.group, epoch)?;
+                check_fence(state, id.lane.key, epoch)?;
                 let stored = state.chunks.remove(&id).ok_or(StoreError::NotFound)?;
                 state.leftovers.push(stored.bytes);
                 Ok(())
@@ -331,16 +330,16 @@ impl<E: Env> Chunks for MemoryStore<E> {
         }
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let store = self.clone();
         async move {
             let fenced = store.go(move |state, _| {
-                check_fence(state, group, epoch)?;
-                state.fences.insert(group, epoch);
+                check_fence(state, key, epoch)?;
+                state.fences.insert(key, epoch);
                 Ok(())
             });
             fenced.await?;
-            while store.medium.is_appending(group, epoch) {
+            while store.medium.is_appending(key, epoch) {
                 store.env.sleep_until(store.env.now().plus(Duration::from_micros(3))).await;
             }
             Ok(())
@@ -362,7 +361,7 @@ impl<E: Env> MemoryChunk<E> {
             return Err(MemoryStore::<E>::disk("a write failed"));
         }
         let mut state = inner.state.borrow_mut();
-        check_fence(&state, self.id.lane.group, epoch)?;
+        check_fence(&state, self.id.lane.key, epoch)?;
         let number = state.next_append;
         state.next_append += 1;
         let stored = state.chunks.get_mut(&self.id).ok_or(StoreError::NotFound)?;
@@ -447,7 +446,7 @@ impl<E: Env> Chunk for MemoryChunk<E> {
         async move {
             let id = chunk.id;
             let sealed = chunk.store.go(move |state, _| {
-                check_fence(state, id.lane.group, epoch)?;
+                check_fence(state, id.lane.key, epoch)?;
                 let stored = state.chunks.get_mut(&id).ok_or(StoreError::NotFound)?;
                 if stored.sealed.is_some_and(|earlier| earlier != seal) {
                     return Err(StoreError::Sealed);

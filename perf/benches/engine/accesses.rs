@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use super::device::{Keeps, pattern, touched};
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -156,7 +156,7 @@ async fn compare(env: ReactorEnv, options: Options) {
         .await
         .expect("an empty device");
     store.set_reserve(reserve_slots(store.info().slots));
-    let lane = LaneId { group: GroupId(1), lane: 0 };
+    let lane = LaneId { key: LaneKey(1), index: 0 };
     let lane =
         Lane::create(env.clone(), vec![store], lane, LaneConfig::default()).await.expect("there is space");
     lane.set_compression(options.compression).await.expect("the log works");
@@ -240,7 +240,7 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
         let device = Keeps(Device::memory(bytes), Rc::clone(&written));
         let store = ChunkStore::format(env.clone(), device, formatting).await.expect("an empty device");
         store.set_reserve(reserve_slots(store.info().slots));
-        let lane = LaneId { group: GroupId(1), lane: 0 };
+        let lane = LaneId { key: LaneKey(1), index: 0 };
         let lane =
             Lane::create(env.clone(), vec![store], lane, scaled(&options)).await.expect("there is space");
         let id = VolumeId(uuid::Uuid::from_u128(2));

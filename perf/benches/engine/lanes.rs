@@ -12,9 +12,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Arguments, two_reactors, value};
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Compression, LaneConfig, VolumeDisk};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::remote::{AnyStore, PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::Durability;
@@ -76,7 +76,7 @@ type Place = (ReactorId, VolumeInfo);
 /// Per-reactor state: the engine, and the volume parts exported to other reactors.
 #[derive(Clone)]
 struct Home {
-    groups: Groups<ReactorEnv, Device>,
+    groups: LaneSet<ReactorEnv, Device>,
     exchange: Exchange<MeshEnd<Message>, Message, Any>,
     parts: Rc<RefCell<Vec<PassThrough<ReactorEnv, LogDisk>>>>,
 }
@@ -134,7 +134,7 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
     let exchange = Exchange::new(mesh.clone(), Limits::default());
     let receive: Box<dyn Fn(ReactorId, StoreMessage)>;
     let groups = if mesh.local_id() == ReactorId(0) {
-        let groups = Groups::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
+        let groups = LaneSet::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
         let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
         let device = device.unwrap_or_else(|| Device::memory(size_bytes));
         let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
@@ -146,7 +146,7 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
         let pool = RemotePool::new(&env, &mesh, ReactorId(0));
         let receiver = pool.clone();
         receive = Box::new(move |_, message| receiver.take_in(message));
-        let groups = Groups::away(env.clone(), pool, LaneConfig::default());
+        let groups = LaneSet::away(env.clone(), pool, LaneConfig::default());
         if let (Some(near), Some(device)) = (groups.near(), device) {
             near.lend(uuid::Uuid::from_u128(1), device);
         }
@@ -169,7 +169,7 @@ fn measure(
 ) -> Vec<f64> {
     let share = size.volume_bytes / on.len() as u64;
     let place = |(at, reactor): (usize, &ReactorHandle<Message>)| {
-        let part = reactor.call(move |env, _| part(env, GroupId(first + at as u64), at, share));
+        let part = reactor.call(move |env, _| part(env, LaneKey(first + at as u64), at, share));
         (reactor.id(), part.wait().expect("the reactor lives"))
     };
     let places: Vec<Place> = on.iter().enumerate().map(place).collect();
@@ -193,8 +193,8 @@ fn measure(
         let clear = reactor.call(move |_, _| async move {
             let home = home();
             home.parts.borrow_mut().clear();
-            for group in home.groups.open_groups() {
-                home.groups.delete_volume(group, VOLUME).await.expect("the device works");
+            for key in home.groups.open_groups() {
+                home.groups.delete_volume(key, VOLUME).await.expect("the device works");
             }
         });
         clear.wait().expect("the reactor lives");
@@ -203,13 +203,13 @@ fn measure(
 }
 
 /// Creates one part of the volume on this reactor.
-async fn part(env: ReactorEnv, group: GroupId, at: usize, size_bytes: u64) -> VolumeInfo {
+async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> VolumeInfo {
     let home = home();
-    let made = home.groups.create_volume(group, VOLUME, size_bytes, Compression::None).await;
+    let made = home.groups.create_volume(key, VOLUME, size_bytes, Compression::None).await;
     made.expect("there is space");
-    let disk = home.groups.disk(group, VOLUME, 4096).expect("it was made");
+    let disk = home.groups.disk(key, VOLUME, 4096).expect("it was made");
     let settings = Settings {
-        id: part_id(VOLUME, at + group.0 as usize),
+        id: part_id(VOLUME, at + key.0 as usize),
         block_size: BlockSize::B4096,
         read_only: false,
         reservations: Reservations::default().into(),

@@ -18,7 +18,7 @@ use super::device::{Keeps, pattern, touched};
 use super::plot::{self, Second};
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -32,7 +32,7 @@ const BLOCK_BYTES: u64 = 4096;
 const FILL_BYTES: usize = 128 << 10;
 const SLOT_BYTES: u64 = 16 << 20;
 const LEAF_BYTES: usize = 8 << 10;
-const LANE: LaneId = LaneId { group: GroupId(1), lane: 0 };
+const LANE: LaneId = LaneId { key: LaneKey(1), index: 0 };
 
 #[derive(Clone, Debug)]
 struct Options {

@@ -12,9 +12,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::{Arguments, two_reactors, value};
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::CopyStore;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -35,7 +35,7 @@ const CASES: [(&str, bool, usize, usize); 5] = [
     ("128 KiB random read, depth 8", false, 128 << 10, 8),
 ];
 
-type Home = Groups<ReactorEnv, Device>;
+type Home = LaneSet<ReactorEnv, Device>;
 
 thread_local! {
     static HOME: RefCell<Option<Home>> = const { RefCell::new(None) };
@@ -84,7 +84,7 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
     });
     let stores = CopyStore::all(groups.pool(), 1);
     HOME.set(Some(groups));
-    let id = LaneId { group: GroupId(6), lane: 0 };
+    let id = LaneId { key: LaneKey(6), index: 0 };
     let lane = Lane::create(env.clone(), stores, id, LaneConfig::default()).await.expect("there is space");
     let number = lane.create_volume(VOLUME, size.volume_bytes).await.expect("there is space");
     let rates = run_all(&env, &lane.disk(number, 4096), size).await;
@@ -105,17 +105,17 @@ fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
 }
 
 /// Creates a group on `reactor` and returns its kIOPS per case.
-fn measure(reactor: &ReactorHandle<StoreMessage>, group: u64, size: Size) -> Vec<f64> {
+fn measure(reactor: &ReactorHandle<StoreMessage>, key: u64, size: Size) -> Vec<f64> {
     let run = reactor.call(move |env, _| async move {
         let groups = HOME.with_borrow(Clone::clone).expect("it was set up");
-        let group = GroupId(group);
+        let key = LaneKey(key);
         groups
-            .create_volume(group, VOLUME, size.volume_bytes, Compression::None)
+            .create_volume(key, VOLUME, size.volume_bytes, Compression::None)
             .await
             .expect("there is space");
-        let disk = groups.disk(group, VOLUME, 4096).expect("it was made");
+        let disk = groups.disk(key, VOLUME, 4096).expect("it was made");
         let rates = run_all(&env, &disk, size).await;
-        groups.delete_volume(group, VOLUME).await.expect("the device works");
+        groups.delete_volume(key, VOLUME).await.expect("the device works");
         rates
     });
     run.wait().expect("the reactor lives")

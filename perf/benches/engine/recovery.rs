@@ -15,7 +15,7 @@ use std::time::Instant;
 use super::device::Keeps;
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -25,7 +25,7 @@ use ashlar_env::{Env, Rng};
 use ashlar_runtime::{Device, OpenDevice, OpenOptions, ReactorEnv};
 
 const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
-const LANE: LaneId = LaneId { group: GroupId(1), lane: 0 };
+const LANE: LaneId = LaneId { key: LaneKey(1), index: 0 };
 const FILL_BYTES: usize = 128 << 10;
 /// Number of most recent writes to read back.
 const LOOKED_AT: usize = 1000;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use ashlar_cluster::state::{Action, ApiErrorKind, Growth, Reason};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::ChunkStore;
 use ashlar_runtime::{Device, ReactorEnv};
 
@@ -19,8 +19,8 @@ use super::NodeStorage;
 use super::home::Home;
 
 /// The groups whose fences are [`Growth::all`] and [`Growth::devices`].
-const ALL: GroupId = GroupId(u64::MAX);
-const DEVICES: GroupId = GroupId(u64::MAX - 1);
+const ALL: LaneKey = LaneKey(u64::MAX);
+const DEVICES: LaneKey = LaneKey(u64::MAX - 1);
 
 /// By how much devices are ahead of every state that there was, once an older one has gone another way.
 const PARTED: u64 = 1 << 32;
@@ -44,13 +44,13 @@ impl Home {
     pub(super) fn knows_newer_history(
         &self,
         store: &ChunkStore<ReactorEnv, Device>,
-        open: &BTreeSet<GroupId>,
+        open: &BTreeSet<LaneKey>,
     ) -> bool {
         let pool = self.groups.pool();
         let (stores, in_pool) = (pool.stores(), pool.groups());
         let is_ahead =
-            |group: GroupId| stores.iter().all(|other| other.fence_of(group) < store.fence_of(group));
-        let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.group).collect();
+            |group: LaneKey| stores.iter().all(|other| other.fence_of(group) < store.fence_of(group));
+        let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.key).collect();
         // An open group without chunks in the pool is one that the control state records as never written.
         on_store.intersection(open).any(|group| is_ahead(ALL) || is_ahead(*group) || !in_pool.contains(group))
     }

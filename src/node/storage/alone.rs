@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::SnapshotNumber;
 use ashlar_engine::signal::Signal;
 use ashlar_env::{Clock, Instant, Spawn};
@@ -52,9 +52,9 @@ pub(super) struct Alone(Rc<Known>);
 
 #[derive(Default)]
 struct Known {
-    found: RefCell<BTreeMap<(GroupId, SnapshotNumber), Found>>,
+    found: RefCell<BTreeMap<(LaneKey, SnapshotNumber), Found>>,
     /// Those that are looked for, the next one last. A lane has an entry as long as somebody looks.
-    sought: RefCell<BTreeMap<GroupId, Vec<SnapshotNumber>>>,
+    sought: RefCell<BTreeMap<LaneKey, Vec<SnapshotNumber>>>,
     told: Signal,
 }
 
@@ -64,7 +64,7 @@ impl Alone {
     pub async fn find<E: Clock + Spawn + Clone + 'static>(
         &self,
         env: &E,
-        group: GroupId,
+        group: LaneKey,
         holder: impl Holder,
         wanted: &BTreeSet<u64>,
     ) -> BTreeMap<u64, u64> {
@@ -87,7 +87,7 @@ impl Known {
     fn due(
         &self,
         now: Instant,
-        group: GroupId,
+        group: LaneKey,
         holder: &impl Holder,
         wanted: &BTreeSet<u64>,
     ) -> BTreeSet<SnapshotNumber> {
@@ -103,7 +103,7 @@ impl Known {
     }
 
     /// Has these looked for before all others, the oldest first. Whether nobody is at it yet.
-    fn seek(&self, group: GroupId, due: &BTreeSet<SnapshotNumber>) -> bool {
+    fn seek(&self, group: LaneKey, due: &BTreeSet<SnapshotNumber>) -> bool {
         let mut sought = self.sought.borrow_mut();
         let is_new = !sought.contains_key(&group);
         let of_group = sought.entry(group).or_default();
@@ -113,7 +113,7 @@ impl Known {
     }
 
     /// Looks for all that is sought of a lane, one after the other.
-    async fn look(self: Rc<Self>, clock: impl Clock, group: GroupId, holder: impl Holder) {
+    async fn look(self: Rc<Self>, clock: impl Clock, group: LaneKey, holder: impl Holder) {
         let next = || self.sought.borrow().get(&group).and_then(|sought| sought.last().copied());
         while let Some(number) = next() {
             let (all, has_copies) = holder.snapshots();
@@ -136,7 +136,7 @@ impl Known {
     }
 
     /// What is known of `wanted`; of what changes all the time as it was found last.
-    fn of(&self, group: GroupId, holder: &impl Holder, wanted: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
+    fn of(&self, group: LaneKey, holder: &impl Holder, wanted: &BTreeSet<u64>) -> BTreeMap<u64, u64> {
         let (all, _) = holder.snapshots();
         let found = self.found.borrow();
         let asked = all.iter().copied().filter(|number| wanted.contains(&u64::from(*number)));
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    const GROUP: GroupId = GroupId(1);
+    const GROUP: LaneKey = LaneKey(1);
 
     /// Snapshots of which each takes a time of its own to walk through.
     #[derive(Clone)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::service::{CheckedGroup, Damaged, Progress};
 use ashlar_cluster::state::{Group, GroupId, Name, VolumeId};
-use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Damage, LaneError, Verified};
 use ashlar_env::{Clock, Spawn};
 
@@ -32,20 +32,20 @@ pub(super) type Checks = RefCell<BTreeMap<u64, Rc<Check>>>;
 #[derive(Default)]
 pub(super) struct Check {
     /// What was found, by group.
-    found: RefCell<Vec<(EngineGroup, Rc<RefCell<Verified>>)>>,
+    found: RefCell<Vec<(LaneKey, Rc<RefCell<Verified>>)>>,
     /// Somebody wants it to end.
     is_stopped: Cell<bool>,
 }
 
 impl Home {
     /// Gets ready to verify `group`, or all, as far as they are on this reactor.
-    pub fn expect_check(&self, operation: u64, group: Option<EngineGroup>) {
+    pub fn expect_check(&self, operation: u64, group: Option<LaneKey>) {
         let mut checks = self.checks.borrow_mut();
         checks.insert(operation, Rc::default());
         while checks.len() > KEPT {
             checks.pop_first();
         }
-        let size = |group: &EngineGroup| {
+        let size = |group: &LaneKey| {
             let report = self.groups.lane(*group).map(|lane| lane.report());
             report.map_or(0, |report| report.live_bytes * u64::from(report.copies))
         };
@@ -54,7 +54,7 @@ impl Home {
     }
 
     /// Begins to verify `group`, or all, reactor by reactor; says so to the control plane when it has ended.
-    pub fn check(self: Rc<Self>, operation: u64, group: Option<EngineGroup>, control: Control) {
+    pub fn check(self: Rc<Self>, operation: u64, group: Option<LaneKey>, control: Control) {
         let home = Rc::clone(&self);
         self.env().spawn(async move {
             let seats = &home.seats;
@@ -86,18 +86,14 @@ impl Home {
     }
 
     /// `group`, if it is open on this reactor, or all that are.
-    fn groups_of(&self, group: Option<EngineGroup>) -> Vec<EngineGroup> {
+    fn groups_of(&self, group: Option<LaneKey>) -> Vec<LaneKey> {
         let mut open = self.groups.open_groups();
         open.retain(|open| group.is_none_or(|group| group == self.seats.lane(*open).of));
         open
     }
 
     /// Verifies those groups that are on this reactor. Which.
-    async fn check_here(
-        &self,
-        operation: u64,
-        group: Option<EngineGroup>,
-    ) -> Result<Vec<EngineGroup>, String> {
+    async fn check_here(&self, operation: u64, group: Option<LaneKey>) -> Result<Vec<LaneKey>, String> {
         let check = self.checks.borrow().get(&operation).cloned().unwrap_or_default();
         let (mut verified, mut before) = (Vec::new(), 0);
         for group in self.groups_of(group) {
@@ -151,7 +147,7 @@ impl Home {
     pub fn checked(&self, operation: u64) -> Option<Vec<CheckedGroup>> {
         let check = self.checks.borrow().get(&operation).cloned()?;
         let found = check.found.borrow();
-        let checked = |(group, found): &(EngineGroup, Rc<RefCell<Verified>>)| {
+        let checked = |(group, found): &(LaneKey, Rc<RefCell<Verified>>)| {
             checked_group(&self.seats.lane(*group), &found.borrow())
         };
         Some(found.iter().map(checked).collect())
@@ -159,19 +155,19 @@ impl Home {
 }
 
 /// The groups of the control state that are to be verified, by name, with their lanes.
-type Wanted = BTreeMap<Name, Vec<EngineGroup>>;
+type Wanted = BTreeMap<Name, Vec<LaneKey>>;
 
-fn wanted(control: &Control, only: Option<EngineGroup>) -> Wanted {
+fn wanted(control: &Control, only: Option<LaneKey>) -> Wanted {
     let Some(control) = control.get() else { return Wanted::new() };
     let state = control.state();
     let groups = state.log_groups().filter(|(_, group)| only.is_none_or(|only| only.0 == group.id.0));
-    let lanes = |group: &Group| group.lanes().map(|lane| EngineGroup(lane.0)).collect();
+    let lanes = |group: &Group| group.lanes().map(|lane| LaneKey(lane.0)).collect();
     groups.map(|(name, group)| (name.clone(), lanes(group))).collect()
 }
 
 /// What to say of groups that were there `before` and `after` the check and are not among those `verified`.
-fn missed(before: &Wanted, after: &Wanted, verified: &[EngineGroup]) -> Option<String> {
-    let is_missed = |(name, lanes): &(&Name, &Vec<EngineGroup>)| {
+fn missed(before: &Wanted, after: &Wanted, verified: &[LaneKey]) -> Option<String> {
+    let is_missed = |(name, lanes): &(&Name, &Vec<LaneKey>)| {
         after.get(*name) == Some(*lanes) && !lanes.iter().all(|lane| verified.contains(lane))
     };
     let names: Vec<_> = before.iter().filter(is_missed).map(|(name, _)| name.as_str()).collect();

@@ -13,9 +13,9 @@ use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
 use ashlar_cluster::state::{self, ApiErrorKind, Compression, Reason};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
-use ashlar_engine::ids::{BLOCK_BYTES, GroupId};
+use ashlar_engine::ids::{BLOCK_BYTES, LaneKey};
 use ashlar_engine::lane::{self, Copies, LaneConfig, LaneError, SnapshotNumber, SnapshotReport};
-use ashlar_engine::lane_set::{Groups, UnwrittenGroup};
+use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_engine::store::{ChunkStore, FormatOptions, OpenError, OpenOptions as StoreOptions};
@@ -62,7 +62,7 @@ pub(super) fn engine_compression(policy: Compression) -> lane::Compression {
 /// The engine's part on a reactor.
 pub(super) struct Home {
     env: ReactorEnv,
-    pub groups: Groups<ReactorEnv, Device>,
+    pub groups: LaneSet<ReactorEnv, Device>,
     /// All reactors.
     pub seats: Arc<Seats>,
     /// The control plane, once it runs.
@@ -91,7 +91,7 @@ pub(super) struct Home {
 
 /// A volume of the engine that is served.
 struct Served {
-    group: GroupId,
+    group: LaneKey,
     volume: VolumeId,
     block_bytes: u32,
     disk: Weak<RefCell<LogDisk>>,
@@ -140,12 +140,12 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
     let SetUp { seats, config, space, counts, control, inventory } = engine;
     let at = seats.pool().id();
     let (groups, way) = if mesh.local_id() == at {
-        let groups = Groups::new(env.clone(), Uuid::nil(), config);
+        let groups = LaneSet::new(env.clone(), Uuid::nil(), config);
         let server = PoolServer::start(env, mesh, groups.pool().clone());
         (groups, Way::Here(server))
     } else {
         let pool = RemotePool::new(env, mesh, at);
-        (Groups::away(env.clone(), pool.clone(), config), Way::There(pool))
+        (LaneSet::away(env.clone(), pool.clone(), config), Way::There(pool))
     };
     let coordinator = KeptDecisions::new(env.clone(), Control::clone(&control), inventory);
     groups.set_coordinator(Rc::new(coordinator));
@@ -363,7 +363,7 @@ impl Home {
         device: OpenDevice,
         id: Uuid,
         failed: bool,
-        open: &BTreeSet<GroupId>,
+        open: &BTreeSet<LaneKey>,
     ) -> Result<(), String> {
         let device = device.attach(&self.env).map_err(|error| error.to_string())?;
         // It is tried again if it does not answer, and others wait to be served meanwhile.
@@ -391,7 +391,7 @@ impl Home {
     }
 
     /// The groups with something on a device that takes no writes.
-    pub fn groups_on_failed_devices(&self) -> BTreeSet<GroupId> {
+    pub fn groups_on_failed_devices(&self) -> BTreeSet<LaneKey> {
         let pool = self.groups.pool();
         let failed = pool.stores().into_iter().filter(|store| store.failure().is_some());
         failed.flat_map(|store| pool.groups_on(store.device())).collect()
@@ -448,11 +448,11 @@ impl Home {
 
     pub async fn create_volume(&self, new: &LogVolume) -> Result<(), Reason> {
         let compression = engine_compression(new.policy.compression);
-        let (group, id) = (GroupId(new.group.0), VolumeId(new.volume.0));
+        let (group, id) = (LaneKey(new.group.0), VolumeId(new.volume.0));
         let copies = usize::from(new.policy.replicas);
         if new.is_lazy {
             let volumes = BTreeMap::from([(id, new.size_bytes)]);
-            self.groups.declare_unwritten(group, UnwrittenGroup { replicas: copies, compression, volumes });
+            self.groups.declare_unwritten(group, UnwrittenLane { replicas: copies, compression, volumes });
             return Ok(());
         }
         if !new.is_first && !self.groups.is_open(group) {
@@ -468,14 +468,14 @@ impl Home {
     }
 
     /// How many lanes the volume group of this one has.
-    fn lanes_beside(&self, group: GroupId) -> usize {
+    fn lanes_beside(&self, group: LaneKey) -> usize {
         self.seats.lane(group).stripes.parts()
     }
 
     /// Makes a volume larger, if it is smaller than this. Its size before, in bytes, if it was.
     pub async fn grow_volume(
         &self,
-        group: GroupId,
+        group: LaneKey,
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<Option<u64>, Reason> {
@@ -496,7 +496,7 @@ impl Home {
 
     pub async fn resize_volume(
         &self,
-        group: GroupId,
+        group: LaneKey,
         id: VolumeId,
         size_bytes: u64,
     ) -> Result<(), LaneError> {
@@ -534,7 +534,7 @@ impl Home {
         Ok(disk)
     }
 
-    fn log_disk(&self, group: GroupId, volume: VolumeId, block_bytes: u32) -> Option<LogDisk> {
+    fn log_disk(&self, group: LaneKey, volume: VolumeId, block_bytes: u32) -> Option<LogDisk> {
         let unwritten = self.groups.unwritten_disk(group, volume, block_bytes).map(LogDisk::Unwritten);
         unwritten.or_else(|| self.groups.disk(group, volume, block_bytes).map(LogDisk::Lane))
     }
@@ -553,7 +553,7 @@ impl Home {
     /// Deletes volumes and snapshots of a group other than these.
     pub async fn drop_unknown(
         &self,
-        group: GroupId,
+        group: LaneKey,
         volumes: &BTreeSet<VolumeId>,
         snapshots: &BTreeSet<u64>,
     ) -> Result<(), LaneError> {
@@ -571,7 +571,7 @@ impl Home {
         Ok(())
     }
 
-    pub async fn set_compression(&self, group: GroupId, policy: Compression) -> Result<(), LaneError> {
+    pub async fn set_compression(&self, group: LaneKey, policy: Compression) -> Result<(), LaneError> {
         let wanted = engine_compression(policy);
         self.groups.compress_unwritten(group, wanted).await;
         match self.groups.lane(group) {
@@ -580,12 +580,12 @@ impl Home {
         }
     }
 
-    pub async fn snapshot(&self, group: GroupId) -> Result<u64, Reason> {
+    pub async fn snapshot(&self, group: LaneKey) -> Result<u64, Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoVolume))?;
         lane.snapshot().await.map(u64::from).map_err(|error| reason(&error))
     }
 
-    pub async fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> Result<(), LaneError> {
+    pub async fn delete_snapshot(&self, group: LaneKey, snapshot: u64) -> Result<(), LaneError> {
         match self.groups.lane(group) {
             Some(lane) => match lane.delete_snapshot(number(snapshot)).await {
                 Err(LaneError::NoSnapshot) => Ok(()),
@@ -595,24 +595,24 @@ impl Home {
         }
     }
 
-    pub async fn settle(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+    pub async fn settle(&self, group: LaneKey, snapshot: u64) -> Result<(), Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
         lane.settle(number(snapshot)).await.map_err(|error| reason(&error))
     }
 
-    pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+    pub async fn prepare_restore(&self, group: LaneKey, snapshot: u64) -> Result<(), Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
         lane.prepare_restore(number(snapshot)).await.map_err(|error| reason(&error))
     }
 
-    pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+    pub async fn restore(&self, group: LaneKey, snapshot: u64) -> Result<(), Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
         lane.restore(number(snapshot)).await.map_err(|error| reason(&error))
     }
 
     pub async fn clone_volume(
         &self,
-        group: GroupId,
+        group: LaneKey,
         snapshot: u64,
         from: VolumeId,
         to: VolumeId,
@@ -622,7 +622,7 @@ impl Home {
     }
 
     pub async fn diff(&self, query: DiffQuery) -> Result<Diff, Reason> {
-        let lane = self.groups.lane(GroupId(query.group.0)).ok_or_else(|| reason(&LaneError::NoVolume))?;
+        let lane = self.groups.lane(LaneKey(query.group.0)).ok_or_else(|| reason(&LaneError::NoVolume))?;
         let volume = lane.number_of(VolumeId(query.volume.0)).ok_or_else(|| reason(&LaneError::NoVolume))?;
         let start = query.offset_bytes / BLOCK_BYTES as u64;
         let (from, to) = (number(query.from), query.to.map(number));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneNote, LaneRecord, LaneSeal};
-use ashlar_engine::ids::{Epoch, GroupId, LaneId, SegmentId};
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, Refused};
 use ashlar_engine::segment::ShardSet;
 use ashlar_env::{Clock, Spawn};
@@ -48,13 +48,13 @@ impl KeptDecisions {
 
     fn record<T>(&self, lane: LaneId, look: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
         let state = self.control.get()?.state();
-        state.lanes().get(&state::GroupId(lane.group.0))?.get(&lane.lane).map(look)
+        state.lanes().get(&state::GroupId(lane.key.0))?.get(&lane.index).map(look)
     }
 
     fn keep(&self, lane: LaneId, note: LaneNote) -> impl Future<Output = Result<(), Refused>> + 'static {
         let (env, control) = (self.env.clone(), Control::clone(&self.control));
         let end = env.now().plus(TRIED_MAX);
-        let action = Action::NoteLane { group: state::GroupId(lane.group.0), lane: lane.lane, note };
+        let action = Action::NoteLane { group: state::GroupId(lane.key.0), lane: lane.index, note };
         async move {
             loop {
                 let Some(control) = control.get() else {
@@ -161,7 +161,7 @@ impl Coordinator for KeptDecisions {
             self.env.spawn(async move {
                 if let Err(refused) = forgotten.await {
                     tracing::warn!(
-                        group = ?GroupId(lane.group.0),
+                        group = ?LaneKey(lane.key.0),
                         "cannot delete a lane's recovery metadata: {refused}"
                     );
                 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_cluster::api::ExtentView;
 use ashlar_cluster::service::{Diff, DiffQuery};
 use ashlar_cluster::state::{self, ApiErrorKind, LANES_MAX, Reason};
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::multi_lane::{self, Member, Unrestored};
 use ashlar_engine::lane::{LaneError, SnapshotNumber};
 use ashlar_engine::lane_set::PoolLane;
@@ -28,9 +28,9 @@ const AGAIN: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lane {
     /// The volume group, which has the identity of its first lane.
-    pub of: GroupId,
+    pub of: LaneKey,
     /// The lane, as the engine knows it.
-    pub group: GroupId,
+    pub group: LaneKey,
     /// Its number in the volume group.
     pub number: usize,
     /// How volumes are dealt out, in bytes.
@@ -41,8 +41,8 @@ const _: () = assert!(PARTS_MAX == LANES_MAX as usize);
 
 impl Lane {
     /// Lane `number` of so many of the volume group `of`.
-    pub fn new(of: GroupId, number: usize, lanes: usize) -> Self {
-        let group = GroupId(of.0 + number as u64);
+    pub fn new(of: LaneKey, number: usize, lanes: usize) -> Self {
+        let group = LaneKey(of.0 + number as u64);
         Self { of, group, number, stripes: Stripes::of_bytes(lanes) }
     }
 
@@ -67,7 +67,7 @@ impl Lane {
 struct Far {
     env: ReactorEnv,
     seats: Arc<Seats>,
-    group: GroupId,
+    group: LaneKey,
 }
 
 type EngineLane = PoolLane<ReactorEnv, Device>;
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn differences_of_lanes_are_put_together() {
-        let lanes = [0, 1].map(|number| Lane::new(GroupId(7), number, 2));
+        let lanes = [0, 1].map(|number| Lane::new(LaneKey(7), number, 2));
         let query = |extents_max| DiffQuery {
             group: StateGroup(7),
             volume: StateVolume(Uuid::nil()),
@@ -254,8 +254,8 @@ mod tests {
 
     #[test]
     fn blocks_are_named_as_hosts_know_them() {
-        let lane = Lane::new(GroupId(7), 1, 4);
-        assert_eq!((lane.group, lane.whole_block(0), lane.whole_block(513)), (GroupId(8), 512, 5 * 512 + 1));
+        let lane = Lane::new(LaneKey(7), 1, 4);
+        assert_eq!((lane.group, lane.whole_block(0), lane.whole_block(513)), (LaneKey(8), 512, 5 * 512 + 1));
         assert_eq!((lane.share_of(3 * MIB), lane.share_of(64 * MIB)), (MIB, 16 * MIB));
     }
 }

@@ -42,7 +42,7 @@ use ashlar_cluster::state::{
     ApiErrorKind, DeviceState, Group, GroupId, OperationKind, Reason, State, Volume, VolumeId,
 };
 use ashlar_config::Config;
-use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::log::Inventory;
 use ashlar_env::Spawn;
@@ -90,7 +90,7 @@ pub(crate) struct NodeStorage {
     /// Groups that are closed because a device of theirs was taken away.
     away: Mutex<BTreeSet<GroupId>>,
     /// Why the last attempt to open a lane failed.
-    open_errors: Mutex<BTreeMap<EngineGroup, String>>,
+    open_errors: Mutex<BTreeMap<LaneKey, String>>,
     /// Devices know of a newer control state.
     is_older: AtomicBool,
     scrub: Arc<EngineCounts>,
@@ -265,9 +265,9 @@ impl NodeStorage {
     async fn start_groups(&self, state: &State) {
         let mut known = BTreeMap::new();
         for (_, group) in state.log_groups() {
-            self.seats.spread(EngineGroup(group.id.0), group.policy.lanes);
+            self.seats.spread(LaneKey(group.id.0), group.policy.lanes);
             let what = (group.ana_group_id, group.policy.replicas);
-            known.extend(group.lanes().map(|lane| (EngineGroup(lane.0), what)));
+            known.extend(group.lanes().map(|lane| (LaneKey(lane.0), what)));
         }
         // While devices are missing, the engine opens only the groups that it can prove complete.
         let inventory = self.take_inventory(state).await;
@@ -281,7 +281,7 @@ impl NodeStorage {
         let found = self.seats.run(|home| async move { home.groups.found() }).await.unwrap_or_default();
         let Ok(open) = self.open_groups().await else { return };
         // In the order in which they were made, as far as that is known.
-        let number = |group: &EngineGroup| known.get(group).map_or(u32::MAX, |(number, _)| *number);
+        let number = |group: &LaneKey| known.get(group).map_or(u32::MAX, |(number, _)| *number);
         let mut found = Vec::from_iter(found);
         found.sort_by_key(number);
         let mut without_space = Vec::new();
@@ -311,15 +311,15 @@ impl NodeStorage {
             let _ = self.recover(group, copies).await;
         }
         self.start_unwritten(state, &open, all_there).await;
-        let is_new = |group: &&Group| group.lanes().any(|lane| !open.contains(&EngineGroup(lane.0)));
+        let is_new = |group: &&Group| group.lanes().any(|lane| !open.contains(&LaneKey(lane.0)));
         for group in state.groups().values().filter(is_new) {
-            self.finish_restore(EngineGroup(group.id.0)).await;
+            self.finish_restore(LaneKey(group.id.0)).await;
             let volumes =
                 state.volumes().values().filter(|volume| state.groups()[&volume.group()].id == group.id);
             let volumes: BTreeSet<_> = volumes.map(|volume| EngineVolume(volume.id.0)).collect();
             let snapshots: BTreeSet<_> = group.snapshots.values().map(|snapshot| snapshot.id).collect();
             if !is_older {
-                self.drop_unknown(EngineGroup(group.id.0), volumes, snapshots).await;
+                self.drop_unknown(LaneKey(group.id.0), volumes, snapshots).await;
             }
             self.set_policy(group.id, group.policy).await;
         }
@@ -327,7 +327,7 @@ impl NodeStorage {
     }
 
     /// Opens a group. Why not is logged.
-    async fn recover(&self, group: EngineGroup, copies: u8) -> Result<(), LaneError> {
+    async fn recover(&self, group: LaneKey, copies: u8) -> Result<(), LaneError> {
         let open = move |home: Rc<Home>| async move { home.groups.open_copies(group, copies.into()).await };
         match self.seats.run_in(group, open).await {
             Ok(Ok(recovery)) => {
@@ -346,7 +346,7 @@ impl NodeStorage {
     }
 
     /// The groups that are in use, on any reactor.
-    async fn open_groups(&self) -> Result<BTreeSet<EngineGroup>, Reason> {
+    async fn open_groups(&self) -> Result<BTreeSet<LaneKey>, Reason> {
         let open = self.seats.run_on_all(|home| async move { home.groups.open_groups() }).await?;
         Ok(open.into_iter().flatten().collect())
     }
@@ -362,18 +362,13 @@ impl NodeStorage {
         let _ = self.seats.run(end).await;
     }
 
-    async fn discard(&self, group: EngineGroup) -> Result<(), String> {
+    async fn discard(&self, group: LaneKey) -> Result<(), String> {
         let discarded = self.seats.run(move |home| async move { home.groups.discard(group).await }).await;
         discarded.map_err(|reason| reason.cause)?.map_err(|error| error.to_string())
     }
 
     /// Deletes what the control state does not know of a group.
-    async fn drop_unknown(
-        &self,
-        group: EngineGroup,
-        volumes: BTreeSet<EngineVolume>,
-        snapshots: BTreeSet<u64>,
-    ) {
+    async fn drop_unknown(&self, group: LaneKey, volumes: BTreeSet<EngineVolume>, snapshots: BTreeSet<u64>) {
         let drop = move |home: Rc<Home>, lane: Lane| async move {
             home.drop_unknown(lane.group, &volumes, &snapshots).await
         };
@@ -389,7 +384,7 @@ impl NodeStorage {
     /// # Errors
     /// Why it cannot be served, for people.
     pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Place>, String> {
-        let (id, group) = (EngineVolume(volume.id.0), EngineGroup(group.id.0));
+        let (id, group) = (EngineVolume(volume.id.0), LaneKey(group.id.0));
         // All parts have the same reservations.
         let whole = super::spec_of(volume, Backing::Log(group, id))?;
         let (control, may_change) = (Control::clone(&self.control), !self.is_older());
@@ -420,7 +415,7 @@ impl NodeStorage {
     /// # Errors
     /// [`ApiErrorKind::NoSpace`] where it is thick and there is no space for that.
     pub async fn grow_volume(&self, group: GroupId, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
-        let (group, volume) = (EngineGroup(group.0), EngineVolume(volume.0));
+        let (group, volume) = (LaneKey(group.0), EngineVolume(volume.0));
         let grow = move |home: Rc<Home>, lane: Lane| async move {
             home.grow_volume(lane.group, volume, lane.share_of(size_bytes)).await
         };
@@ -454,7 +449,7 @@ impl NodeStorage {
         let all_there = self.faults.lock().expect("no panic while held").is_empty();
         let failing = self.seats.run(|home| async move { home.groups_on_failed_devices() }).await?;
         let alone = state.groups().values().filter(|group| group.policy.replicas == 1);
-        let alone = alone.flat_map(|group| group.lanes().map(|lane| EngineGroup(lane.0)));
+        let alone = alone.flat_map(|group| group.lanes().map(|lane| LaneKey(lane.0)));
         let stay: BTreeSet<_> = alone.filter(|group| !all_there || failing.contains(group)).collect();
         let shut = self.seats.run_on_all(move |home| {
             let stay = stay.clone();
@@ -467,7 +462,7 @@ impl NodeStorage {
         let open = self.open_groups().await?;
         let mut away = self.away.lock().expect("no panic while held");
         let is_open = |lane: &Lane| open.contains(&lane.group);
-        away.retain(|group| !self.seats.lanes(EngineGroup(group.0)).iter().all(is_open));
+        away.retain(|group| !self.seats.lanes(LaneKey(group.0)).iter().all(is_open));
         Ok(())
     }
 
@@ -557,12 +552,12 @@ impl NodeStorage {
     async fn groups_on<'a>(&self, state: &'a State, device: Uuid) -> Result<Vec<&'a Group>, Reason> {
         let on = move |home: Rc<Home>| async move { home.groups.pool().groups_on(device) };
         let on = self.seats.run(on).await?;
-        let is_on = |group: &&Group| group.lanes().any(|lane| on.contains(&EngineGroup(lane.0)));
+        let is_on = |group: &&Group| group.lanes().any(|lane| on.contains(&LaneKey(lane.0)));
         Ok(state.groups().values().filter(is_on).collect())
     }
 
     /// A volume came or went, perhaps with its group.
-    async fn settle_place(&self, group: EngineGroup) {
+    async fn settle_place(&self, group: LaneKey) {
         // One that is only closed is opened again where its volumes are served.
         if self.seats.reactors().len() == 1 || self.away().contains(&GroupId(group.0)) {
             return;

@@ -8,9 +8,9 @@ use ashlar_cluster::api::{DeviceSpaceView, ExtentView, SpaceView};
 use ashlar_cluster::service::{Diff, DiffQuery, LiveStorage, SnapshotSpace};
 use ashlar_cluster::state::{GroupId, State, VolumeId};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, LaneReport, ScrubDamage, SnapshotNumber, VolumeNumber, VolumeReport};
-use ashlar_engine::lane_set::{Groups, PoolLane};
+use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_runtime::{Device, ReactorEnv};
@@ -113,7 +113,7 @@ impl Home {
     /// What snapshots of a group hold, and hold alone, as far as that is known in good time.
     pub async fn snapshot_space(
         &self,
-        group: EngineGroup,
+        group: LaneKey,
         snapshots: &BTreeSet<u64>,
     ) -> BTreeMap<u64, SnapshotSpace> {
         let Some(lane) = self.groups.lane(group) else { return BTreeMap::new() };
@@ -152,7 +152,7 @@ fn outage(lane: &PoolLane<ReactorEnv, Device>) -> Option<String> {
     }
 }
 
-fn group_name(state: &State, group: EngineGroup) -> String {
+fn group_name(state: &State, group: LaneKey) -> String {
     let known = state.groups().iter().find(|(_, known)| known.id.0 == group.0);
     known.map_or_else(|| format!("{:016x}", group.0), |(name, _)| name.to_string())
 }
@@ -179,7 +179,7 @@ pub(super) struct Shares(Rc<Known>);
 
 #[derive(Default)]
 struct Known {
-    bytes: RefCell<BTreeMap<(EngineGroup, VolumeNumber), u64>>,
+    bytes: RefCell<BTreeMap<(LaneKey, VolumeNumber), u64>>,
     /// Not looked for again before this time; `None` while it is being looked for.
     again: Cell<Option<Instant>>,
     begun: Cell<bool>,
@@ -187,14 +187,14 @@ struct Known {
 
 impl Shares {
     /// Of what a volume stores, in bytes; `None` where it is not known yet.
-    fn of(&self, group: EngineGroup, volume: &VolumeReport) -> Option<u64> {
+    fn of(&self, group: LaneKey, volume: &VolumeReport) -> Option<u64> {
         if !volume.may_share {
             return Some(0);
         }
         self.0.bytes.borrow().get(&(group, volume.number)).map(|shared| volume.stored_bytes.min(*shared))
     }
 
-    fn refresh(&self, env: &ReactorEnv, groups: &Groups<ReactorEnv, Device>) {
+    fn refresh(&self, env: &ReactorEnv, groups: &LaneSet<ReactorEnv, Device>) {
         let rests = self.0.again.get().is_none_or(|again| env.now() < again);
         if rests && self.0.begun.replace(true) {
             return;
@@ -222,12 +222,7 @@ impl Shares {
 }
 
 /// `group`: the lane, and the volume group that it is of.
-fn add_group(
-    live: &mut LiveStorage,
-    (group, of): (EngineGroup, EngineGroup),
-    lane: &LaneReport,
-    shares: &Shares,
-) {
+fn add_group(live: &mut LiveStorage, (group, of): (LaneKey, LaneKey), lane: &LaneReport, shares: &Shares) {
     let mut alone = Some(0);
     for volume in &lane.volumes {
         let shared = shares.of(group, volume);

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Mutex;
 
 use ashlar_cluster::state::{ApiErrorKind, Reason};
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_runtime::ReactorHandle;
 
 use super::home::{Home, home};
@@ -32,9 +32,9 @@ pub(super) struct Seats {
 /// Groups by their reactors.
 struct Places {
     reactors: usize,
-    all: BTreeMap<GroupId, usize>,
+    all: BTreeMap<LaneKey, usize>,
     /// How many lanes volume groups have, where it is not one.
-    lanes: BTreeMap<GroupId, u8>,
+    lanes: BTreeMap<LaneKey, u8>,
 }
 
 impl Places {
@@ -43,7 +43,7 @@ impl Places {
     }
 
     /// Which lane of which volume group a group of the engine is.
-    fn lane(&self, group: GroupId) -> Lane {
+    fn lane(&self, group: LaneKey) -> Lane {
         let before = self.lanes.range(..=group).next_back();
         match before.filter(|(of, lanes)| group.0 - of.0 < u64::from(**lanes)) {
             Some((of, lanes)) => Lane::new(*of, (group.0 - of.0) as usize, (*lanes).into()),
@@ -51,13 +51,13 @@ impl Places {
         }
     }
 
-    fn lanes(&self, of: GroupId) -> Vec<Lane> {
+    fn lanes(&self, of: LaneKey) -> Vec<Lane> {
         let lanes = self.lanes.get(&of).copied().unwrap_or(1).into();
         (0..lanes).map(|number| Lane::new(of, number, lanes)).collect()
     }
 
     /// Where a group is, or is to be from now on: apart from other lanes of its volume group.
-    fn place(&mut self, group: GroupId) -> usize {
+    fn place(&mut self, group: LaneKey) -> usize {
         if let Some(at) = self.all.get(&group) {
             return *at;
         }
@@ -92,7 +92,7 @@ impl Seats {
     }
 
     /// The reactor of a group, which gets one if it has none.
-    pub fn of(&self, group: GroupId) -> &Reactor {
+    pub fn of(&self, group: LaneKey) -> &Reactor {
         &self.reactors[self.places.lock().expect("no panic while held").place(group)]
     }
 
@@ -102,7 +102,7 @@ impl Seats {
     }
 
     /// The group is gone.
-    pub fn forget(&self, group: GroupId) {
+    pub fn forget(&self, group: LaneKey) {
         let mut places = self.places.lock().expect("no panic while held");
         places.all.remove(&group);
         let of = places.lane(group).of;
@@ -112,19 +112,19 @@ impl Seats {
     }
 
     /// Takes note of how many lanes a volume group has.
-    pub fn spread(&self, of: GroupId, lanes: u8) {
+    pub fn spread(&self, of: LaneKey, lanes: u8) {
         if lanes > 1 {
             self.places.lock().expect("no panic while held").lanes.insert(of, lanes);
         }
     }
 
     /// Which lane of which volume group a group of the engine is.
-    pub fn lane(&self, group: GroupId) -> Lane {
+    pub fn lane(&self, group: LaneKey) -> Lane {
         self.places.lock().expect("no panic while held").lane(group)
     }
 
     /// The lanes of a volume group, in their order.
-    pub fn lanes(&self, of: GroupId) -> Vec<Lane> {
+    pub fn lanes(&self, of: LaneKey) -> Vec<Lane> {
         self.places.lock().expect("no panic while held").lanes(of)
     }
 
@@ -152,7 +152,7 @@ impl Seats {
     /// Runs `act` where a group is.
     pub async fn run_in<T, F>(
         &self,
-        group: GroupId,
+        group: LaneKey,
         act: impl FnOnce(Rc<Home>) -> F + Send + 'static,
     ) -> Result<T, Reason>
     where
@@ -165,7 +165,7 @@ impl Seats {
     /// Runs `act` for each lane of a volume group where that is, all at once; what came of it, in their order.
     pub async fn run_in_lanes<T, F>(
         &self,
-        of: GroupId,
+        of: LaneKey,
         act: impl FnOnce(Rc<Home>, Lane) -> F + Clone + Send + 'static,
     ) -> Result<Vec<T>, Reason>
     where
@@ -236,23 +236,23 @@ mod tests {
     #[test]
     fn a_group_goes_where_the_fewest_are_and_stays() {
         let mut places = Places { reactors: 3, all: BTreeMap::new(), lanes: BTreeMap::new() };
-        let placed: Vec<_> = (0..6).map(|group| places.place(GroupId(group))).collect();
+        let placed: Vec<_> = (0..6).map(|group| places.place(LaneKey(group))).collect();
         assert_eq!(placed, [2, 2, 2, 1, 0, 2]);
-        assert_eq!(places.place(GroupId(1)), 2);
-        places.all.remove(&GroupId(4));
-        assert_eq!(places.place(GroupId(9)), 0);
+        assert_eq!(places.place(LaneKey(1)), 2);
+        places.all.remove(&LaneKey(4));
+        assert_eq!(places.place(LaneKey(9)), 0);
     }
 
     #[test]
     fn lanes_of_a_group_keep_apart() {
-        let lanes = BTreeMap::from([(GroupId(100), 4)]);
+        let lanes = BTreeMap::from([(LaneKey(100), 4)]);
         let mut places = Places { reactors: 3, all: BTreeMap::new(), lanes };
-        let placed: Vec<_> = (100..104).map(|group| places.place(GroupId(group))).collect();
+        let placed: Vec<_> = (100..104).map(|group| places.place(LaneKey(group))).collect();
         assert_eq!(placed, [2, 1, 0, 2]);
-        let lane = places.lane(GroupId(103));
-        assert_eq!((lane.of, lane.number), (GroupId(100), 3));
+        let lane = places.lane(LaneKey(103));
+        assert_eq!((lane.of, lane.number), (LaneKey(100), 3));
         for alone in [99, 104] {
-            assert_eq!(places.lane(GroupId(alone)), Lane::new(GroupId(alone), 0, 1));
+            assert_eq!(places.lane(LaneKey(alone)), Lane::new(LaneKey(alone), 0, 1));
         }
     }
 }

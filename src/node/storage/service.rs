@@ -12,7 +12,7 @@ use ashlar_cluster::service::{
 use ashlar_cluster::state::{
     ApiErrorKind, DeviceState, GroupId, Growth, NewDevice, Policy, Reason, State, VolumeId,
 };
-use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::log::Inventory;
 use ashlar_env::units::VolumeId as EngineVolume;
 use ashlar_runtime::{OpenDevice, OpenOptions, PCI_PREFIX};
@@ -156,7 +156,7 @@ impl Storage for NodeStorage {
             let groups = self.groups_on(state, id).await?;
             // The others go on with the copies that are left.
             for group in groups.into_iter().filter(|group| group.policy.replicas == 1) {
-                self.leave(EngineGroup(group.id.0)).await;
+                self.leave(LaneKey(group.id.0)).await;
             }
             self.close(id).await?;
             self.roads.forget(id);
@@ -194,7 +194,7 @@ impl Storage for NodeStorage {
 
     fn check_groups(&self, operation: u64, group: Option<GroupId>) -> BoxFuture<'_, ()> {
         let control = Control::clone(&self.control);
-        let group = group.map(|group| EngineGroup(group.0));
+        let group = group.map(|group| LaneKey(group.0));
         Box::pin(async move {
             let expect = move |home: Rc<Home>| async move { home.expect_check(operation, group) };
             let _ = self.seats.run_on_all(expect).await;
@@ -219,7 +219,7 @@ impl Storage for NodeStorage {
 
     fn create_volume(&self, new: LogVolume) -> BoxFuture<'_, Result<(), Reason>> {
         Box::pin(async move {
-            let group = EngineGroup(new.group.0);
+            let group = LaneKey(new.group.0);
             let is_missing = !self.faults.lock().expect("no panic while held").is_empty();
             if new.is_first && !new.is_new && is_missing {
                 let why = "a missing device may hold older data of this group, which would be mistaken for \
@@ -240,7 +240,7 @@ impl Storage for NodeStorage {
     }
 
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> BoxFuture<'_, ()> {
-        let (group, volume) = (EngineGroup(group.0), EngineVolume(volume.0));
+        let (group, volume) = (LaneKey(group.0), EngineVolume(volume.0));
         Box::pin(async move {
             let delete = move |home: Rc<Home>, lane: Lane| async move {
                 home.groups.delete_volume(lane.group, volume).await
@@ -258,7 +258,7 @@ impl Storage for NodeStorage {
     }
 
     fn set_policy(&self, group: GroupId, policy: Policy) -> BoxFuture<'_, ()> {
-        let group = EngineGroup(group.0);
+        let group = LaneKey(group.0);
         Box::pin(async move {
             let set = move |home: Rc<Home>, lane: Lane| async move {
                 home.set_compression(lane.group, policy.compression).await
@@ -273,7 +273,7 @@ impl Storage for NodeStorage {
     }
 
     fn create_snapshot(&self, group: GroupId) -> BoxFuture<'_, Result<u64, Reason>> {
-        let group = EngineGroup(group.0);
+        let group = LaneKey(group.0);
         let lanes = self.seats.lanes(group);
         Box::pin(async move {
             self.materialize(group).await?;
@@ -285,7 +285,7 @@ impl Storage for NodeStorage {
     }
 
     fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, ()> {
-        let group = EngineGroup(group.0);
+        let group = LaneKey(group.0);
         Box::pin(async move {
             let delete = move |home: Rc<Home>, lane: Lane| async move {
                 home.delete_snapshot(lane.group, snapshot).await
@@ -303,7 +303,7 @@ impl Storage for NodeStorage {
     fn settle_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
         let settle = move |home: Rc<Home>, lane: Lane| async move { home.settle(lane.group, snapshot).await };
         Box::pin(async move {
-            let settled = self.seats.run_in_lanes(EngineGroup(group.0), settle).await?;
+            let settled = self.seats.run_in_lanes(LaneKey(group.0), settle).await?;
             settled.into_iter().collect()
         })
     }
@@ -311,13 +311,13 @@ impl Storage for NodeStorage {
     fn prepare_restore(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
         let prepare =
             move |home: Rc<Home>, lane: Lane| async move { home.prepare_restore(lane.group, snapshot).await };
-        Box::pin(async move {
-            self.seats.run_in_lanes(EngineGroup(group.0), prepare).await?.into_iter().collect()
-        })
+        Box::pin(
+            async move { self.seats.run_in_lanes(LaneKey(group.0), prepare).await?.into_iter().collect() },
+        )
     }
 
     fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
-        let group = EngineGroup(group.0);
+        let group = LaneKey(group.0);
         let lanes = self.seats.lanes(group);
         Box::pin(async move {
             if lanes.len() > 1 {
@@ -334,7 +334,7 @@ impl Storage for NodeStorage {
         from: VolumeId,
         to: VolumeId,
     ) -> BoxFuture<'_, Result<(), Reason>> {
-        let (group, from, to) = (EngineGroup(group.0), EngineVolume(from.0), EngineVolume(to.0));
+        let (group, from, to) = (LaneKey(group.0), EngineVolume(from.0), EngineVolume(to.0));
         let clone = move |home: Rc<Home>, lane: Lane| async move {
             home.clone_volume(lane.group, snapshot, from, to).await
         };
@@ -349,7 +349,7 @@ impl Storage for NodeStorage {
             home.diff(lanes::query_of(&lane, &query)).await.map(|diff| (lane, diff))
         };
         Box::pin(async move {
-            let told = self.seats.run_in_lanes(EngineGroup(query.group.0), diff).await?;
+            let told = self.seats.run_in_lanes(LaneKey(query.group.0), diff).await?;
             let (lanes, told): (Vec<_>, Vec<_>) =
                 told.into_iter().collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
             Ok(lanes::joined(&lanes, told, &query))
@@ -366,7 +366,7 @@ impl Storage for NodeStorage {
             home.snapshot_space(lane.group, &snapshots).await
         };
         Box::pin(async move {
-            let told = self.seats.run_in_lanes(EngineGroup(group.0), space).await.unwrap_or_default();
+            let told = self.seats.run_in_lanes(LaneKey(group.0), space).await.unwrap_or_default();
             report::sum_of_snapshots(told)
         })
     }

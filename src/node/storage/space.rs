@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use ashlar_cluster::api::Phase;
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_iscsi::scsi::space::Space;
 use uuid::Uuid;
@@ -108,7 +108,7 @@ impl Home {
             let reports = home.groups.reports().into_iter();
             reports.map(|(group, lane)| (group, lane.reclaimable_bytes)).collect::<Vec<_>>()
         };
-        let by_group: BTreeMap<GroupId, u64> =
+        let by_group: BTreeMap<LaneKey, u64> =
             self.seats.run_on_all(look).await.ok()?.into_iter().flatten().collect();
         let by_device = self.groups.pool().apportion(&by_group);
         // All segments are gone through for that, a million perhaps, and hosts wait meanwhile: a hundredth of the time at most.

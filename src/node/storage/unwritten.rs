@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use ashlar_cluster::service::ControlHandle;
 use ashlar_cluster::state::{Reason, State};
-use ashlar_engine::ids::{Epoch, GroupId};
-use ashlar_engine::lane_set::UnwrittenGroup;
+use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::lane_set::UnwrittenLane;
 use ashlar_env::units::VolumeId;
 
 use super::NodeStorage;
@@ -20,7 +20,7 @@ impl NodeStorage {
     pub(super) async fn start_unwritten(
         &self,
         state: &State,
-        open_before: &BTreeSet<GroupId>,
+        open_before: &BTreeSet<LaneKey>,
         all_there: bool,
     ) {
         // A first write may have been committed since `state` was read. Other changes wait for the caller.
@@ -28,12 +28,12 @@ impl NodeStorage {
         let state = newest.as_deref().unwrap_or(state);
         for (name, group) in state.groups() {
             for &number in &group.unwritten_lanes {
-                let lane = Lane::new(GroupId(group.id.0), number.into(), group.policy.lanes.into());
+                let lane = Lane::new(LaneKey(group.id.0), number.into(), group.policy.lanes.into());
                 if open_before.contains(&lane.group) {
                     continue;
                 }
                 let volumes = state.volumes_of(name).filter(|volume| volume.backing.is_log());
-                let unwritten = UnwrittenGroup {
+                let unwritten = UnwrittenLane {
                     replicas: group.policy.replicas.into(),
                     compression: engine_compression(group.policy.compression),
                     volumes: volumes.map(|it| (VolumeId(it.id.0), lane.share_of(it.size_bytes))).collect(),
@@ -50,12 +50,7 @@ impl NodeStorage {
         }
     }
 
-    async fn open_unwritten(
-        &self,
-        id: GroupId,
-        group: UnwrittenGroup,
-        all_there: bool,
-    ) -> Result<(), String> {
+    async fn open_unwritten(&self, id: LaneKey, group: UnwrittenLane, all_there: bool) -> Result<(), String> {
         // A control state from a backup does not know of later first writes. Creating a lane fences it on every
         // device, so any one device can tell that a missing one holds nothing of it.
         let is_unfenced = move |home: Rc<Home>| async move {
@@ -74,7 +69,7 @@ impl NodeStorage {
     }
 
     /// Returns true if a lane of the volume group is open and on no device.
-    pub(super) async fn has_unwritten_lane(&self, group: GroupId) -> bool {
+    pub(super) async fn has_unwritten_lane(&self, group: LaneKey) -> bool {
         let is_unwritten = |home: Rc<Home>, lane: Lane| async move {
             home.groups.is_open(lane.group) && home.groups.lane(lane.group).is_none()
         };
@@ -82,7 +77,7 @@ impl NodeStorage {
     }
 
     /// Materializes all lanes of a volume group that were never written.
-    pub(super) async fn materialize(&self, group: GroupId) -> Result<(), Reason> {
+    pub(super) async fn materialize(&self, group: LaneKey) -> Result<(), Reason> {
         let materialize = |home: Rc<Home>, lane: Lane| async move {
             home.groups.materialize(lane.group).await.map_err(|error| reason(&error))
         };

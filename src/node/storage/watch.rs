@@ -9,7 +9,7 @@ use ashlar_cluster::api::Phase;
 use ashlar_cluster::service::{ControlHandle, Progress};
 use ashlar_cluster::state::{Action, DeviceState, State, Volume};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::GroupId;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::LogError;
 use ashlar_env::{Clock, Spawn};
@@ -117,10 +117,10 @@ impl Home {
 
     /// Keeps in `refused` the groups whose logs took no more writes since the control state could not be written, until they are
     /// open again.
-    async fn note_refused(&self, state: &State, refused: &mut BTreeSet<GroupId>) {
+    async fn note_refused(&self, state: &State, refused: &mut BTreeSet<LaneKey>) {
         let copied = state.groups().values().filter(|group| group.policy.replicas > 1);
         let copied: BTreeSet<_> =
-            copied.flat_map(|group| group.lanes().map(|lane| GroupId(lane.0))).collect();
+            copied.flat_map(|group| group.lanes().map(|lane| LaneKey(lane.0))).collect();
         refused.retain(|group| copied.contains(group));
         // Other reactors sleep where there is nothing to ask them.
         if copied.is_empty() {
@@ -141,7 +141,7 @@ impl Home {
 
     /// Has groups opened that are not served, or take no writes: they failed with another device, or had no device to go on with, or
     /// the control state could not be written. False where that is to be tried again.
-    async fn serve_groups(&self, control: &ControlHandle, refused: &BTreeSet<GroupId>) -> bool {
+    async fn serve_groups(&self, control: &ControlHandle, refused: &BTreeSet<LaneKey>) -> bool {
         let Some(device) = self.one_to_serve_by(&control.state(), refused).await else { return true };
         let served = control.submit(Action::ReopenDevice { device, again: false }).await;
         if let Err(refusal) = &served {
@@ -151,12 +151,12 @@ impl Home {
     }
 
     /// A device that takes data, if there are groups that are not served or take no writes, as the `refused` ones.
-    async fn one_to_serve_by(&self, state: &State, refused: &BTreeSet<GroupId>) -> Option<Uuid> {
+    async fn one_to_serve_by(&self, state: &State, refused: &BTreeSet<LaneKey>) -> Option<Uuid> {
         let device = state.active_devices().find(|device| self.groups.pool().takes(device.id))?.id;
         let sound = |home: Rc<Self>| async move {
             let open = home.groups.open_groups().into_iter();
             let is_sound =
-                |group: &GroupId| home.groups.lane(*group).is_none_or(|lane| lane.failure().is_none());
+                |group: &LaneKey| home.groups.lane(*group).is_none_or(|lane| lane.failure().is_none());
             open.filter(is_sound).collect::<Vec<_>>()
         };
         let sound = self.seats.run_on_all(sound).await.ok()?.into_iter().flatten();
@@ -165,7 +165,7 @@ impl Home {
         let served: BTreeSet<_> = sound.chain(failing).collect();
         let mut volumes = state.log_volumes();
         let is_served = |volume: &Volume| {
-            state.groups()[&volume.group()].lanes().all(|lane| served.contains(&GroupId(lane.0)))
+            state.groups()[&volume.group()].lanes().all(|lane| served.contains(&LaneKey(lane.0)))
         };
         volumes.any(|volume| !is_served(volume)).then_some(device)
     }

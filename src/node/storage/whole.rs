@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_cluster::service::{ControlHandle, LogVolume};
 use ashlar_cluster::state::{GroupId, Reason};
 use ashlar_engine::chunks::StoreError;
-use ashlar_engine::ids::GroupId as EngineGroup;
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::Unrestored;
 use ashlar_env::units::VolumeId as EngineVolume;
@@ -16,7 +16,7 @@ use super::lanes::{self, Lane};
 
 impl NodeStorage {
     /// Ends a restore of several lanes that was interrupted, if all are there. Where it cannot be ended none is served.
-    pub(super) async fn finish_restore(&self, group: EngineGroup) {
+    pub(super) async fn finish_restore(&self, group: LaneKey) {
         let lanes = self.seats.lanes(group);
         if lanes.len() == 1 {
             return;
@@ -39,7 +39,7 @@ impl NodeStorage {
     }
 
     /// Closes a volume group that cannot be served for now, and says so to hosts.
-    pub(super) async fn leave(&self, group: EngineGroup) {
+    pub(super) async fn leave(&self, group: LaneKey) {
         self.shut(group).await;
         self.away.lock().expect("no panic while held").insert(GroupId(group.0));
     }
@@ -47,7 +47,7 @@ impl NodeStorage {
     /// Closes the groups that have data only on devices outside the pool. Hosts of a closed group wait for
     /// its path, where an open one would fail their reads. Returns the lanes that had to be closed; one on
     /// a busy reactor may still be open.
-    pub(super) async fn close_unreachable(&self) -> Result<Vec<EngineGroup>, Reason> {
+    pub(super) async fn close_unreachable(&self) -> Result<Vec<LaneKey>, Reason> {
         let unreachable = |home: Rc<Home>| async move { home.groups.with_unreachable_data().await };
         let lanes = self.seats.run_on_all(unreachable).await?.concat();
         for lane in &lanes {
@@ -57,14 +57,14 @@ impl NodeStorage {
     }
 
     /// Closes a volume group as it is.
-    async fn shut(&self, group: EngineGroup) {
+    async fn shut(&self, group: LaneKey) {
         let shut = |home: Rc<Home>, lane: Lane| async move { home.groups.shut(lane.group).await };
         let _ = self.seats.run_in_lanes(group, shut).await;
     }
 
     /// Makes a volume in every lane of its group.
     pub(super) async fn create_in_lanes(&self, new: LogVolume) -> Result<(), Reason> {
-        let group = EngineGroup(new.group.0);
+        let group = LaneKey(new.group.0);
         if new.is_lazy {
             let devices =
                 self.seats.run(|home| async move { home.groups.pool().devices_that_take() }).await?;
@@ -83,7 +83,7 @@ impl NodeStorage {
     /// Deletes a new volume again where one lane of its group could not make its share.
     pub(super) async fn whole_or_none(
         &self,
-        group: EngineGroup,
+        group: LaneKey,
         volume: EngineVolume,
         made: Vec<Result<(), Reason>>,
     ) -> Result<(), Reason> {

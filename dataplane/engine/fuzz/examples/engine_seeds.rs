@@ -7,7 +7,7 @@ use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, PAGE_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine_fuzz::{Patch, segment_format, store_format, store_open};
 use uuid::Uuid;
 
@@ -42,7 +42,7 @@ fn formats() {
         let superblock = Superblock { device, cluster, compatible: 0, geometry };
         structure("store_format", &format!("superblock-{name}"), (0, 3), &superblock.encode());
     }
-    let lane = LaneId { group: GroupId(0x1234), lane: 5 };
+    let lane = LaneId { key: LaneKey(0x1234), index: 5 };
     let id = ChunkId { lane, segment: SegmentId(6), kind: SegmentKind::Moved, shard: 2 };
     let label = Label { id, epoch: Epoch(9) };
     let seal = Seal { length: 12345, next: Some(SegmentId(7)) };
@@ -61,7 +61,7 @@ fn formats() {
         );
     }
     let mut entries = vec![None; FENCE_PAGE_ENTRIES];
-    entries[1] = Some(FenceEntry { group: GroupId(7), epoch: Epoch(3) });
+    entries[1] = Some(FenceEntry { key: LaneKey(7), epoch: Epoch(3) });
     let mut bytes = [0; PAGE_BYTES as usize];
     FencePage { device, page: 0, sequence: 4, entries }.encode(&mut bytes);
     structure("store_format", "fences", (2, 3), &bytes);

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Buf, Env};
@@ -64,7 +64,7 @@ fn page_start(page: u64) -> u64 {
 }
 
 fn id(segment: u32) -> ChunkId {
-    let lane = LaneId { group: GroupId(1), lane: 0 };
+    let lane = LaneId { key: LaneKey(1), index: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, shard: 0 }
 }
 
@@ -93,7 +93,7 @@ async fn make(env: SimEnv, disk: SimDisk) {
     let options = FormatOptions::new(Uuid::from_u128(1), Uuid::from_u128(2));
     let options = FormatOptions { slot_bytes: SLOT_BYTES as u32, fence_entries: 1, ..options };
     let store = ChunkStore::format(env, disk, options).await.expect("a blank disk is formatted");
-    store.fence(GroupId(1), Epoch(3)).await.expect("there is room");
+    store.fence(LaneKey(1), Epoch(3)).await.expect("there is room");
     for segment in 1..=3 {
         let chunk = store.create(id(segment), Epoch(3)).await.expect("there is room");
         chunk.append(Epoch(3), 0, &[Buf::zeroes(512)]).await.expect("it is open");
@@ -154,7 +154,7 @@ async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
         }
     }
     for segment in 0..=info.free {
-        let lane = LaneId { group: GroupId(u64::MAX), lane: u16::MAX };
+        let lane = LaneId { key: LaneKey(u64::MAX), index: u16::MAX };
         let id = ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Moved, shard: u8::MAX };
         let taken = store.stat(id).is_some();
         match store.create(id, Epoch(u64::MAX)).await.err() {

@@ -14,11 +14,11 @@ use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
 use ashlar_engine::format::translation::Runs;
-use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::map::Address;
 
 /// The lane that owns the segment.
-pub const LANE: LaneId = LaneId { group: GroupId(1), lane: 2 };
+pub const LANE: LaneId = LaneId { key: LaneKey(1), index: 2 };
 /// The segment's number.
 pub const SEGMENT: SegmentId = SegmentId(3);
 /// The store's alignment in bytes.

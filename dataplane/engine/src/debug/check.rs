@@ -11,9 +11,9 @@ use uuid::Uuid;
 
 use super::scan::{Scanned, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
-use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
 use crate::lane::{CheckReport, DamagedBlock, LaneConfig, LaneError};
-use crate::lane_set::Groups;
+use crate::lane_set::LaneSet;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
 use crate::store::{ChunkStore, OpenReport};
 
@@ -23,7 +23,7 @@ pub struct Found {
     /// The device name that was passed to [`check`].
     pub device: Option<String>,
     /// The group.
-    pub group: Option<GroupId>,
+    pub key: Option<LaneKey>,
     /// The volume.
     pub volume: Option<VolumeId>,
     /// The earliest snapshot that holds the block; `None` for the live volume.
@@ -57,9 +57,9 @@ pub struct DeviceCheck {
 
 /// The check statistics of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GroupCheck {
+pub struct LaneCheck {
     /// The group.
-    pub group: GroupId,
+    pub key: LaneKey,
     /// True if the group can be recovered.
     pub opened: bool,
     /// Number of volumes.
@@ -80,7 +80,7 @@ pub struct StoreCheck {
     /// Statistics for each device.
     pub devices: Vec<DeviceCheck>,
     /// Statistics for each group.
-    pub groups: Vec<GroupCheck>,
+    pub lanes: Vec<LaneCheck>,
     /// The corruption found.
     pub damages: Vec<Found>,
     /// Harmless findings that a crash can explain.
@@ -103,7 +103,7 @@ impl StoreCheck {
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     /// The replica count of each group. For an unlisted group it is inferred from the chunks.
-    pub copies: BTreeMap<GroupId, usize>,
+    pub copies: BTreeMap<LaneKey, usize>,
     /// The coordinator's decisions on log segments with excluded replicas.
     pub decisions: Vec<Decision>,
     /// The oldest valid checkpoint of each lane.
@@ -196,7 +196,7 @@ async fn chunks<E: Env, D: Disk>(
         device.whole += scanned.whole;
         let place = |byte: u32, what: String| Found {
             device: Some(path.to_owned()),
-            group: Some(stat.id.lane.group),
+            key: Some(stat.id.lane.key),
             segment: Some(stat.id.segment.0),
             byte: Some(byte),
             what,
@@ -251,12 +251,12 @@ async fn groups<E: Env, D: Disk>(
     report: &mut StoreCheck,
     flawed: &[Flawed],
     known: Known,
-) -> BTreeMap<GroupId, Told> {
+) -> BTreeMap<LaneKey, Told> {
     let mut told = BTreeMap::new();
     let Some(cluster) = stores.first().map(|(_, store)| store.cluster()) else { return told };
     // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_part: 0, ..LaneConfig::default() };
-    let groups = Groups::new(env.clone(), cluster, config);
+    let groups = LaneSet::new(env.clone(), cluster, config);
     let Known { copies, decisions, checkpoints } = known;
     groups.set_coordinator(Rc::new(LocalCoordinator::knowing(decisions, checkpoints)));
     for (path, store) in stores {
@@ -270,68 +270,68 @@ async fn groups<E: Env, D: Disk>(
             Err(error) => report.damage(path, error.to_string()),
         }
     }
-    for group in groups.found() {
-        if is_leftover(&groups, group, report, flawed) {
+    for key in groups.found() {
+        if is_leftover(&groups, key, report, flawed) {
             let what =
                 "it has no checkpoint: what is left of a group that was deleted or never finished".into();
-            report.notes.push(Found { group: Some(group), what, ..Found::default() });
+            report.notes.push(Found { key: Some(key), what, ..Found::default() });
             continue;
         }
-        let known = one_group(&groups, group, copies.get(&group).copied(), report).await;
-        told.insert(group, known);
+        let known = one_group(&groups, key, copies.get(&key).copied(), report).await;
+        told.insert(key, known);
     }
     told
 }
 
 /// Returns true if the group was being created or deleted: it has no checkpoint, and none can have been lost.
 fn is_leftover<E: Env, D: Disk>(
-    groups: &Groups<E, D>,
-    group: GroupId,
+    groups: &LaneSet<E, D>,
+    key: LaneKey,
     report: &StoreCheck,
     flawed: &[Flawed],
 ) -> bool {
-    let chunks = groups.pool().list(Some(group));
+    let chunks = groups.pool().list(Some(key));
     let has_one = chunks.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint);
     let all_there = groups.pool().stores().iter().all(|store| store.lost().is_empty());
-    let flawless = flawed.iter().all(|flawed| flawed.id.lane.group != group);
+    let flawless = flawed.iter().all(|flawed| flawed.id.lane.key != key);
     !has_one && all_there && flawless && report.devices.len() == groups.pool().stores().len()
 }
 
 async fn one_group<E: Env, D: Disk>(
-    groups: &Groups<E, D>,
-    group: GroupId,
+    groups: &LaneSet<E, D>,
+    key: LaneKey,
     copies: Option<usize>,
     report: &mut StoreCheck,
 ) -> Told {
     let mut told = Told { places: BTreeSet::new(), complete: false, volumes: BTreeMap::new() };
     let mut checked =
-        GroupCheck { group, opened: false, volumes: 0, snapshots: 0, blocks: 0, pages: 0, replayed: 0 };
-    let damage = |what: String| Found { group: Some(group), what, ..Found::default() };
-    match recovered(groups, group, copies, &mut checked).await {
+        LaneCheck { key, opened: false, volumes: 0, snapshots: 0, blocks: 0, pages: 0, replayed: 0 };
+    let damage = |what: String| Found { key: Some(key), what, ..Found::default() };
+    match recovered(groups, key, copies, &mut checked).await {
         Ok((volumes, found)) => {
             told.volumes = volumes;
             told.complete = !found.is_partial;
             told.places = found.blocks_damaged.iter().filter_map(|block| block.place).collect();
-            add_check(group, &told, &found, report);
+            add_check(key, &told, &found, report);
         }
         Err(error) => report.damages.push(damage(format!("the group cannot be recovered: {error}"))),
     }
-    report.groups.push(checked);
+    report.lanes.push(checked);
     told
 }
 
 async fn recovered<E: Env, D: Disk>(
-    groups: &Groups<E, D>,
-    group: GroupId,
+    groups: &LaneSet<E, D>,
+    key: LaneKey,
     copies: Option<usize>,
-    checked: &mut GroupCheck,
+    checked: &mut LaneCheck,
 ) -> Result<(BTreeMap<u32, VolumeId>, CheckReport), LaneError> {
     let recovery = match copies {
-        Some(copies) => groups.open_copies(group, copies).await?,
-        None => groups.open(group).await?,
+        Some(copies) => groups.open_copies(key, copies).await?,
+        None => groups.open(key).await?,
     };
     checked.replayed = recovery.replayed;
-    let lane = groups.lane(group).ok_or(LaneError::Closed)?;
+    let lane = groups.lane(key).ok_or(LaneError::Closed)?;
     checked.opened = true;
     let before = lane.report();
     checked.volumes = before.volumes.len() as u64;
@@ -344,8 +344,8 @@ async fn recovered<E: Env, D: Disk>(
 }
 
 /// Adds the findings from a group's maps to `report`.
-fn add_check(group: GroupId, told: &Told, found: &CheckReport, report: &mut StoreCheck) {
-    let blank = || Found { group: Some(group), ..Found::default() };
+fn add_check(key: LaneKey, told: &Told, found: &CheckReport, report: &mut StoreCheck) {
+    let blank = || Found { key: Some(key), ..Found::default() };
     for &DamagedBlock { volume, snapshot, block, place } in &found.blocks_damaged {
         let (volume_id, block) = (told.volumes.get(&volume).copied(), Some(block));
         let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
@@ -372,16 +372,15 @@ fn add_check(group: GroupId, told: &Told, found: &CheckReport, report: &mut Stor
 }
 
 /// Adds the findings from the chunk scans to `report`, except those already found through the maps.
-fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<GroupId, Told>, report: &mut StoreCheck) {
+fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<LaneKey, Told>, report: &mut StoreCheck) {
     for Flawed { device, id, scanned } in flawed {
-        let group = id.lane.group;
-        let known = told.get(&group);
+        let key = id.lane.key;
+        let known = told.get(&key);
         for flaw in scanned.flaws {
             let place = (id.segment, flaw.byte);
             if known.is_some_and(|known| known.places.contains(&place)) {
                 let same = |found: &&mut Found| {
-                    found.group == Some(group)
-                        && (found.segment, found.byte) == (Some(place.0.0), Some(place.1))
+                    found.key == Some(key) && (found.segment, found.byte) == (Some(place.0.0), Some(place.1))
                 };
                 report.damages.iter_mut().filter(same).for_each(|found| found.device = Some(device.clone()));
                 continue;
@@ -398,7 +397,7 @@ fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<GroupId, Told>, report: &mut Store
             };
             report.damages.push(Found {
                 device: Some(device.clone()),
-                group: Some(group),
+                key: Some(key),
                 volume,
                 snapshot: None,
                 block: flaw.block,

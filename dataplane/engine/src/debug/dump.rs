@@ -13,7 +13,7 @@ use crate::format::checkpoint::{Spot, State};
 use crate::format::store::{
     Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use crate::ids::{ChunkId, GRANULE_BYTES, GroupId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
 
 const PAGE: usize = PAGE_BYTES as usize;
 
@@ -29,13 +29,13 @@ pub enum What {
     /// Both headers of a slot.
     Slot(u32),
     /// The records, batches or checkpoints of a segment, one per line.
-    Segment(GroupId, u16, SegmentId),
+    Segment(LaneKey, u16, SegmentId),
     /// The newest checkpoint of a lane, with all its parts.
-    Checkpoint(GroupId, u16),
+    Checkpoint(LaneKey, u16),
     /// The map page at a virtual address (segment and byte offset), even if compaction has relocated it.
-    Page(GroupId, u16, SegmentId, u32),
+    Page(LaneKey, u16, SegmentId, u32),
     /// The record, batch or checkpoint at a byte offset of a segment, with all its fields.
-    Record(GroupId, u16, SegmentId, u32),
+    Record(LaneKey, u16, SegmentId, u32),
 }
 
 /// The reason a dump failed.
@@ -67,14 +67,14 @@ pub async fn dump<D: Disk>(disk: &D, what: What) -> Result<String, DumpError> {
         What::Fences => raw.fences(&it).await,
         What::Slots => raw.slots(&it).await,
         What::Slot(slot) => raw.slot(&it, slot).await,
-        What::Segment(group, lane, segment) => {
-            let (id, is_sealed, bytes) = raw.chunk(&it, group, lane, segment).await?;
+        What::Segment(key, lane, segment) => {
+            let (id, is_sealed, bytes) = raw.chunk(&it, key, lane, segment).await?;
             Ok(contents(id, is_sealed, it.geometry.align_bytes as usize, &bytes))
         }
-        What::Checkpoint(group, lane) => raw.checkpoint(&it, group, lane).await,
-        What::Page(group, lane, segment, byte) => raw.page(&it, group, lane, (segment, byte)).await,
-        What::Record(group, lane, segment, byte) => {
-            let (id, _, bytes) = raw.chunk(&it, group, lane, segment).await?;
+        What::Checkpoint(key, lane) => raw.checkpoint(&it, key, lane).await,
+        What::Page(key, lane, segment, byte) => raw.page(&it, key, lane, (segment, byte)).await,
+        What::Record(key, lane, segment, byte) => {
+            let (id, _, bytes) = raw.chunk(&it, key, lane, segment).await?;
             one(id, it.geometry.align_bytes as usize, &bytes, byte)
         }
     }
@@ -141,7 +141,7 @@ impl<D: Disk> Raw<'_, D> {
                         field(&mut out, "sequence", page.sequence);
                         for entry in page.entries.iter().flatten() {
                             let fence = format!("below epoch {} refused", entry.epoch.0);
-                            field(&mut out, &format!("group {:016x}", entry.group.0), fence);
+                            field(&mut out, &format!("group {:016x}", entry.key.0), fence);
                         }
                     }
                 }
@@ -213,15 +213,15 @@ impl<D: Disk> Raw<'_, D> {
     async fn chunk(
         &self,
         it: &Superblock,
-        group: GroupId,
+        key: LaneKey,
         lane: u16,
         segment: SegmentId,
     ) -> Result<(ChunkId, bool, Vec<u8>), DumpError> {
-        let wanted = |id: &ChunkId| (id.lane.group, id.lane.lane, id.segment) == (group, lane, segment);
+        let wanted = |id: &ChunkId| (id.lane.key, id.lane.index, id.segment) == (key, lane, segment);
         let found = self.chunks(it, wanted).await?.pop();
         let what = format!(
             "this device has no chunk of segment {} of lane {lane} of group {:016x}; dump slots lists what it has",
-            segment.0, group.0
+            segment.0, key.0
         );
         let (id, sealed, slot) = found.ok_or(DumpError::NotThere(what))?;
         let len = sealed.unwrap_or(it.geometry.chunk_bytes());
@@ -251,9 +251,9 @@ impl<D: Disk> Raw<'_, D> {
         Ok(found)
     }
 
-    async fn checkpoint(&self, it: &Superblock, group: GroupId, lane: u16) -> Result<String, DumpError> {
+    async fn checkpoint(&self, it: &Superblock, key: LaneKey, lane: u16) -> Result<String, DumpError> {
         let wanted =
-            |id: &ChunkId| (id.lane.group, id.lane.lane, id.kind) == (group, lane, SegmentKind::Checkpoint);
+            |id: &ChunkId| (id.lane.key, id.lane.index, id.kind) == (key, lane, SegmentKind::Checkpoint);
         let mut newest: Option<(State, SegmentId, usize)> = None;
         let align = it.geometry.align_bytes as usize;
         for (id, sealed, slot) in self.chunks(it, wanted).await? {
@@ -269,7 +269,7 @@ impl<D: Disk> Raw<'_, D> {
                 at += total;
             }
         }
-        let what = || format!("this device has no whole checkpoint of lane {lane} of group {:016x}", group.0);
+        let what = || format!("this device has no whole checkpoint of lane {lane} of group {:016x}", key.0);
         let (state, segment, at) = newest.ok_or_else(|| DumpError::NotThere(what()))?;
         let mut out = String::new();
         line(&mut out, 0, format!("checkpoint in segment {}, at byte {at}", segment.0));
@@ -278,7 +278,7 @@ impl<D: Disk> Raw<'_, D> {
         let earlier = state.earlier.iter().map(|spot| (spot, "earlier digest", put_digest as _));
         for (spot, name, put) in parts.chain(earlier) {
             line(&mut out, 0, format!("{name} in segment {}, at byte {}", spot.0.0, spot.1));
-            match self.state_at(it, group, lane, *spot).await? {
+            match self.state_at(it, key, lane, *spot).await? {
                 Some(part) => put(&mut out, &part),
                 None => field(&mut out, "damage", "it is not whole on this device"),
             }
@@ -290,11 +290,11 @@ impl<D: Disk> Raw<'_, D> {
     async fn state_at(
         &self,
         it: &Superblock,
-        group: GroupId,
+        key: LaneKey,
         lane: u16,
         (segment, byte): Spot,
     ) -> Result<Option<State>, DumpError> {
-        match self.chunk(it, group, lane, segment).await {
+        match self.chunk(it, key, lane, segment).await {
             Ok((id, _, bytes)) => {
                 let found = checkpoint_at(id, &bytes, byte as usize, it.geometry.align_bytes as usize);
                 Ok(found.and_then(|(_, state)| state))
@@ -308,12 +308,12 @@ impl<D: Disk> Raw<'_, D> {
     async fn page(
         &self,
         it: &Superblock,
-        group: GroupId,
+        key: LaneKey,
         lane: u16,
         (segment, byte): Spot,
     ) -> Result<String, DumpError> {
         let has_pages = |id: &ChunkId| {
-            (id.lane.group, id.lane.lane) == (group, lane)
+            (id.lane.key, id.lane.index) == (key, lane)
                 && matches!(id.kind, SegmentKind::Map | SegmentKind::Moved)
         };
         let known = |item: &&Item| {

@@ -13,5 +13,5 @@ pub mod dump;
 pub mod scan;
 pub mod text;
 
-pub use check::{DeviceCheck, Found, GroupCheck, Known, StoreCheck, check, check_with};
+pub use check::{DeviceCheck, Found, Known, LaneCheck, StoreCheck, check, check_with};
 pub use dump::{DumpError, What, dump};

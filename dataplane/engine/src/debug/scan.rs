@@ -240,11 +240,11 @@ mod tests {
     use super::*;
     use crate::format::record::MAGIC;
     use crate::format::relocation_index::Arrivals;
-    use crate::ids::{GroupId, LaneId, SegmentId};
+    use crate::ids::{LaneId, LaneKey, SegmentId};
 
     #[test]
     fn damage_to_where_blocks_came_from_is_found() {
-        let (lane, segment) = (LaneId { group: GroupId(1), lane: 0 }, SegmentId(1));
+        let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
         let id = ChunkId { lane, segment, kind: SegmentKind::Moved, shard: 0 };
         let mut bytes = Arrivals::default().encode(lane, segment, 512, 512).expect("nothing fits");
         for (at, whole) in [(200, true), (0, false)] {
@@ -268,7 +268,7 @@ mod tests {
                 bytes[..8].copy_from_slice(&MAGIC);
             }
             let kind = SegmentKind::of(kind).unwrap();
-            let id = ChunkId { lane: LaneId { group: GroupId(1), lane: 0 }, segment: SegmentId(1), kind, shard: 0 };
+            let id = ChunkId { lane: LaneId { key: LaneKey(1), index: 0 }, segment: SegmentId(1), kind, shard: 0 };
             let found = scan(id, sealed, 512, &bytes);
             prop_assert_eq!(found.whole, 0);
             // A sealed chunk must be valid throughout, whereas the end of an open one is unknown.

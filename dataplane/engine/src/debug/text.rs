@@ -66,8 +66,8 @@ pub(super) fn content(content: &Content) -> String {
     let id = &label.id;
     format!(
         "{:016x}/{}/{} ({}), shard {}, epoch {}, {state}",
-        id.lane.group.0,
-        id.lane.lane,
+        id.lane.key.0,
+        id.lane.index,
         id.segment.0,
         kind(id.kind),
         id.shard,
@@ -225,8 +225,8 @@ fn put_sums(out: &mut String, first: u64, sums: &[BlockSum]) {
 fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
     let header = &record.header;
     line(out, 0, format!("record {}", header.sequence));
-    field(out, "group", format!("{:016x}", header.lane.group.0));
-    field(out, "lane", header.lane.lane);
+    field(out, "group", format!("{:016x}", header.lane.key.0));
+    field(out, "lane", header.lane.index);
     field(out, "segment", header.segment.0);
     field(out, "epoch", header.epoch.0);
     field(out, "sequence", header.sequence);
@@ -267,8 +267,8 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
 /// Prints all fields of a checkpoint.
 pub(super) fn put_state(out: &mut String, state: &State) {
     field(out, "sequence", state.sequence);
-    field(out, "group", format!("{:016x}", state.lane.group.0));
-    field(out, "lane", state.lane.lane);
+    field(out, "group", format!("{:016x}", state.lane.key.0));
+    field(out, "lane", state.lane.index);
     field(out, "in segment", state.segment.0);
     field(out, "epoch", state.epoch.0);
     field(out, "written", if state.has_twin { "twice" } else { "once" });

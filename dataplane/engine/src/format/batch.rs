@@ -7,7 +7,7 @@
 use ashlar_codec::{crc32c, crc32c_append};
 
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{GroupId, LaneId, SegmentId};
+use crate::ids::{LaneId, LaneKey, SegmentId};
 use crate::map::Address;
 
 /// Size of the batch header, in bytes.
@@ -84,8 +84,8 @@ impl Header {
 #[must_use]
 pub fn encode(header: &Header, items: &[Item]) -> ([u8; HEADER_BYTES], Vec<u8>) {
     let mut out = Writer(Vec::with_capacity(HEADER_BYTES));
-    out.bytes(&MAGIC).u8(VERSION).u8(0).u8(0).u8(0).u32(header.items).u64(header.lane.group.0);
-    out.bytes(&header.lane.lane.to_le_bytes()).u8(0).u8(0).u32(header.segment.0);
+    out.bytes(&MAGIC).u8(VERSION).u8(0).u8(0).u8(0).u32(header.items).u64(header.lane.key.0);
+    out.bytes(&header.lane.index.to_le_bytes()).u8(0).u8(0).u32(header.segment.0);
     out.u32(header.lead_bytes).u32(header.payload_bytes).u32(0).bytes(&[0; HEADER_BYTES - CRC_AT - 4]);
     let mut fixed: [u8; HEADER_BYTES] = out.0.try_into().expect("the header fields fill HEADER_BYTES");
     let mut out = Writer(Vec::with_capacity(items.len() * ITEM_BYTES));
@@ -111,14 +111,14 @@ pub fn peek(bytes: &[u8]) -> Option<Header> {
         return None;
     }
     let items = fields.u32()?;
-    let group = GroupId(fields.u64()?);
+    let key = LaneKey(fields.u64()?);
     let lane = u16::from_le_bytes(fields.array()?);
     let _: [u8; 2] = fields.array()?;
     let segment = SegmentId(fields.u32()?);
     let (lead_bytes, payload_bytes) = (fields.u32()?, fields.u32()?);
     let leads = (HEADER_BYTES..=1 << 16).contains(&(lead_bytes as usize));
     let fits = leads && items as usize <= ITEMS_MAX && payload_bytes <= 1 << 24;
-    fits.then_some(Header { lane: LaneId { group, lane }, segment, items, lead_bytes, payload_bytes })
+    fits.then_some(Header { lane: LaneId { key, index: lane }, segment, items, lead_bytes, payload_bytes })
 }
 
 /// Decodes the items of a batch from its header `fixed` and its descriptors `bytes`. Returns `None` if the
@@ -156,7 +156,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn sample() -> (Header, Vec<Item>) {
-        let lane = LaneId { group: GroupId(7), lane: 1 };
+        let lane = LaneId { key: LaneKey(7), index: 1 };
         let item = |at: u32| Item {
             kind: if at == 1 { ItemKind::Page(2) } else { ItemKind::Block },
             volume: 3,

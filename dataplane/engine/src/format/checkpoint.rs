@@ -13,7 +13,7 @@ use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use crate::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use crate::log::Position;
 use crate::map::{Address, Entry};
 use crate::segment::ShardSet;
@@ -240,7 +240,7 @@ impl State {
         let version = if self.lists_apart { VERSION } else { VERSION_WITH_LISTS };
         out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_twin)).u8(flags).bytes(&self.lost.to_le_bytes());
-        out.u64(self.lane.group.0).u32(u32::from(self.lane.lane)).u32(self.segment.0).u64(self.epoch.0);
+        out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0).u64(self.epoch.0);
         let position = &self.position;
         out.u32(position.segment.0)
             .u32(position.offset)
@@ -333,8 +333,8 @@ impl State {
     #[must_use]
     pub fn place(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
         let mut fields = Reader(bytes.get(HEADER_BYTES..)?);
-        let group = GroupId(fields.u64()?);
-        let lane = LaneId { group, lane: u16::try_from(fields.u32()?).ok()? };
+        let key = LaneKey(fields.u64()?);
+        let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
         Some((lane, SegmentId(fields.u32()?)))
     }
 
@@ -372,8 +372,8 @@ impl State {
     }
 
     fn fields(fields: &mut Reader<'_>, sequence: u64, version: u32) -> Option<Self> {
-        let group = GroupId(fields.u64()?);
-        let lane = LaneId { group, lane: u16::try_from(fields.u32()?).ok()? };
+        let key = LaneKey(fields.u64()?);
+        let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
         Some(Self {
             lane,
             segment: SegmentId(fields.u32()?),
@@ -499,7 +499,7 @@ pub(crate) mod tests {
         let held =
             HeldState { volume: 1, size_bytes: 1 << 30, origin: Some((1, 2)), mapped: 4, stored: 256, root };
         State {
-            lane: LaneId { group: GroupId(9), lane: 0 },
+            lane: LaneId { key: LaneKey(9), index: 0 },
             segment: SegmentId(6),
             is_part: true,
             lists_apart: false,

@@ -121,11 +121,11 @@ pub fn sources(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, u32)>> 
 mod tests {
     use super::*;
     use crate::format::batch::ItemKind;
-    use crate::ids::GroupId;
+    use crate::ids::LaneKey;
     use crate::map::Address;
     use proptest::prelude::*;
 
-    const LANE: LaneId = LaneId { group: GroupId(7), lane: 1 };
+    const LANE: LaneId = LaneId { key: LaneKey(7), index: 1 };
     const TARGET: SegmentId = SegmentId(90);
 
     /// Builds items for `blocks` as if they had been relocated in sequence.

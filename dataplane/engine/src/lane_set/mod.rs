@@ -1,6 +1,6 @@
 //! The groups of one reactor: a lane per group ID, over a pool of devices.
 //!
-//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`Groups::away`]), and
+//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`LaneSet::away`]), and
 //! other reactors access their volumes by message. A volume group that spans several reactors appears here as
 //! one group per lane.
 
@@ -16,7 +16,7 @@ use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::{GroupId, LaneId, SegmentKind};
+use crate::ids::{LaneId, LaneKey, SegmentKind};
 use crate::lane::{
     Compression, Copies, Lane, LaneConfig, LaneError, LaneReport, Recovery, ScrubProgress, SnapshotNumber,
     VolumeDisk,
@@ -27,7 +27,7 @@ use crate::segment::SHARDS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
 use unwritten::Unwritten;
-pub use unwritten::{UnwrittenDisk, UnwrittenGroup};
+pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
 /// Minimum number of map leaves that each group may cache, regardless of the number of groups.
 const LEAVES_MIN: usize = 16;
@@ -49,11 +49,11 @@ const _: () = assert!(COPIES_MAX <= SHARDS_MAX);
 const OPEN_TRIES: usize = 3;
 
 /// The groups of a reactor. Clones share state.
-pub struct Groups<E: Env, D: Disk> {
+pub struct LaneSet<E: Env, D: Disk> {
     inner: Rc<Inner<E, D>>,
 }
 
-impl<E: Env, D: Disk> Clone for Groups<E, D> {
+impl<E: Env, D: Disk> Clone for LaneSet<E, D> {
     fn clone(&self) -> Self {
         Self { inner: Rc::clone(&self.inner) }
     }
@@ -64,15 +64,15 @@ struct Inner<E: Env, D: Disk> {
     pool: AnyPool<E, D>,
     config: LaneConfig,
     coordinator: RefCell<Rc<dyn Coordinator>>,
-    lanes: RefCell<BTreeMap<GroupId, PoolLane<E, D>>>,
+    lanes: RefCell<BTreeMap<LaneKey, PoolLane<E, D>>>,
     /// Groups that the control state records as never written. One that is being materialized also has a
     /// lane.
-    unwritten: RefCell<BTreeMap<GroupId, Rc<Unwritten>>>,
+    unwritten: RefCell<BTreeMap<LaneKey, Rc<Unwritten>>>,
     /// Number of groups on the node's other reactors.
     elsewhere: Cell<usize>,
 }
 
-impl<E: Env, D: Disk> Groups<E, D> {
+impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Creates an empty set of groups over a new, empty pool of `cluster`. `config` applies to each group,
     /// except that its leaf cache limit is shared by all groups.
     #[must_use]
@@ -156,54 +156,54 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// # Panics
     /// If the pool is on another reactor.
     #[must_use]
-    pub fn found(&self) -> BTreeSet<GroupId> {
-        self.pool().list(None).into_iter().map(|stat| stat.id.lane.group).collect()
+    pub fn found(&self) -> BTreeSet<LaneKey> {
+        self.pool().list(None).into_iter().map(|stat| stat.id.lane.key).collect()
     }
 
     /// Returns the open groups, including those that were never written and have no lane.
     #[must_use]
-    pub fn open_groups(&self) -> Vec<GroupId> {
+    pub fn open_groups(&self) -> Vec<LaneKey> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
         lanes.keys().chain(unwritten.keys()).copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns true if `group` is one of [`Self::open_groups`].
+    /// Returns true if `key` is one of [`Self::open_groups`].
     #[must_use]
-    pub fn is_open(&self, group: GroupId) -> bool {
-        self.lane(group).is_some() || self.unwritten(group).is_some()
+    pub fn is_open(&self, key: LaneKey) -> bool {
+        self.lane(key).is_some() || self.unwritten(key).is_some()
     }
 
     /// Returns the lane of an open group.
     #[must_use]
-    pub fn lane(&self, group: GroupId) -> Option<PoolLane<E, D>> {
-        self.inner.lanes.borrow().get(&group).cloned()
+    pub fn lane(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
+        self.inner.lanes.borrow().get(&key).cloned()
     }
 
     /// Recovers a group from the pool, inferring its replica count from its chunks.
     ///
     /// # Errors
     /// See [`Lane::open`].
-    pub async fn open(&self, group: GroupId) -> Result<Recovery, LaneError> {
-        self.open_with(group, None).await
+    pub async fn open(&self, key: LaneKey) -> Result<Recovery, LaneError> {
+        self.open_with(key, None).await
     }
 
     /// Recovers a group with `copies` replicas, some of which may be missing.
     ///
     /// # Errors
     /// See [`Lane::open_with`].
-    pub async fn open_copies(&self, group: GroupId, copies: usize) -> Result<Recovery, LaneError> {
-        self.open_with(group, Some(copies)).await
+    pub async fn open_copies(&self, key: LaneKey, copies: usize) -> Result<Recovery, LaneError> {
+        self.open_with(key, Some(copies)).await
     }
 
-    async fn open_with(&self, group: GroupId, copies: Option<usize>) -> Result<Recovery, LaneError> {
+    async fn open_with(&self, key: LaneKey, copies: Option<usize>) -> Result<Recovery, LaneError> {
         let inner = &self.inner;
         let mut tries = 0;
         let (lane, copies, recovery) = loop {
             tries += 1;
-            let (env, stores) = (inner.env.clone(), inner.pool.enter(lane_of(group), copies).await);
+            let (env, stores) = (inner.env.clone(), inner.pool.enter(lane_of(key), copies).await);
             let copies = stores.len();
             let coordinator = self.coordinator();
-            match Lane::open_with(env, stores, lane_of(group), coordinator, inner.config).await {
+            match Lane::open_with(env, stores, lane_of(key), coordinator, inner.config).await {
                 // A device failed during recovery. Retry without it.
                 Err(LaneError::Store(error)) if copies > 1 && error.is_of_device() && tries < OPEN_TRIES => {}
                 opened => {
@@ -212,9 +212,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
                 }
             }
         };
-        inner.lanes.borrow_mut().insert(group, lane.clone());
+        inner.lanes.borrow_mut().insert(key, lane.clone());
         if copies > 1 {
-            inner.pool.delete_shadowed(group).await;
+            inner.pool.delete_shadowed(key).await;
         }
         self.share_cache();
         // Do this before opening the next group, which may need the slot.
@@ -226,9 +226,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
     ///
     /// # Errors
     /// The first error from a store.
-    pub async fn discard(&self, group: GroupId) -> Result<(), LaneError> {
-        self.coordinator().forget(lane_of(group));
-        Ok(self.inner.pool.discard(lane_of(group)).await?)
+    pub async fn discard(&self, key: LaneKey) -> Result<(), LaneError> {
+        self.coordinator().forget(lane_of(key));
+        Ok(self.inner.pool.discard(lane_of(key)).await?)
     }
 
     /// Creates an empty volume, and its unreplicated group if that does not exist.
@@ -237,12 +237,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// [`LaneError::Exists`], [`LaneError::Full`], or a store error.
     pub async fn create_volume(
         &self,
-        group: GroupId,
+        key: LaneKey,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        self.create_volume_in(group, 1, id, size_bytes, compression).await
+        self.create_volume_in(key, 1, id, size_bytes, compression).await
     }
 
     /// Creates an empty volume. If its group does not exist, creates it with `copies` replicas on distinct
@@ -252,21 +252,21 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// As [`Self::create_volume`]; [`StoreError::NoDevice`] if there are too few devices.
     pub async fn create_volume_in(
         &self,
-        group: GroupId,
+        key: LaneKey,
         copies: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        if let Some(unwritten) = self.unwritten_at_rest(group).await
-            && self.lane(group).is_none()
+        if let Some(unwritten) = self.unwritten_at_rest(key).await
+            && self.lane(key).is_none()
         {
             return unwritten.add(id, size_bytes);
         }
-        let lane = self.lane_for_volume(group, copies, compression).await?;
+        let lane = self.lane_for_volume(key, copies, compression).await?;
         let made = lane.create_volume(id, size_bytes).await;
         if made.is_err() && lane.report().volumes.is_empty() {
-            self.delete(group).await?;
+            self.delete(key).await?;
         }
         made.map(|_| ())
     }
@@ -278,29 +278,29 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// As [`Self::create_volume_in`]; [`LaneError::Unreserved`].
     pub async fn create_thick_volume_in(
         &self,
-        group: GroupId,
+        key: LaneKey,
         copies: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = self.lane_for_volume(group, copies, compression).await?;
+        let lane = self.lane_for_volume(key, copies, compression).await?;
         let mut made = lane.create_thick_volume(id, size_bytes).await;
         if matches!(made, Err(LaneError::Unreserved { .. })) {
-            self.make_space(Some(group)).await;
+            self.make_space(Some(key)).await;
             made = lane.create_thick_volume(id, size_bytes).await;
         }
         if made.is_err() && lane.report().volumes.is_empty() {
-            self.delete(group).await?;
+            self.delete(key).await?;
         }
         made.map(|_| ())
     }
 
     /// Has all groups except `but` reclaim as much space as they can.
-    pub async fn make_space(&self, but: Option<GroupId>) {
+    pub async fn make_space(&self, but: Option<LaneKey>) {
         let lanes: Vec<_> =
-            self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.clone())).collect();
-        for (_, lane) in lanes.into_iter().filter(|(group, _)| Some(*group) != but) {
+            self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.clone())).collect();
+        for (_, lane) in lanes.into_iter().filter(|(key, _)| Some(*key) != but) {
             // Best effort: a group that fails simply reclaims nothing.
             let _ = lane.make_space().await;
         }
@@ -309,55 +309,55 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// Returns the lane in which a volume is to be created, and creates it if the group has none.
     async fn lane_for_volume(
         &self,
-        group: GroupId,
+        key: LaneKey,
         copies: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
-        self.materialize(group).await?;
-        match self.lane(group) {
+        self.materialize(key).await?;
+        match self.lane(key) {
             Some(lane) => Ok(lane),
-            None => self.create(group, copies, copies, compression).await,
+            None => self.create(key, copies, copies, compression).await,
         }
     }
 
     /// Creates a lane of `copies` replicas, if at least `devices_min` devices accept chunks.
     async fn create(
         &self,
-        group: GroupId,
+        key: LaneKey,
         copies: usize,
         devices_min: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
         let inner = &self.inner;
-        let (env, mut stores) = (inner.env.clone(), inner.pool.enter(lane_of(group), Some(copies)).await);
+        let (env, mut stores) = (inner.env.clone(), inner.pool.enter(lane_of(key), Some(copies)).await);
         if devices_min > 1 && !stores[0].can_hold(devices_min - 1) {
             return Err(StoreError::NoDevice.into());
         }
-        let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(group))).collect();
+        let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
         if left.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint) {
             return Err(LaneError::Absent("the group has data on devices and is not open".into()));
         }
         if !left.is_empty() {
             // These segments were being created while the group was deleted. Without a checkpoint they are
             // unreadable.
-            self.discard(group).await?;
-            stores = inner.pool.enter(lane_of(group), Some(copies)).await;
+            self.discard(key).await?;
+            stores = inner.pool.enter(lane_of(key), Some(copies)).await;
         }
-        let made = Lane::create_with(env, stores, lane_of(group), self.coordinator(), inner.config).await;
+        let made = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
         let lane = match made {
             Ok(lane) => lane,
             // The group had an earlier writer, so this call must not delete its chunks.
             Err(error @ LaneError::Store(StoreError::Fenced { .. })) => return Err(error),
             Err(error) => {
                 // Remove the partial lane. If that fails too, the next startup finds it.
-                let _ = self.discard(group).await;
+                let _ = self.discard(key).await;
                 return Err(error);
             }
         };
         if compression != Compression::None {
             lane.set_compression(compression).await?;
         }
-        inner.lanes.borrow_mut().insert(group, lane.clone());
+        inner.lanes.borrow_mut().insert(key, lane.clone());
         self.share_cache();
         Ok(lane)
     }
@@ -380,18 +380,18 @@ impl<E: Env, D: Disk> Groups<E, D> {
     ///
     /// # Errors
     /// An error from the log or a store.
-    pub async fn delete_volume(&self, group: GroupId, id: VolumeId) -> Result<(), LaneError> {
-        let unwritten = self.unwritten_at_rest(group).await;
+    pub async fn delete_volume(&self, key: LaneKey, id: VolumeId) -> Result<(), LaneError> {
+        let unwritten = self.unwritten_at_rest(key).await;
         let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
         let others_in_memory = unwritten.is_some_and(|unwritten| unwritten.has_volumes());
         let is_empty = |lane: PoolLane<E, D>| lane.report().volumes.is_empty();
-        if was_in_memory && !others_in_memory && self.lane(group).is_none_or(is_empty) {
-            return self.delete(group).await;
+        if was_in_memory && !others_in_memory && self.lane(key).is_none_or(is_empty) {
+            return self.delete(key).await;
         }
-        let Some(lane) = self.lane(group) else { return Ok(()) };
+        let Some(lane) = self.lane(key) else { return Ok(()) };
         if let Some(number) = lane.number_of(id) {
             if lane.report().volumes.len() == 1 && !others_in_memory {
-                return self.delete(group).await;
+                return self.delete(key).await;
             }
             lane.delete_volume(number).await?;
         }
@@ -399,18 +399,18 @@ impl<E: Env, D: Disk> Groups<E, D> {
     }
 
     /// Deletes a group and all its data.
-    async fn delete(&self, group: GroupId) -> Result<(), LaneError> {
-        self.shut(group).await;
-        self.discard(group).await
+    async fn delete(&self, key: LaneKey) -> Result<(), LaneError> {
+        self.shut(key).await;
+        self.discard(key).await
     }
 
     /// Closes a group without a checkpoint, because storage that it needs is unavailable. Its volumes return
     /// errors until it is reopened.
-    pub async fn shut(&self, group: GroupId) {
-        if self.unwritten_at_rest(group).await.is_some() {
-            self.inner.unwritten.borrow_mut().remove(&group);
+    pub async fn shut(&self, key: LaneKey) {
+        if self.unwritten_at_rest(key).await.is_some() {
+            self.inner.unwritten.borrow_mut().remove(&key);
         }
-        let lane = self.inner.lanes.borrow_mut().remove(&group);
+        let lane = self.inner.lanes.borrow_mut().remove(&key);
         if let Some(lane) = lane {
             lane.abandon().await;
         }
@@ -419,27 +419,27 @@ impl<E: Env, D: Disk> Groups<E, D> {
 
     /// Closes the groups that reject writes after a device failure, except those in `stay`. Returns the
     /// closed groups.
-    pub async fn shut_failed(&self, stay: &BTreeSet<GroupId>) -> Vec<GroupId> {
+    pub async fn shut_failed(&self, stay: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
         let failed = |lane: &PoolLane<E, D>| lane.failure().is_some();
         let groups: Vec<_> = {
             let lanes = self.inner.lanes.borrow();
-            let closes = |(group, lane): &(&GroupId, &PoolLane<E, D>)| failed(lane) && !stay.contains(group);
-            lanes.iter().filter(closes).map(|(group, _)| *group).collect()
+            let closes = |(key, lane): &(&LaneKey, &PoolLane<E, D>)| failed(lane) && !stay.contains(key);
+            lanes.iter().filter(closes).map(|(key, _)| *key).collect()
         };
-        for group in &groups {
-            self.shut(*group).await;
+        for key in &groups {
+            self.shut(*key).await;
         }
         groups
     }
 
     /// Returns the open groups that need a segment without a replica on any device in the pool.
-    pub async fn with_unreachable_data(&self) -> Vec<GroupId> {
+    pub async fn with_unreachable_data(&self) -> Vec<LaneKey> {
         self.inner.pool.look().await;
         let lanes = self.inner.lanes.borrow().clone();
         let mut groups = Vec::new();
-        for (group, lane) in lanes {
+        for (key, lane) in lanes {
             if lane.has_unreachable_data().await {
-                groups.push(group);
+                groups.push(key);
             }
         }
         groups
@@ -450,11 +450,11 @@ impl<E: Env, D: Disk> Groups<E, D> {
     #[must_use]
     pub fn disk(
         &self,
-        group: GroupId,
+        key: LaneKey,
         id: VolumeId,
         block_bytes: u32,
     ) -> Option<VolumeDisk<E, AnyStore<E, D>>> {
-        let lane = self.lane(group).filter(|_| self.unwritten(group).is_none())?;
+        let lane = self.lane(key).filter(|_| self.unwritten(key).is_none())?;
         Some(lane.disk(lane.number_of(id)?, block_bytes))
     }
 
@@ -464,12 +464,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// See [`Lane::clone_volume`].
     pub async fn clone_volume(
         &self,
-        group: GroupId,
+        key: LaneKey,
         snapshot: SnapshotNumber,
         from: VolumeId,
         to: VolumeId,
     ) -> Result<(), LaneError> {
-        let lane = self.lane(group).ok_or(LaneError::NoVolume)?;
+        let lane = self.lane(key).ok_or(LaneError::NoVolume)?;
         let of = lane.number_of(from).ok_or(LaneError::NoVolume)?;
         lane.clone_volume(to, snapshot, of).await.map(|_| ())
     }
@@ -486,8 +486,8 @@ impl<E: Env, D: Disk> Groups<E, D> {
 
     /// Returns the replication status of each open group.
     #[must_use]
-    pub fn copies(&self) -> BTreeMap<GroupId, Copies> {
-        self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.copies())).collect()
+    pub fn copies(&self) -> BTreeMap<LaneKey, Copies> {
+        self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.copies())).collect()
     }
 
     /// Rebuilds missing replicas, one group at a time. Calls `progress` with the bytes done and the total
@@ -527,19 +527,19 @@ impl<E: Env, D: Disk> Groups<E, D> {
 
     /// Returns the scrub progress of each open group; empty if scrub is disabled.
     #[must_use]
-    pub fn scrubs(&self) -> BTreeMap<GroupId, ScrubProgress> {
+    pub fn scrubs(&self) -> BTreeMap<LaneKey, ScrubProgress> {
         if self.inner.config.scrub_bytes_per_second == 0 {
             return BTreeMap::new();
         }
-        self.inner.lanes.borrow().iter().map(|(group, lane)| (*group, lane.scrub_progress())).collect()
+        self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.scrub_progress())).collect()
     }
 
     /// Returns a report for each open group.
     #[must_use]
-    pub fn reports(&self) -> BTreeMap<GroupId, LaneReport> {
+    pub fn reports(&self) -> BTreeMap<LaneKey, LaneReport> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
-        let unwritten = unwritten.iter().map(|(group, unwritten)| (*group, unwritten.report()));
-        unwritten.chain(lanes.iter().map(|(group, lane)| (*group, lane.report()))).collect()
+        let unwritten = unwritten.iter().map(|(key, unwritten)| (*key, unwritten.report()));
+        unwritten.chain(lanes.iter().map(|(key, lane)| (*key, lane.report()))).collect()
     }
 }
 
@@ -557,29 +557,29 @@ async fn scrub<E: Env, D: Disk>(env: E, groups: Weak<Inner<E, D>>, bytes_per_sec
     loop {
         env.sleep_until(env.now().plus(SCRUB_LOOK)).await;
         let Some(inner) = groups.upgrade() else { return };
-        begun.retain(|group, _| inner.lanes.borrow().contains_key(group));
-        let last = |group: &GroupId| begun.get(group).copied();
-        let is_due = |(group, _): &(&GroupId, &PoolLane<E, D>)| {
-            last(group).is_none_or(|last: Instant| env.now().since(last) >= SCRUB_PERIOD)
+        begun.retain(|key, _| inner.lanes.borrow().contains_key(key));
+        let last = |key: &LaneKey| begun.get(key).copied();
+        let is_due = |(key, _): &(&LaneKey, &PoolLane<E, D>)| {
+            last(key).is_none_or(|last: Instant| env.now().since(last) >= SCRUB_PERIOD)
         };
         // Pick the least recently scrubbed group. If a full pass exceeds the period, the first group would
         // otherwise starve the last.
         let next = {
             let lanes = inner.lanes.borrow();
-            let next = lanes.iter().filter(is_due).min_by_key(|(group, _)| last(group));
-            next.map(|(group, lane)| (*group, lane.clone()))
+            let next = lanes.iter().filter(is_due).min_by_key(|(key, _)| last(key));
+            next.map(|(key, lane)| (*key, lane.clone()))
         };
         // This reactor's share of the scrub rate is proportional to its number of groups.
         let (here, elsewhere) = (inner.lanes.borrow().len() as u64, inner.elsewhere.get() as u64);
         // Do not keep the groups alive during the scrub or the sleep.
         drop(inner);
-        if let Some((group, lane)) = next {
-            begun.insert(group, env.now());
+        if let Some((key, lane)) = next {
+            begun.insert(key, env.now());
             lane.scrub((bytes_per_second * here / (here + elsewhere)).max(1)).await;
         }
     }
 }
 
-const fn lane_of(group: GroupId) -> LaneId {
-    LaneId { group, lane: 0 }
+const fn lane_of(key: LaneKey) -> LaneId {
+    LaneId { key, index: 0 }
 }

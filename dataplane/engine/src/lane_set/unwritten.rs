@@ -4,7 +4,7 @@
 //! The first write *materializes* the group: it creates the lane and its volumes, then has the coordinator
 //! commit that the group has data. No write reaches the lane before that commit.
 //!
-//! | Crash | What startup finds ([`Groups::open_unwritten`]) |
+//! | Crash | What startup finds ([`LaneSet::open_unwritten`]) |
 //! |---|---|
 //! | before the lane's first checkpoint | chunks that hold no data; they are deleted |
 //! | after it, before the commit | a lane that may lack volumes; it is opened and completed |
@@ -20,10 +20,10 @@ use ashlar_env::disk::{DiskError, DiskExtent, DiskInfo, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
-use super::{Groups, PoolLane, lane_of};
+use super::{LaneSet, PoolLane, lane_of};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, StoreError};
 use crate::format::record::{HEADER_BYTES_MAX, decode_header};
-use crate::ids::{GroupId, SegmentKind};
+use crate::ids::{LaneKey, SegmentKind};
 use crate::lane::{
     Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
 };
@@ -37,7 +37,7 @@ const NEW_LANE_SEGMENTS: u32 = 4;
 
 /// A group that was never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnwrittenGroup {
+pub struct UnwrittenLane {
     /// The replica count of its future lane.
     pub replicas: usize,
     /// The compression of its future lane.
@@ -49,7 +49,7 @@ pub struct UnwrittenGroup {
 /// The state of a group until the coordinator has committed that it has data.
 pub(super) struct Unwritten {
     /// A volume is removed from here once it exists in the lane.
-    group: RefCell<UnwrittenGroup>,
+    spec: RefCell<UnwrittenLane>,
     is_materializing: Cell<bool>,
     /// A device failed while the lane was created, and may still hold chunks of that attempt.
     may_have_leftovers: Cell<bool>,
@@ -61,7 +61,7 @@ pub(super) struct Unwritten {
 impl Unwritten {
     /// Returns the report of a lane that holds the volumes and no data.
     pub fn report(&self) -> LaneReport {
-        let group = self.group.borrow();
+        let spec = self.spec.borrow();
         let volume = |(number, (&id, &size_bytes))| VolumeReport {
             number,
             id,
@@ -74,29 +74,29 @@ impl Unwritten {
             reserved_bytes: 0,
         };
         LaneReport {
-            volumes: (1..).zip(&group.volumes).map(volume).collect(),
+            volumes: (1..).zip(&spec.volumes).map(volume).collect(),
             snapshots: Vec::new(),
             live_bytes: 0,
             physical_bytes: 0,
             reclaimable_bytes: 0,
-            copies: group.replicas as u8,
+            copies: spec.replicas as u8,
             promised_segments: 0,
             known_segments: 0,
             logged_bytes: 0,
             backlog: 0,
-            compression: group.compression,
+            compression: spec.compression,
             scrub: ScrubReport::default(),
         }
     }
 
     /// Returns true if a volume exists in memory only.
     pub fn has_volumes(&self) -> bool {
-        !self.group.borrow().volumes.is_empty()
+        !self.spec.borrow().volumes.is_empty()
     }
 
     /// Adds a volume.
     pub fn add(&self, id: VolumeId, size_bytes: u64) -> Result<(), LaneError> {
-        let volumes = &mut self.group.borrow_mut().volumes;
+        let volumes = &mut self.spec.borrow_mut().volumes;
         if volumes.contains_key(&id) {
             return Err(LaneError::Exists);
         }
@@ -106,22 +106,22 @@ impl Unwritten {
 
     /// Removes a volume. Returns false if it is not one of those in memory.
     pub fn remove(&self, id: VolumeId) -> bool {
-        self.group.borrow_mut().volumes.remove(&id).is_some()
+        self.spec.borrow_mut().volumes.remove(&id).is_some()
     }
 }
 
-impl<E: Env, D: Disk> Groups<E, D> {
+impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Registers a group that is not on any device. The caller's control state must record that the group was
     /// never written, until [`Coordinator::commit_written`](crate::log::Coordinator::commit_written).
-    pub fn declare_unwritten(&self, id: GroupId, group: UnwrittenGroup) {
+    pub fn declare_unwritten(&self, key: LaneKey, spec: UnwrittenLane) {
         let unwritten = Unwritten {
-            group: RefCell::new(group),
+            spec: RefCell::new(spec),
             is_materializing: Cell::new(false),
             may_have_leftovers: Cell::new(false),
             attempts: RefCell::new((0, Ok(()))),
             attempt_ended: Signal::default(),
         };
-        self.inner.unwritten.borrow_mut().entry(id).or_insert_with(|| Rc::new(unwritten));
+        self.inner.unwritten.borrow_mut().entry(key).or_insert_with(|| Rc::new(unwritten));
     }
 
     /// Opens a group that the control state records as never written. The devices may still hold a lane,
@@ -130,58 +130,58 @@ impl<E: Env, D: Disk> Groups<E, D> {
     ///
     /// # Errors
     /// As [`Self::open_copies`], if there is a lane that may hold data and cannot be opened.
-    pub async fn open_unwritten(&self, id: GroupId, group: UnwrittenGroup) -> Result<(), LaneError> {
-        if self.lane(id).is_none() {
-            let stores = self.inner.pool.enter(lane_of(id), Some(group.replicas)).await;
-            let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(id))).collect();
+    pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
+        if self.lane(key).is_none() {
+            let stores = self.inner.pool.enter(lane_of(key), Some(spec.replicas)).await;
+            let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
-                match self.open_copies(id, group.replicas).await {
+                match self.open_copies(key, spec.replicas).await {
                     Err(LaneError::Damaged(_)) if !may_hold_data(&stores[0], &chunks).await => {
-                        self.discard(id).await?;
+                        self.discard(key).await?;
                     }
                     opened => drop(opened?),
                 }
             }
         }
-        self.declare_unwritten(id, group);
-        if let Some((lane, unwritten)) = self.lane(id).zip(self.unwritten(id)) {
-            unwritten.group.borrow_mut().volumes.retain(|volume, _| lane.number_of(*volume).is_none());
+        self.declare_unwritten(key, spec);
+        if let Some((lane, unwritten)) = self.lane(key).zip(self.unwritten(key)) {
+            unwritten.spec.borrow_mut().volumes.retain(|volume, _| lane.number_of(*volume).is_none());
             // If this fails, the first write tries again.
-            let _ = self.materialize(id).await;
+            let _ = self.materialize(key).await;
         }
         Ok(())
     }
 
-    pub(super) fn unwritten(&self, id: GroupId) -> Option<Rc<Unwritten>> {
-        self.inner.unwritten.borrow().get(&id).cloned()
+    pub(super) fn unwritten(&self, key: LaneKey) -> Option<Rc<Unwritten>> {
+        self.inner.unwritten.borrow().get(&key).cloned()
     }
 
     /// Waits until the group is not being materialized. If it is still unwritten, returns its state, which
     /// the caller may change until its next await.
-    pub(super) async fn unwritten_at_rest(&self, id: GroupId) -> Option<Rc<Unwritten>> {
-        let unwritten = self.unwritten(id)?;
+    pub(super) async fn unwritten_at_rest(&self, key: LaneKey) -> Option<Rc<Unwritten>> {
+        let unwritten = self.unwritten(key)?;
         unwritten.attempt_ended.wait_until(|| !unwritten.is_materializing.get()).await;
-        self.unwritten(id)
+        self.unwritten(key)
     }
 
     /// Resizes a volume that exists only in memory; `resize` maps its old size to the new one, in bytes.
     /// Returns the previous size, or `None` if there is no such volume.
     pub async fn resize_unwritten(
         &self,
-        group: GroupId,
+        key: LaneKey,
         id: VolumeId,
         resize: impl FnOnce(u64) -> u64,
     ) -> Option<u64> {
-        let unwritten = self.unwritten_at_rest(group).await?;
-        let mut group = unwritten.group.borrow_mut();
-        let size_bytes = group.volumes.get_mut(&id)?;
+        let unwritten = self.unwritten_at_rest(key).await?;
+        let mut spec = unwritten.spec.borrow_mut();
+        let size_bytes = spec.volumes.get_mut(&id)?;
         Some(std::mem::replace(size_bytes, resize(*size_bytes)))
     }
 
     /// Sets the compression of a group's future lane. Does nothing to a group that has data.
-    pub async fn compress_unwritten(&self, id: GroupId, compression: Compression) {
-        if let Some(unwritten) = self.unwritten_at_rest(id).await {
-            unwritten.group.borrow_mut().compression = compression;
+    pub async fn compress_unwritten(&self, key: LaneKey, compression: Compression) {
+        if let Some(unwritten) = self.unwritten_at_rest(key).await {
+            unwritten.spec.borrow_mut().compression = compression;
         }
     }
 
@@ -189,13 +189,12 @@ impl<E: Env, D: Disk> Groups<E, D> {
     #[must_use]
     pub fn unwritten_disk(
         &self,
-        group: GroupId,
+        key: LaneKey,
         id: VolumeId,
         block_bytes: u32,
     ) -> Option<UnwrittenDisk<E, D>> {
-        self.unwritten(group)?;
-        let volume =
-            UnwrittenVolume { groups: self.clone(), group, id, block_bytes, size_bytes: Cell::new(0) };
+        self.unwritten(key)?;
+        let volume = UnwrittenVolume { groups: self.clone(), key, id, block_bytes, size_bytes: Cell::new(0) };
         volume.contents().ok()?;
         Some(UnwrittenDisk(Rc::new(volume)))
     }
@@ -206,15 +205,15 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// # Errors
     /// [`LaneError::Full`] if there is no space for a lane, or the error of a store or of the coordinator.
     /// The group's volumes still read as before, and the next call tries again.
-    pub async fn materialize(&self, id: GroupId) -> Result<(), LaneError> {
-        let Some(unwritten) = self.unwritten(id) else { return Ok(()) };
+    pub async fn materialize(&self, key: LaneKey) -> Result<(), LaneError> {
+        let Some(unwritten) = self.unwritten(key) else { return Ok(()) };
         let ended = unwritten.attempts.borrow().0;
         if !unwritten.is_materializing.replace(true) {
             let (groups, unwritten) = (self.clone(), Rc::clone(&unwritten));
             self.inner.env.spawn(async move {
-                let result = groups.try_materialize(id, &unwritten).await;
+                let result = groups.try_materialize(key, &unwritten).await;
                 if result.is_ok() {
-                    groups.inner.unwritten.borrow_mut().remove(&id);
+                    groups.inner.unwritten.borrow_mut().remove(&key);
                 }
                 *unwritten.attempts.borrow_mut() = (ended + 1, result);
                 unwritten.is_materializing.set(false);
@@ -225,9 +224,9 @@ impl<E: Env, D: Disk> Groups<E, D> {
         unwritten.attempts.borrow().1.clone()
     }
 
-    async fn try_materialize(&self, id: GroupId, unwritten: &Unwritten) -> Result<(), LaneError> {
-        let UnwrittenGroup { replicas, compression, volumes } = unwritten.group.borrow().clone();
-        let lane = match self.lane(id) {
+    async fn try_materialize(&self, key: LaneKey, unwritten: &Unwritten) -> Result<(), LaneError> {
+        let UnwrittenLane { replicas, compression, volumes } = unwritten.spec.borrow().clone();
+        let lane = match self.lane(key) {
             Some(lane) => lane,
             // Another attempt would use the same chunk IDs, and the leftovers could shadow its chunks.
             None if unwritten.may_have_leftovers.get()
@@ -235,7 +234,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             {
                 return Err(LaneError::Absent("a missing device may hold a part of the group".into()));
             }
-            None => self.create_in_reserved_space(id, replicas).await.inspect_err(|error| {
+            None => self.create_in_reserved_space(key, replicas).await.inspect_err(|error| {
                 if !matches!(error, LaneError::Full | LaneError::Store(StoreError::NoDevice)) {
                     unwritten.may_have_leftovers.set(true);
                 }
@@ -249,7 +248,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
             unwritten.remove(volume);
         }
         // A failed commit may still be durable, so keep the lane.
-        self.coordinator().commit_written(lane_of(id)).await.map_err(|refused| {
+        self.coordinator().commit_written(lane_of(key)).await.map_err(|refused| {
             let why = format!("the control state cannot record the group's first write: {refused}");
             StoreError::Disk(DiskError::Medium(why)).into()
         })
@@ -260,10 +259,10 @@ impl<E: Env, D: Disk> Groups<E, D> {
     /// that they free.
     async fn create_in_reserved_space(
         &self,
-        id: GroupId,
+        key: LaneKey,
         replicas: usize,
     ) -> Result<PoolLane<E, D>, LaneError> {
-        let lane = lane_of(id);
+        let lane = lane_of(key);
         let store = self.inner.pool.enter(lane, Some(replicas)).await.swap_remove(0);
         let copies = (0..replicas).filter(|beside| store.can_hold(*beside)).count() as u8;
         if copies == 0 {
@@ -273,7 +272,7 @@ impl<E: Env, D: Disk> Groups<E, D> {
         let mut may_gain = true;
         let created = loop {
             match reserve(NEW_LANE_SEGMENTS).await {
-                Ok(()) => break self.create(id, replicas, 1, Compression::None).await,
+                Ok(()) => break self.create(key, replicas, 1, Compression::None).await,
                 Err(possible) if may_gain => {
                     let _ = reserve(possible).await;
                     may_gain = store.ask_others(lane).await;
@@ -316,8 +315,8 @@ impl<E: Env, D: Disk> Clone for UnwrittenDisk<E, D> {
 }
 
 struct UnwrittenVolume<E: Env, D: Disk> {
-    groups: Groups<E, D>,
-    group: GroupId,
+    groups: LaneSet<E, D>,
+    key: LaneKey,
     id: VolumeId,
     block_bytes: u32,
     /// The last known size, in bytes. A disk keeps its size while its group is closed.
@@ -329,12 +328,12 @@ type LaneDisk<E, D> = VolumeDisk<E, AnyStore<E, D>>;
 impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
     /// Returns the volume in the group's lane, or `None` while the volume exists in memory only.
     fn contents(&self) -> Result<Option<LaneDisk<E, D>>, DiskError> {
-        let unwritten = self.groups.unwritten(self.group);
-        if let Some(size_bytes) = unwritten.and_then(|it| it.group.borrow().volumes.get(&self.id).copied()) {
+        let unwritten = self.groups.unwritten(self.key);
+        if let Some(size_bytes) = unwritten.and_then(|it| it.spec.borrow().volumes.get(&self.id).copied()) {
             self.size_bytes.set(size_bytes);
             return Ok(None);
         }
-        let lane = self.groups.lane(self.group).ok_or(DiskError::Gone)?;
+        let lane = self.groups.lane(self.key).ok_or(DiskError::Gone)?;
         let disk = lane.disk(lane.number_of(self.id).ok_or(DiskError::Gone)?, self.block_bytes);
         self.size_bytes.set(disk.info().size_bytes);
         Ok(Some(disk))
@@ -350,8 +349,8 @@ impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
 
     /// Materializes the group, and returns the volume in its lane.
     async fn writable(&self) -> Result<LaneDisk<E, D>, DiskError> {
-        self.groups.materialize(self.group).await.map_err(disk_error)?;
-        self.groups.disk(self.group, self.id, self.block_bytes).ok_or(DiskError::Gone)
+        self.groups.materialize(self.key).await.map_err(disk_error)?;
+        self.groups.disk(self.key, self.id, self.block_bytes).ok_or(DiskError::Gone)
     }
 }
 
@@ -359,7 +358,7 @@ impl<E: Env, D: Disk> UnwrittenDisk<E, D> {
     /// Returns the volume in its lane once the group is materialized. It can replace this disk.
     #[must_use]
     pub fn materialized(&self) -> Option<VolumeDisk<E, AnyStore<E, D>>> {
-        self.0.groups.disk(self.0.group, self.0.id, self.0.block_bytes)
+        self.0.groups.disk(self.0.key, self.0.id, self.0.block_bytes)
     }
 }
 
@@ -445,7 +444,7 @@ impl<E: Env, D: Disk> Disk for UnwrittenDisk<E, D> {
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let volume = Rc::clone(&self.0);
         async move {
-            if volume.groups.resize_unwritten(volume.group, volume.id, |_| size_bytes).await.is_some() {
+            if volume.groups.resize_unwritten(volume.key, volume.id, |_| size_bytes).await.is_some() {
                 return Ok(());
             }
             volume.contents()?.ok_or(DiskError::Gone)?.resize(size_bytes).await

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{Near, RemoteChunk, RemotePool, RemoteStore};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::store::pool::{CopyStore, Pool, PoolChunk};
 
 /// A local or remote pool. Clones refer to the same pool.
@@ -109,12 +109,12 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes the chunks of `group` that are shadowed by sealed chunks on other stores. The group must have
+    /// Deletes the chunks of `key` that are shadowed by sealed chunks on other stores. The group must have
     /// been opened with those sealed chunks.
-    pub async fn delete_shadowed(&self, group: GroupId) {
+    pub async fn delete_shadowed(&self, key: LaneKey) {
         match self {
-            Self::Here(pool) => pool.delete_shadowed(group).await,
-            Self::There(pool, _) => pool.delete_shadowed(group).await,
+            Self::Here(pool) => pool.delete_shadowed(key).await,
+            Self::There(pool, _) => pool.delete_shadowed(key).await,
         }
     }
 
@@ -202,10 +202,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         }
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         match self {
-            Self::Here(store) => store.list(group),
-            Self::There(store, _) => store.list(group),
+            Self::Here(store) => store.list(key),
+            Self::There(store, _) => store.list(key),
         }
     }
 
@@ -213,8 +213,8 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         begin!(self, store => store.delete(id, epoch))
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, store => store.fence(group, epoch))
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        begin!(self, store => store.fence(key, epoch))
     }
 }
 

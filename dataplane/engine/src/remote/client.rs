@@ -13,7 +13,7 @@ use super::sender::{Post, way};
 use super::store::RemoteStore;
 use super::{Answer, Facts, Message, Request, Shown, StoreMessage};
 use crate::chunks::{ChunkStat, StoreError, StoreInfo};
-use crate::ids::{ChunkId, GroupId, LaneId};
+use crate::ids::{ChunkId, LaneId, LaneKey};
 use crate::segment::SHARDS_MAX;
 
 /// A pool on another reactor. Clones refer to the same pool.
@@ -199,8 +199,8 @@ impl RemotePool {
         (0..copies as u8).map(store).collect()
     }
 
-    pub(super) async fn delete_shadowed(&self, group: GroupId) {
-        let _ = self.0.order(Request::DeleteShadowed { group }).await;
+    pub(super) async fn delete_shadowed(&self, key: LaneKey) {
+        let _ = self.0.order(Request::DeleteShadowed { key }).await;
     }
 
     pub(super) async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {

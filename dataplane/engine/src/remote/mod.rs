@@ -33,7 +33,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::chunks::{ChunkStat, Help, Promise, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::SHARDS_MAX;
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
@@ -92,7 +92,7 @@ enum Request {
         epoch: Epoch,
     },
     Fence {
-        group: GroupId,
+        key: LaneKey,
         epoch: Epoch,
     },
     Promise {
@@ -118,7 +118,7 @@ enum Request {
     Look,
     /// See [`AnyPool::delete_shadowed`].
     DeleteShadowed {
-        group: GroupId,
+        key: LaneKey,
     },
     /// See [`AnyPool::discard`].
     Discard {

@@ -211,7 +211,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             Request::Create { .. } | Request::Seal { .. } | Request::Delete { .. } => {
                 Box::pin(self.change(request)).await
             }
-            Request::Fence { group, epoch } => Answer::Done(self.pool.fence(group, epoch).await),
+            Request::Fence { key, epoch } => Answer::Done(self.pool.fence(key, epoch).await),
             Request::Promise { lane, promise, force } => {
                 Answer::Promised(self.pool.promise(lane, promise, force).await)
             }
@@ -221,8 +221,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 self.look(true);
                 Answer::Done(Ok(()))
             }
-            Request::DeleteShadowed { group } => {
-                Box::pin(self.pool.delete_shadowed(group)).await;
+            Request::DeleteShadowed { key } => {
+                Box::pin(self.pool.delete_shadowed(key)).await;
                 Answer::Done(Ok(()))
             }
             Request::Discard { lane } => {
@@ -292,7 +292,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     /// Returns all chunks of `lane`, ordered by ID.
     fn show_all(&self, lane: LaneId) -> Vec<Shown> {
-        let chunks = self.pool.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane);
+        let chunks = self.pool.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
         chunks.filter_map(|stat| self.show(stat.id)).collect()
     }
 

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::client::{Client, Known, Mirror, done};
 use super::{Answer, Request};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::SHARDS_MAX;
 
 /// The store of one replica index of a lane. Clones refer to the same store.
@@ -117,8 +117,8 @@ impl Chunks for RemoteStore {
     }
 
     /// Lists only the lane's own chunks, because no others are cached.
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
-        if group.is_some_and(|group| group != self.lane.group) {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
+        if key.is_some_and(|key| key != self.lane.key) {
             return Vec::new();
         }
         let mut all = self.mirror.list();
@@ -132,8 +132,8 @@ impl Chunks for RemoteStore {
         async move { done(call.await) }
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.ask(Request::Fence { group, epoch });
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        let call = self.client.ask(Request::Fence { key, epoch });
         async move { done(call.await) }
     }
 }

@@ -126,7 +126,7 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn new(lane: LaneId, stores: Vec<C>) -> Self {
         assert!((1..=SHARDS_MAX).contains(&stores.len()), "{} replicas", stores.len());
-        let seen = stores.iter().flat_map(|store| store.list(Some(lane.group)));
+        let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
         let (next, known) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
         let inner = Inner {
@@ -449,7 +449,7 @@ impl<C: Chunks> Segments<C> {
         let lane = self.inner.lane;
         let mut all = Vec::new();
         for (shard, store) in self.inner.stores.iter().enumerate() {
-            let chunks = store.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane);
+            let chunks = store.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
             all.extend(chunks.map(|stat| (shard as u8, stat)));
         }
         all

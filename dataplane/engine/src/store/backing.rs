@@ -104,7 +104,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         // Recovery may have rebuilt replicas before, but it has sealed those.
         let is_writing =
             |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
-        let is_running = || self.table.borrow().of(Some(id.lane.group)).any(|held| is_writing(held.stat()));
+        let is_running = || self.table.borrow().of(Some(id.lane.key)).any(|held| is_writing(held.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
             SegmentKind::Log | SegmentKind::Moved => Priority::Reclaim,

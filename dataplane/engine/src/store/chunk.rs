@@ -472,7 +472,7 @@ async fn write_seal<E: Env, D: Disk>(
         Ok(()) => {
             held.state.set(State::Sealed(seal));
             // The fence did not apply while the chunk was being copied.
-            held.fence.set(store.fences.get(held.label.id.lane.group));
+            held.fence.set(store.fences.get(held.label.id.lane.key));
         }
         Err(_) => {
             // The store has failed, or the chunk has a gap. The chunk stays readable but accepts no appends.

@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::device::Side;
 use super::wait::Waiters;
 use crate::format::store::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
-use crate::ids::{Epoch, GroupId};
+use crate::ids::{Epoch, LaneKey};
 
 /// An entry of a fence page.
 #[derive(Clone, Copy, Default)]
@@ -31,7 +31,7 @@ struct Page {
 
 struct Table {
     entries: Vec<Entry>,
-    index: BTreeMap<GroupId, u32>,
+    index: BTreeMap<LaneKey, u32>,
     pages: Vec<Page>,
 }
 
@@ -67,21 +67,21 @@ impl Fences {
         table.pages[read.page as usize] = Page { sequence: read.sequence, first };
         for (at, entry) in (begin..).zip(read.entries) {
             table.entries[at] = Entry { now: entry, durable: entry };
-            let Some(FenceEntry { group, epoch }) = entry else { continue };
-            let other = table.index.get(&group).copied().unwrap_or(at as u32) as usize;
+            let Some(FenceEntry { key, epoch }) = entry else { continue };
+            let other = table.index.get(&key).copied().unwrap_or(at as u32) as usize;
             let is_higher = table.entries[other].now.is_none_or(|other| epoch >= other.epoch);
             let (holds, falls) = if is_higher { (at, other) } else { (other, at) };
-            table.index.insert(group, holds as u32);
+            table.index.insert(key, holds as u32);
             if holds != falls {
                 table.entries[falls].now = None;
             }
         }
     }
 
-    /// Returns the fence of `group`, or epoch 0 if it has none.
-    pub fn get(&self, group: GroupId) -> Epoch {
+    /// Returns the fence of `key`, or epoch 0 if it has none.
+    pub fn get(&self, key: LaneKey) -> Epoch {
         let table = self.table.borrow();
-        table.index.get(&group).and_then(|&at| table.entries[at as usize].now).map_or(Epoch(0), |e| e.epoch)
+        table.index.get(&key).and_then(|&at| table.entries[at as usize].now).map_or(Epoch(0), |e| e.epoch)
     }
 
     /// Returns all fences, ordered by group.
@@ -90,21 +90,21 @@ impl Fences {
         table.index.values().filter_map(|&at| table.entries[at as usize].now).collect()
     }
 
-    /// Sets or removes the fence of `group` in memory. Returns the entry's index, or `None` if the table is
+    /// Sets or removes the fence of `key` in memory. Returns the entry's index, or `None` if the table is
     /// full.
-    pub fn set(&self, group: GroupId, epoch: Option<Epoch>) -> Option<u32> {
+    pub fn set(&self, key: LaneKey, epoch: Option<Epoch>) -> Option<u32> {
         let mut table = self.table.borrow_mut();
-        let known = table.index.get(&group).copied();
+        let known = table.index.get(&key).copied();
         let at = match known {
             Some(at) => at,
             // Reuse an entry only once it is free on the device as well, so that a failed write for another
             // group cannot lose this group's fence.
             None => table.entries.iter().position(|e| e.now.is_none() && e.durable.is_none())? as u32,
         };
-        table.entries[at as usize].now = epoch.map(|epoch| FenceEntry { group, epoch });
+        table.entries[at as usize].now = epoch.map(|epoch| FenceEntry { key, epoch });
         match epoch {
-            Some(_) => table.index.insert(group, at),
-            None => table.index.remove(&group),
+            Some(_) => table.index.insert(key, at),
+            None => table.index.remove(&key),
         };
         Some(at)
     }

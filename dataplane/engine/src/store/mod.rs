@@ -70,7 +70,7 @@ use uuid::Uuid;
 
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
 use crate::timeout::{awake, before};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
@@ -221,10 +221,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.superblock.get().geometry.fence_pages as usize * crate::format::store::FENCE_PAGE_ENTRIES
     }
 
-    /// Returns the fence of `group`, or epoch 0 if it has none.
+    /// Returns the fence of `key`, or epoch 0 if it has none.
     #[must_use]
-    pub fn fence_of(&self, group: GroupId) -> Epoch {
-        self.inner.fences.get(group)
+    pub fn fence_of(&self, key: LaneKey) -> Epoch {
+        self.inner.fences.get(key)
     }
 
     /// Returns true while a chunk is being created. On an unresponsive device this stays true.
@@ -277,11 +277,11 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 
     /// Durably removes the fence of a permanently deleted group. Returns false, and keeps the fence, while
     /// the store has chunks of the group.
-    pub fn forget_fence(&self, group: GroupId) -> impl Future<Output = Result<bool, StoreError>> + 'static {
+    pub fn forget_fence(&self, key: LaneKey) -> impl Future<Output = Result<bool, StoreError>> + 'static {
         let table = self.inner.table.borrow();
-        let used = table.of(Some(group)).next().is_some() || table.is_creating(group, Epoch(u64::MAX));
-        let none = self.inner.fences.get(group) == Epoch(0);
-        let entry = if used || none { None } else { self.inner.fences.set(group, None) };
+        let used = table.of(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX));
+        let none = self.inner.fences.get(key) == Epoch(0);
+        let entry = if used || none { None } else { self.inner.fences.set(key, None) };
         let inner = Rc::clone(&self.inner);
         self.inner.carrier.run(async move {
             match entry {
@@ -325,7 +325,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns true if the writer of `lane` with `epoch` has a chunk in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
-        table.of(Some(lane.group)).any(|held| held.label.id.lane == lane && held.label.epoch == epoch)
+        table.of(Some(lane.key)).any(|held| held.label.id.lane == lane && held.label.epoch == epoch)
     }
 
     fn begin(
@@ -353,7 +353,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Checks the fence and claims the chunk ID for a creation.
     fn claim(&self, label: Label, state: State) -> Result<(), StoreError> {
         self.inner.device.check()?;
-        let fence = self.inner.fences.get(label.id.lane.group);
+        let fence = self.inner.fences.get(label.id.lane.key);
         if state == State::Open && label.epoch < fence {
             return Err(StoreError::Fenced { fence: fence.0 });
         }
@@ -397,7 +397,7 @@ async fn create<E: Env, D: Disk>(
     inner.back_slot(slot, priority).await?;
     let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
     inner.write_header(slot, content).await?;
-    let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.group) };
+    let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.key) };
     let data_start = inner.superblock.get().geometry.data_start(slot);
     let held = Rc::new(Held::new(label, slot, data_start, state, fence, Some(0)));
     inner.table.borrow_mut().chunks.insert(label.id, Rc::clone(&held));
@@ -440,14 +440,14 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
 /// Makes a fence durable and waits for the creations and appends of older writers that are in flight.
 async fn fence<E: Env, D: Disk>(
     inner: &Inner<E, D>,
-    group: GroupId,
+    key: LaneKey,
     epoch: Epoch,
     at: u32,
 ) -> Result<(), StoreError> {
     inner.write_fence(at).await?;
-    inner.released.until(&inner.carrier, || !inner.table.borrow().is_creating(group, epoch)).await;
+    inner.released.until(&inner.carrier, || !inner.table.borrow().is_creating(key, epoch)).await;
     let older = |held: &&Rc<Held>| held.label.epoch < epoch && held.is_appending();
-    let busy: Vec<Rc<Held>> = inner.table.borrow().of(Some(group)).filter(older).map(Rc::clone).collect();
+    let busy: Vec<Rc<Held>> = inner.table.borrow().of(Some(key)).filter(older).map(Rc::clone).collect();
     for held in busy.iter().filter(|held| held.state.get() != State::Copying) {
         held.changed.until(&inner.carrier, || !held.is_appending()).await;
     }
@@ -501,17 +501,17 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
         table.chunks.get(&id).filter(|held| held.is_there()).map(|held| held.stat())
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let table = self.inner.table.borrow();
-        table.of(group).filter(|held| held.is_there()).map(|held| held.stat()).collect()
+        table.of(key).filter(|held| held.is_there()).map(|held| held.stat()).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         self.begin_delete(id, epoch)
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        self.begin_fence(group, epoch)
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        self.begin_fence(key, epoch)
     }
 }
 
@@ -529,20 +529,20 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 
     /// Implements [`Chunks::fence`].
-    pub(crate) fn begin_fence(&self, group: GroupId, epoch: Epoch) -> Carried<Result<(), StoreError>> {
-        let claimed = self.raise(group, epoch);
+    pub(crate) fn begin_fence(&self, key: LaneKey, epoch: Epoch) -> Carried<Result<(), StoreError>> {
+        let claimed = self.raise(key, epoch);
         let inner = Rc::clone(&self.inner);
         self.inner.carrier.run(async move {
             match claimed? {
-                Some(at) => fence(&inner, group, epoch, at).await,
+                Some(at) => fence(&inner, key, epoch, at).await,
                 None => Ok(()),
             }
         })
     }
 
     /// Applies a fence in memory. Returns its entry index, or `None` for epoch 0, which rejects no writer.
-    fn raise(&self, group: GroupId, epoch: Epoch) -> Result<Option<u32>, StoreError> {
-        let present = self.inner.fences.get(group);
+    fn raise(&self, key: LaneKey, epoch: Epoch) -> Result<Option<u32>, StoreError> {
+        let present = self.inner.fences.get(key);
         if epoch < present {
             return Err(StoreError::Fenced { fence: present.0 });
         }
@@ -550,8 +550,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         if epoch == Epoch(0) {
             return Ok(None);
         }
-        let at = self.inner.fences.set(group, Some(epoch)).ok_or(StoreError::Full)?;
-        for held in self.inner.table.borrow().of(Some(group)) {
+        let at = self.inner.fences.set(key, Some(epoch)).ok_or(StoreError::Full)?;
+        for held in self.inner.table.borrow().of(Some(key)) {
             if held.state.get() != State::Copying {
                 held.fence.set(epoch);
             }

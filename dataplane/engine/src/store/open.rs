@@ -388,7 +388,7 @@ fn build(
                 continue;
             }
         };
-        let (data_start, fence) = (it.geometry.data_start(slot), fences.get(label.id.lane.group));
+        let (data_start, fence) = (it.geometry.data_start(slot), fences.get(label.id.lane.key));
         let held = Rc::new(Held::new(label, slot, data_start, state, fence, None));
         take_in(&mut table, report, &sequences, held);
     }

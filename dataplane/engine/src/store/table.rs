@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::rc::Rc;
 
 use super::chunk::Held;
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 
 /// The result of a slot allocation.
 pub(crate) enum Taken {
@@ -51,23 +51,22 @@ impl Table {
         slot.map_or(Taken::Soon, Taken::Slot)
     }
 
-    /// Returns the chunks of `group`, or of all groups, ordered by ID.
-    pub fn of(&self, group: Option<GroupId>) -> impl Iterator<Item = &Rc<Held>> {
-        let from = first_of(group.unwrap_or(GroupId(0)));
+    /// Returns the chunks of `key`, or of all groups, ordered by ID.
+    pub fn of(&self, key: Option<LaneKey>) -> impl Iterator<Item = &Rc<Held>> {
+        let from = first_of(key.unwrap_or(LaneKey(0)));
         let all = self.chunks.range(from..).map(|(_, held)| held);
-        all.take_while(move |held| group.is_none_or(|group| held.label.id.lane.group == group))
+        all.take_while(move |held| key.is_none_or(|key| held.label.id.lane.key == key))
     }
 
-    /// Returns true if a writer with an epoch below `epoch` is creating a chunk of `group`.
-    pub fn is_creating(&self, group: GroupId, epoch: Epoch) -> bool {
-        let mut creating =
-            self.creating.range(first_of(group)..).take_while(|(id, _)| id.lane.group == group);
+    /// Returns true if a writer with an epoch below `epoch` is creating a chunk of `key`.
+    pub fn is_creating(&self, key: LaneKey, epoch: Epoch) -> bool {
+        let mut creating = self.creating.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
         creating.any(|(_, &writer)| writer < epoch)
     }
 }
 
-/// Returns the lowest possible chunk ID of `group`.
-pub(crate) fn first_of(group: GroupId) -> ChunkId {
-    let lane = LaneId { group, lane: 0 };
+/// Returns the lowest possible chunk ID of `key`.
+pub(crate) fn first_of(key: LaneKey) -> ChunkId {
+    let lane = LaneId { key, index: 0 };
     ChunkId { lane, segment: SegmentId(0), kind: SegmentKind::Log, shard: 0 }
 }

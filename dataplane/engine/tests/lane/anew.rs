@@ -48,7 +48,7 @@ pub fn start(world: &World) -> Result<Sums, String> {
 async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
     let pool = world.open_pool().await;
     let (lane, _) = world.open_on(&pool).await.map_err(|error| format!("open: {error}"))?;
-    pool.delete_shadowed(LANE.group).await;
+    pool.delete_shadowed(LANE.key).await;
     let report = lane.check().await.map_err(|error| format!("check: {error}"))?;
     let maps = lane.maps().await.map_err(|error| format!("maps: {error}"))?;
     if !report.is_sound() || !maps.miscounted.is_empty() {
@@ -60,7 +60,7 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
     }
     env.sleep_until(env.now().plus(IDLE)).await;
     // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
-    pool.delete_shadowed(LANE.group).await;
+    pool.delete_shadowed(LANE.key).await;
     replicas_are_alike(world)?;
     space_adds_up(&lane, &pool, is_whole).await?;
     lane.close().await.map_err(|error| format!("close: {error}"))?;

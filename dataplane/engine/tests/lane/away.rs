@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::units::VolumeId;
@@ -42,7 +42,7 @@ impl Seat {
         let world = world.on(PLACES[at]);
         let host = Host::new(&world, 1, if at.is_multiple_of(2) { 512 } else { 4096 }, 40);
         host.first_writer.set(16 * at as u32);
-        Self { world, id: LaneId { group: GroupId(0x70 + at as u64), lane: 0 }, lane: None, host }
+        Self { world, id: LaneId { key: LaneKey(0x70 + at as u64), index: 0 }, lane: None, host }
     }
 
     fn pool(&self, pool: &SimPool) -> AnyPool<SimEnv, TestDisk> {
@@ -56,7 +56,7 @@ impl Seat {
     async fn create(&mut self, pool: &SimPool) {
         let stores = self.pool(pool).enter(self.id, Some(self.world.copies)).await;
         let lane = self.world.create_lane(&stores, self.id).await;
-        let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.group.0)));
+        let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
         assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
         self.lane = Some(lane);
     }
@@ -167,7 +167,7 @@ async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
     }
     // A segment that was being created is deleted once its creation completes.
     let end = env.now().plus(Duration::from_secs(2));
-    while !pool.list(Some(id.group)).is_empty() {
+    while !pool.list(Some(id.key)).is_empty() {
         if env.now() > end {
             return world.control.fail("away", "chunks of a deleted group stay");
         }

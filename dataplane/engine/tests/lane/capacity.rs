@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::remote::AnyPool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
@@ -66,7 +66,7 @@ fn thin_volumes_fill_what_the_replica_count_allows() {
             let possible_bytes = capacity().free_bytes;
             let mut open = Vec::new();
             for at in 0..lanes {
-                let lane = LaneId { group: GroupId(0x70 + at), lane: 0 };
+                let lane = LaneId { key: LaneKey(0x70 + at), index: 0 };
                 let stores = AnyPool::Here(pool.clone()).enter(lane, Some(replicas)).await;
                 let lane = world.create_lane(&stores, lane).await;
                 lane.create_volume(id(1), 1 << 30).await.unwrap();

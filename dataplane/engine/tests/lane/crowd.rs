@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::disk::Disk;
 use ashlar_env::units::ByteRange;
@@ -77,7 +77,7 @@ fn run<F>(
         let stores = world.format().await;
         let mut lanes = Vec::new();
         for (at, part) in (0..).zip(&parts) {
-            let id_of_lane = LaneId { group: GroupId(0x70 + at), lane: 0 };
+            let id_of_lane = LaneId { key: LaneKey(0x70 + at), index: 0 };
             let lane = world.create_lane(&stores, id_of_lane).await;
             assert_eq!(lane.create_volume(id(1), part.blocks * 4096).await, Ok(1));
             lanes.push(lane);

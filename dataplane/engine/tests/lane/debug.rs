@@ -12,9 +12,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::debug::{Found, StoreCheck, What, check, dump};
-use ashlar_engine::ids::{GroupId, SegmentId};
+use ashlar_engine::ids::{LaneKey, SegmentId};
 use ashlar_engine::lane::{Compression, LaneConfig};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, Durability};
@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use super::seeds::repeatable;
 
-const GROUP: GroupId = GroupId(0xABCD);
+const GROUP: LaneKey = LaneKey(0xABCD);
 const CLUSTER: Uuid = Uuid::from_u128(2);
 const SLOT_BYTES: u32 = 128 << 10;
 const SIZE_BYTES: u64 = 8 << 20;
@@ -60,15 +60,15 @@ impl World {
         self.control.image(self.disk).hash()
     }
 
-    /// Formats the disk and returns a `Groups` that uses it.
-    async fn format(&self, config: LaneConfig) -> Groups<SimEnv, SimDisk> {
+    /// Formats the disk and returns a `LaneSet` that uses it.
+    async fn format(&self, config: LaneConfig) -> LaneSet<SimEnv, SimDisk> {
         let options = FormatOptions {
             slot_bytes: SLOT_BYTES,
             fence_entries: 4,
             ..FormatOptions::new(Uuid::from_u128(1), CLUSTER)
         };
         let store = ChunkStore::format(self.env.clone(), self.open(), options).await.unwrap();
-        let groups = Groups::new(self.env.clone(), CLUSTER, config);
+        let groups = LaneSet::new(self.env.clone(), CLUSTER, config);
         groups.add(store).await.unwrap();
         groups
     }
@@ -105,7 +105,7 @@ impl World {
 
     /// Overwrites every other block of those that [`Self::fill`] wrote last, then compacts the remaining
     /// ones.
-    async fn thin_out(&self, groups: &Groups<SimEnv, SimDisk>) {
+    async fn thin_out(&self, groups: &LaneSet<SimEnv, SimDisk>) {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         for block in (20..60).step_by(2) {
             disk.write(block * 4096, self.block(99), Durability::Fua).await.unwrap();
@@ -114,7 +114,7 @@ impl World {
     }
 
     /// Overwrites blocks 64 to 191 with several times the device capacity, then verifies them.
-    async fn wear(&self, groups: &Groups<SimEnv, SimDisk>) {
+    async fn wear(&self, groups: &LaneSet<SimEnv, SimDisk>) {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         let data = |round, block| self.block((round + block) as u8 & 0x7F);
         for round in 0..60 {
@@ -199,11 +199,11 @@ fn a_whole_store_is_sound_and_is_not_changed() {
             let report = world.check().await;
             assert!(report.is_sound() && report.notes.is_empty(), "{report:?}");
             assert_eq!(world.hash(), before, "verifying writes nothing");
-            let [group] = &report.groups[..] else { panic!("{report:?}") };
-            assert!(group.opened && (group.volumes, group.snapshots) == (1, 1), "{group:?}");
+            let [key] = &report.lanes[..] else { panic!("{report:?}") };
+            assert!(key.opened && (key.volumes, key.snapshots) == (1, 1), "{key:?}");
             // 40 blocks in the snapshot, and 40 written after it.
-            assert_eq!(group.blocks, 80);
-            assert_eq!(group.replayed == 0, closed, "{group:?}");
+            assert_eq!(key.blocks, 80);
+            assert_eq!(key.replayed == 0, closed, "{key:?}");
             assert!(report.devices[0].whole > 2, "{:?}", report.devices);
         });
     }
@@ -216,7 +216,7 @@ fn a_damaged_block_is_named_with_its_volume() {
         let at = world.find(100 + 30);
         let found = world.with_flipped(at + 700).await;
         let [found] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((found.group, found.volume), (Some(GROUP), Some(volume())), "{found:?}");
+        assert_eq!((found.key, found.volume), (Some(GROUP), Some(volume())), "{found:?}");
         assert_eq!((found.block, found.snapshot), (Some(30), None), "{found:?}");
         let start = world.data_start(found.segment.unwrap()).await;
         assert_eq!(start + u64::from(found.byte.unwrap()), at, "{found:?}");
@@ -269,7 +269,7 @@ fn whichever_structure_is_damaged_is_named() {
         // The map's first page.
         let map = world.segment("map").await;
         let found = world.with_flipped(world.data_start(map).await + 64 + 8).await;
-        let named = |found: &&Found| found.group == Some(GROUP);
+        let named = |found: &&Found| found.key == Some(GROUP);
         assert!(found.iter().any(|found| found.what.contains("map")), "{found:?}");
         assert_eq!(found.iter().filter(named).count(), found.len(), "{found:?}");
         assert!(world.check().await.is_sound(), "as it was");
@@ -359,7 +359,7 @@ fn every_structure_is_printed() {
         assert_eq!(world.hash(), before, "printing writes nothing");
         for what in [
             What::Slot(9999),
-            What::Checkpoint(GroupId(1), 0),
+            What::Checkpoint(LaneKey(1), 0),
             What::Record(GROUP, 0, SegmentId(1), 12),
             What::Page(GROUP, 0, SegmentId(1), 0),
         ] {

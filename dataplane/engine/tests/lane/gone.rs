@@ -6,7 +6,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::remote::AnyPool;
 use ashlar_engine::store::pool::Pool;
@@ -43,7 +43,7 @@ async fn restart(world: &World, without: &[usize]) -> Result<SimLane, LaneError>
 /// Makes all writes to the device fail. On return its store has detected the failure, but the lane has not.
 pub async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
     world.troubles[device].failing.set(true);
-    assert!(pool.stores()[device].fence(GroupId(0x99), Epoch(1)).await.is_err());
+    assert!(pool.stores()[device].fence(LaneKey(0x99), Epoch(1)).await.is_err());
 }
 
 /// Rebuilds replicas until none is missing, as a node does.

@@ -113,11 +113,11 @@ impl Cluster {
         // The previous owner may still be alive. End its epoch at the coordinator and at all reachable stores
         // first, so that the lane cannot change while it is read. Opening a lane fences the stores only
         // later, because it must not write to a corrupt lane.
-        let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.group)));
+        let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.key)));
         let next = Epoch(chunks.map(|stat| stat.epoch.0).max().unwrap_or(0) + 1);
         self.world.decisions.take(LANE, next);
         for store in &stores {
-            let _ = store.fence(LANE.group, next).await;
+            let _ = store.fence(LANE.key, next).await;
         }
         let (env, coordinator) = (self.world.env(), self.world.coordinator());
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)

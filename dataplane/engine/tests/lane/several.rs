@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::Lane;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
@@ -20,7 +20,7 @@ const LANES: u16 = 3;
 
 /// Returns the id of lane `at`. Two lanes belong to one group, and the third to another.
 fn lane_id(at: u16) -> LaneId {
-    LaneId { group: GroupId(0x70 + u64::from(at / 2)), lane: at % 2 }
+    LaneId { key: LaneKey(0x70 + u64::from(at / 2)), index: at % 2 }
 }
 
 /// Runs writers on all lanes, and waits until they finish or `time` has passed.

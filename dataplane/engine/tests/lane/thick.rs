@@ -5,7 +5,7 @@ use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
@@ -23,7 +23,7 @@ const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
 /// The lane of another group in the same pool.
-const NEIGHBOUR: LaneId = LaneId { group: GroupId(0x77), lane: 0 };
+const NEIGHBOUR: LaneId = LaneId { key: LaneKey(0x77), index: 0 };
 
 /// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::multi_lane::{self, Unrestored};
 use ashlar_engine::lane::{LaneError, VolumeNumber};
 use ashlar_env::{Clock, Rng};
@@ -19,7 +19,7 @@ use super::world::{SimLane, World, tiny};
 const LANES: usize = 3;
 
 fn lane_id(at: usize) -> LaneId {
-    LaneId { group: GroupId(0x70 + at as u64), lane: 0 }
+    LaneId { key: LaneKey(0x70 + at as u64), index: 0 }
 }
 
 /// Creates the lanes of a group, each with one volume.

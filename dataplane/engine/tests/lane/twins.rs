@@ -143,7 +143,7 @@ fn no_older_checkpoint_is_taken_where_what_it_needs_is_gone() {
 /// Lists the lane's chunks on the disk.
 async fn chunks(world: &World) -> String {
     use ashlar_engine::chunks::Chunks;
-    let all = world.stores().await[0].list(Some(LANE.group));
+    let all = world.stores().await[0].list(Some(LANE.key));
     world.restart(Crash::Process);
     format!("{:?}", all.iter().map(|stat| stat.id).collect::<Vec<_>>())
 }

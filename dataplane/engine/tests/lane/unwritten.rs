@@ -9,9 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::{GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig};
-use ashlar_engine::lane_set::{Groups, UnwrittenGroup};
+use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
 use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
@@ -25,10 +25,10 @@ use super::rules::{filled, id};
 use super::seeds::repeatable;
 use super::world::World;
 
-type SimGroups = Groups<SimEnv, TestDisk>;
+type SimGroups = LaneSet<SimEnv, TestDisk>;
 type Committed = Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
 
-const GROUP: GroupId = GroupId(0x21);
+const GROUP: LaneKey = LaneKey(0x21);
 const SIZE_BYTES: u64 = 64 << 20;
 
 /// A control state that survives crashes and records the first write of [`GROUP`].
@@ -68,7 +68,7 @@ impl Coordinator for ControlState {
         if self.refuses.get() {
             return Box::pin(ready(Err(Refused("its disk is full".into()))));
         }
-        self.is_written.set(self.is_written.get() || lane.group == GROUP);
+        self.is_written.set(self.is_written.get() || lane.key == GROUP);
         Box::pin(ready(Ok(())))
     }
 }
@@ -82,7 +82,7 @@ struct Node {
 
 impl Node {
     async fn groups_over(&self, pool: Pool<SimEnv, TestDisk>) -> SimGroups {
-        let groups = Groups::new(self.world.env(), uuid::Uuid::nil(), self.world.config);
+        let groups = LaneSet::new(self.world.env(), uuid::Uuid::nil(), self.world.config);
         groups.set_coordinator(Rc::<ControlState>::clone(&self.state));
         for store in pool.stores() {
             groups.add(store).await.unwrap();
@@ -90,9 +90,9 @@ impl Node {
         groups
     }
 
-    fn unwritten(&self) -> UnwrittenGroup {
+    fn unwritten(&self) -> UnwrittenLane {
         let volumes = BTreeMap::from([(id(1), SIZE_BYTES), (id(2), SIZE_BYTES)]);
-        UnwrittenGroup { replicas: self.world.copies, compression: Compression::None, volumes }
+        UnwrittenLane { replicas: self.world.copies, compression: Compression::None, volumes }
     }
 
     /// Formats the devices and declares [`GROUP`].
@@ -132,10 +132,10 @@ impl Node {
 }
 
 /// Writes the first block of volume 1.
-async fn write(groups: &SimGroups, group: GroupId) -> Result<(), DiskError> {
-    match groups.unwritten_disk(group, id(1), 4096) {
+async fn write(groups: &SimGroups, key: LaneKey) -> Result<(), DiskError> {
+    match groups.unwritten_disk(key, id(1), 4096) {
         Some(disk) => disk.write(0, filled(4096, 7), Durability::Fua).await,
-        None => groups.disk(group, id(1), 4096).unwrap().write(0, filled(4096, 7), Durability::Fua).await,
+        None => groups.disk(key, id(1), 4096).unwrap().write(0, filled(4096, 7), Durability::Fua).await,
     }
 }
 
@@ -282,9 +282,9 @@ fn first_writes_to_a_full_pool_get_no_space_and_leave_the_reserve_alone() {
     run(1, 1, |node| async move {
         let groups = node.format().await;
         let free = groups.pool().info().free as usize;
-        let all: Vec<_> = (0..20).map(|at| GroupId(0x100 + at)).collect();
-        all.iter().for_each(|group| groups.declare_unwritten(*group, node.unwritten()));
-        let written = join(all.iter().map(|group| write(&groups, *group))).await;
+        let all: Vec<_> = (0..20).map(|at| LaneKey(0x100 + at)).collect();
+        all.iter().for_each(|key| groups.declare_unwritten(*key, node.unwritten()));
+        let written = join(all.iter().map(|key| write(&groups, *key))).await;
         assert!(
             written.iter().all(|result| matches!(result, Ok(()) | Err(DiskError::NoSpace))),
             "{written:?}"
@@ -304,7 +304,7 @@ fn first_writes_to_a_full_pool_get_no_space_and_leave_the_reserve_alone() {
 #[test]
 fn reclaimable_space_is_reclaimed_for_a_first_write() {
     run(1, 1, |node| async move {
-        let (groups, busy) = (node.format().await, GroupId(0x100));
+        let (groups, busy) = (node.format().await, LaneKey(0x100));
         groups.create_volume(busy, id(1), SIZE_BYTES, Compression::None).await.unwrap();
         let disk = groups.disk(busy, id(1), 4096).unwrap();
         let mut end = 0;

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::log::{
@@ -49,11 +49,11 @@ fn device_of(disk: u16) -> Uuid {
     Uuid::from_u128(1 + u128::from(disk))
 }
 
-pub const LANE: LaneId = LaneId { group: GroupId(0x11), lane: 0 };
+pub const LANE: LaneId = LaneId { key: LaneKey(0x11), index: 0 };
 
 /// Allocates all slots, including the reserve, to another group.
 pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
-    let other = LaneId { group: GroupId(0x99), lane: 0 };
+    let other = LaneId { key: LaneKey(0x99), index: 0 };
     let mut taken = Vec::new();
     for segment in (1..).map(SegmentId) {
         let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, shard: 0 };
@@ -391,7 +391,7 @@ impl World {
     pub async fn rejoin(&self, pool: &Pool<SimEnv, TestDisk>, at: usize) {
         self.absent.borrow_mut().remove(&at);
         let store = ChunkStore::open(self.disk_env(), self.disk(at)).await.expect("the store was formatted");
-        pool.delete_obsolete(&store, &BTreeSet::from([LANE.group])).await.expect("the disk works");
+        pool.delete_obsolete(&store, &BTreeSet::from([LANE.key])).await.expect("the disk works");
         self.add(pool, store).await;
     }
 
@@ -414,8 +414,8 @@ impl World {
                 }
                 opened => {
                     if opened.is_ok() && self.copies > 1 {
-                        // `Groups` also deletes these chunks, because they would block rebuilds.
-                        pool.delete_shadowed(LANE.group).await;
+                        // `LaneSet` also deletes these chunks, because they would block rebuilds.
+                        pool.delete_shadowed(LANE.key).await;
                     }
                     return opened;
                 }

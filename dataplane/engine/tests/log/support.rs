@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_engine::format::record::{BlockSum, stored_bytes};
-use ashlar_engine::ids::{GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Applied, AppliedOp, Coordinator, Decision, LocalCoordinator, Op, Place, Refused, Sink,
 };
@@ -22,7 +22,7 @@ use smallvec::SmallVec;
 
 use crate::epochs::check_epochs;
 
-pub const LANE: LaneId = LaneId { group: GroupId(0xA5), lane: 3 };
+pub const LANE: LaneId = LaneId { key: LaneKey(0xA5), index: 3 };
 
 pub type Store = MemoryStore<SimEnv>;
 

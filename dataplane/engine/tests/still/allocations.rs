@@ -5,7 +5,7 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig, VolumeDisk};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::Buf;
@@ -54,7 +54,7 @@ impl Bench {
             let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
             let disk = NoAllocDisk::new(DEVICE_BYTES, late);
             let store = ChunkStore::format(env.clone(), disk, options).await.unwrap();
-            let id = LaneId { group: GroupId(1), lane: 0 };
+            let id = LaneId { key: LaneKey(1), index: 0 };
             let lane = Lane::create(env.clone(), vec![store], id, LaneConfig::default()).await.unwrap();
             lane.set_compression(compression).await.unwrap();
             let volume =

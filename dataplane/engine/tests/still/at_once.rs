@@ -1,7 +1,7 @@
 //! Reads that an in-memory device completes synchronously return the same data as asynchronous reads, and
 //! also detect corruption.
 
-use ashlar_engine::ids::{GroupId, LaneId};
+use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Lane, LaneConfig, VolumeDisk};
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::Env;
@@ -22,7 +22,7 @@ async fn scattered(
 ) -> (Lane<NoAllocEnv, Store>, VolumeDisk<NoAllocEnv, Store>) {
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device, options).await.unwrap();
-    let id = LaneId { group: GroupId(1), lane: 0 };
+    let id = LaneId { key: LaneKey(1), index: 0 };
     let lane = Lane::create(env.clone(), vec![store], id, LaneConfig::default()).await.unwrap();
     let volume = lane.create_volume(VolumeId(uuid::Uuid::from_u128(2)), BLOCKS * BLOCK).await.unwrap();
     let disk = lane.disk(volume, 512);

@@ -6,7 +6,7 @@ use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{
     Content, Geometry, HEADER_BYTES, Label, SLOT_HEADERS_BYTES, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{DiskError, Env};
@@ -206,7 +206,7 @@ fn one_good_superblock_is_enough() {
 /// Creates a store with a sealed chunk in slot 0, an open chunk in slot 1, and a fence.
 async fn filled(env: &SimEnv, disk: DiskId) {
     let store = format(env, disk).await;
-    store.fence(GroupId(1), Epoch(3)).await.unwrap();
+    store.fence(LaneKey(1), Epoch(3)).await.unwrap();
     let chunk = store.create(id(1, 1), Epoch(3)).await.unwrap();
     chunk.append(Epoch(3), 0, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
     chunk.seal(Epoch(3), Seal { length: 512, next: None }).await.unwrap();
@@ -223,13 +223,13 @@ fn rot_of_either_copy_changes_nothing_and_is_made_good() {
             let store = open(&env, disk).await.unwrap();
             assert_eq!(store.report().slots_impaired, [0]);
             assert_eq!(store.report().fences_impaired, [0]);
-            assert_eq!(store.fence_of(GroupId(1)), Epoch(3));
+            assert_eq!(store.fence_of(LaneKey(1)), Epoch(3));
             assert!(store.stat(id(1, 1)).unwrap().sealed.is_some());
             store.delete(id(1, 1), Epoch(3)).await.unwrap();
-            store.fence(GroupId(1), Epoch(4)).await.unwrap();
+            store.fence(LaneKey(1), Epoch(4)).await.unwrap();
             let store = open(&env, disk).await.unwrap();
             assert!(store.report().is_clean(), "{:?}", store.report());
-            assert_eq!((store.list(None).len(), store.fence_of(GroupId(1))), (1, Epoch(4)));
+            assert_eq!((store.list(None).len(), store.fence_of(LaneKey(1))), (1, Epoch(4)));
         });
     }
 }

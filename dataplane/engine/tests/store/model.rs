@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Disk, Env};
 
-/// Returns the id of the log chunk for `segment` of `group`.
-pub fn id(group: u64, segment: u32) -> ChunkId {
-    let lane = LaneId { group: GroupId(group), lane: 0 };
+/// Returns the id of the log chunk for `segment` of `key`.
+pub fn id(key: u64, segment: u32) -> ChunkId {
+    let lane = LaneId { key: LaneKey(key), index: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, shard: 0 }
 }
 
 /// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.
 fn byte(id: ChunkId, life: u64, at: u32) -> u8 {
-    let seed = id.lane.group.0 * 31 + u64::from(id.segment.0) * 7 + life * 131 + u64::from(at / 512) * 17;
+    let seed = id.lane.key.0 * 31 + u64::from(id.segment.0) * 7 + life * 131 + u64::from(at / 512) * 17;
     (seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8
 }
 
@@ -100,12 +100,12 @@ impl Model {
         self.known(id).deleted = Wish::Granted(());
     }
 
-    pub fn fence(&mut self, group: u64, epoch: u64) {
-        self.fences.entry(group).or_default().1 = epoch;
+    pub fn fence(&mut self, key: u64, epoch: u64) {
+        self.fences.entry(key).or_default().1 = epoch;
     }
 
-    pub fn fenced(&mut self, group: u64, epoch: u64) {
-        self.fences.entry(group).or_default().0 = epoch;
+    pub fn fenced(&mut self, key: u64, epoch: u64) {
+        self.fences.entry(key).or_default().0 = epoch;
     }
 
     /// Checks a store against its acknowledgements. The observed state then becomes the expected state.
@@ -140,17 +140,17 @@ impl Model {
 
     async fn check_fences<E: Env, D: Disk>(&mut self, store: &ChunkStore<E, D>) -> Result<(), String> {
         let fences: BTreeMap<u64, u64> =
-            store.fences().into_iter().map(|entry| (entry.group.0, entry.epoch.0)).collect();
-        for (group, (granted, asked)) in &mut self.fences {
-            let fence = fences.get(group).copied().unwrap_or(0);
+            store.fences().into_iter().map(|entry| (entry.key.0, entry.epoch.0)).collect();
+        for (key, (granted, asked)) in &mut self.fences {
+            let fence = fences.get(key).copied().unwrap_or(0);
             if !(*granted..=*asked).contains(&fence) {
-                return Err(format!("the fence of {group} is {fence}, granted {granted}, asked {asked}"));
+                return Err(format!("the fence of {key} is {fence}, granted {granted}, asked {asked}"));
             }
             (*granted, *asked) = (fence, fence);
             if fence > 0 {
-                let ghost = store.create(id(*group, 9999), Epoch(fence - 1)).await;
+                let ghost = store.create(id(*key, 9999), Epoch(fence - 1)).await;
                 if ghost.err() != Some(StoreError::Fenced { fence }) {
-                    return Err(format!("a writer below the fence of {group} was let in"));
+                    return Err(format!("a writer below the fence of {key} was let in"));
                 }
             }
             self.checked += 1;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::format::store::{Geometry, HEADER_BYTES, SlotHeader};
-use ashlar_engine::ids::{Epoch, GroupId};
+use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::buf::Buf;
 use ashlar_env::disk::{Disk, Durability};
@@ -64,10 +64,10 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
 #[test]
 fn a_fence_waits_for_older_appends() {
     while_an_append_is_in_flight(|env, store, gate| async move {
-        let fence = aside(&env, store.fence(GroupId(1), Epoch(2)).map_ok());
+        let fence = aside(&env, store.fence(LaneKey(1), Epoch(2)).map_ok());
         sleep(&env, 100).await;
         assert_eq!(
-            (store.fence_of(GroupId(1)), fence.get()),
+            (store.fence_of(LaneKey(1)), fence.get()),
             (Epoch(2), None),
             "it holds and is not promised"
         );
@@ -80,8 +80,8 @@ fn a_fence_waits_for_older_appends() {
 #[test]
 fn a_fence_of_the_same_writer_waits_for_nobody() {
     while_an_append_is_in_flight(|env, store, gate| async move {
-        let fence = aside(&env, store.fence(GroupId(1), Epoch(1)).map_ok());
-        let other = aside(&env, store.fence(GroupId(2), Epoch(9)).map_ok());
+        let fence = aside(&env, store.fence(LaneKey(1), Epoch(1)).map_ok());
+        let other = aside(&env, store.fence(LaneKey(2), Epoch(9)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((fence.get(), other.get()), (Some(true), Some(true)));
         gate.switch.hold.set(false);
@@ -168,7 +168,7 @@ fn the_only_good_copy_is_never_written_first() {
             let gate = gate();
             let store = Store::open(env.clone(), gate.clone()).await.unwrap();
             store.create(id(1, 1), Epoch(1)).await.unwrap();
-            store.fence(GroupId(1), Epoch(1)).await.unwrap();
+            store.fence(LaneKey(1), Epoch(1)).await.unwrap();
             let wanted = [header + side, header + 4096 - side, fence + side, fence + 4096 - side];
             assert_eq!(*gate.switch.writes.borrow(), wanted);
         });

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
 use ashlar_engine::segment::{SHARDS_MAX, Segments};
 use ashlar_engine::store::pool::{CopyStore, PoolError};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
@@ -154,7 +154,7 @@ fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
             pool.create(shard(100 + number, 0), Epoch(1)).await.unwrap();
         }
         assert_eq!(pool.create(shard(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
-        assert_eq!(pool.list(Some(GroupId(1))).len(), slots as usize);
+        assert_eq!(pool.list(Some(LaneKey(1))).len(), slots as usize);
         pool.delete(shard(2, 1), Epoch(1)).await.unwrap();
         assert!(pool.open(shard(2, 1)).is_none() && pool.stat(shard(2, 1)).is_none());
         // Only one device has space. It is used even if it holds the other replica, which is better than
@@ -193,24 +193,24 @@ fn both_replicas_of_a_segment_are_made_again_where_they_were() {
 #[test]
 fn a_fence_holds_on_all_devices_those_to_come_included() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
-        pool.fence(GroupId(1), Epoch(5)).await.unwrap();
-        assert!(stores.iter().all(|store| store.fence_of(GroupId(1)) == Epoch(5)));
+        pool.fence(LaneKey(1), Epoch(5)).await.unwrap();
+        assert!(stores.iter().all(|store| store.fence_of(LaneKey(1)) == Epoch(5)));
         let late = pool.create(shard(1, 0), Epoch(4)).await.err();
         assert_eq!(late, Some(StoreError::Fenced { fence: 5 }));
         // Two stores with different fences are merged into one pool.
         let one = Pool::new(&env, Uuid::nil());
         pool.remove(device(0), false).unwrap();
         pool.remove(device(1), false).unwrap();
-        assert_eq!(pool.fence(GroupId(1), Epoch(9)).await, Err(StoreError::Full), "a pool of nothing");
-        stores[0].fence(GroupId(7), Epoch(70)).await.unwrap();
-        stores[1].fence(GroupId(8), Epoch(80)).await.unwrap();
-        stores[1].fence(GroupId(1), Epoch(6)).await.unwrap();
+        assert_eq!(pool.fence(LaneKey(1), Epoch(9)).await, Err(StoreError::Full), "a pool of nothing");
+        stores[0].fence(LaneKey(7), Epoch(70)).await.unwrap();
+        stores[1].fence(LaneKey(8), Epoch(80)).await.unwrap();
+        stores[1].fence(LaneKey(1), Epoch(6)).await.unwrap();
         one.add(stores[0].clone()).await.unwrap();
         one.add(stores[1].clone()).await.unwrap();
         assert_eq!(stores[0].fences(), stores[1].fences());
-        let fences: Vec<_> = stores[0].fences().iter().map(|it| (it.group.0, it.epoch.0)).collect();
+        let fences: Vec<_> = stores[0].fences().iter().map(|it| (it.key.0, it.epoch.0)).collect();
         assert_eq!(fences, [(1, 6), (7, 70), (8, 80)]);
-        assert_eq!(one.fence(GroupId(8), Epoch(79)).await, Err(StoreError::Fenced { fence: 80 }));
+        assert_eq!(one.fence(LaneKey(8), Epoch(79)).await, Err(StoreError::Fenced { fence: 80 }));
     });
 }
 
@@ -371,7 +371,7 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
             write(&env, &pool, shard(segment, 0), 512, Some(512)).await.unwrap();
         }
         assert!(pool.stores()[0].info().failed && !pool.info().failed);
-        assert_eq!(pool.fence(GroupId(1), Epoch(1)).await, Ok(()), "the failed one cannot be written anyway");
+        assert_eq!(pool.fence(LaneKey(1), Epoch(1)).await, Ok(()), "the failed one cannot be written anyway");
         let drained = pool.drain(device(0), |_| ()).await.unwrap();
         assert_eq!((drained.progress.chunks_moved, drained.open.len()), (1, 0));
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
@@ -418,7 +418,7 @@ fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
         // The flush on open and five operations for the chunk succeed. The fence write fails.
         let (pool, _) = bench.pool_on_failing(&env, 7, false).await;
         write(&env, &pool, shard(1, 0), 512, Some(512)).await.unwrap();
-        pool.fence(GroupId(1), Epoch(1)).await.unwrap();
+        pool.fence(LaneKey(1), Epoch(1)).await.unwrap();
         assert!(pool.stores()[0].info().failed);
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, 1);
         let pool: ThisPool = Pool::new(&env, Uuid::nil());
@@ -502,7 +502,7 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
             over.hangs.set(false);
         });
         let begun = env.now();
-        assert_eq!(pool.fence(GroupId(1), Epoch(2)).await, Ok(()));
+        assert_eq!(pool.fence(LaneKey(1), Epoch(2)).await, Ok(()));
         let took = env.now().since(begun);
         assert!(took < Duration::from_secs(10), "{took:?}");
         let refused = pool.create(shard(1, 0), Epoch(1)).await.err();
@@ -510,7 +510,7 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
         count.hangs.set(false);
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         for tap in bench.taps(&env, None) {
-            assert_eq!(Store::open(env.clone(), tap).await.unwrap().fence_of(GroupId(1)), Epoch(2));
+            assert_eq!(Store::open(env.clone(), tap).await.unwrap().fence_of(LaneKey(1)), Epoch(2));
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::store::{ChunkStore, LocalChunk, OpenOptions};
 use ashlar_env::buf::Buf;
 use ashlar_env::{Clock, Env};
@@ -100,7 +100,7 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
 fn a_dropped_future_ends_what_was_begun() {
     with(|env, store| async move {
         drop(store.create(id(1, 1), Epoch(5)));
-        drop(store.fence(GroupId(2), Epoch(3)));
+        drop(store.fence(LaneKey(2), Epoch(3)));
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
         let chunk = store.open(id(1, 1)).expect("it was created");
         drop(chunk.append(Epoch(5), 0, &[data(&env, 1, 512)]));
@@ -153,24 +153,24 @@ fn a_fence_keeps_older_writers_out_and_waits_for_those_inside() {
         let other = store.create(id(2, 1), Epoch(5)).await.unwrap();
         let begun = store.create(id(1, 2), Epoch(5));
         let mut append = Box::pin(chunk.append(Epoch(5), 0, &[data(&env, 1, 512)]));
-        assert_eq!(store.fence(GroupId(1), Epoch(6)).await, Ok(()));
+        assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()));
         let now = std::future::poll_fn(|cx| std::task::Poll::Ready(append.as_mut().poll(cx)));
         assert!(now.await.is_ready(), "nothing of an older writer is in flight");
         let fenced = StoreError::Fenced { fence: 6 };
-        assert_eq!(store.list(Some(GroupId(1))).len(), 2, "and what was begun is there");
+        assert_eq!(store.list(Some(LaneKey(1))).len(), 2, "and what was begun is there");
         assert!(begun.await.is_ok());
         assert_eq!(chunk.append(Epoch(5), 512, &[data(&env, 1, 512)]).await, Err(fenced.clone()));
         assert_eq!(chunk.seal(Epoch(5), seal(512)).await, Err(fenced.clone()));
         assert_eq!(store.delete(id(1, 1), Epoch(5)).await, Err(fenced.clone()));
         assert_eq!(store.create(id(1, 3), Epoch(5)).await.err(), Some(fenced.clone()));
-        assert_eq!(store.fence(GroupId(1), Epoch(5)).await, Err(fenced));
-        assert_eq!(store.fence(GroupId(1), Epoch(6)).await, Ok(()), "the same again");
+        assert_eq!(store.fence(LaneKey(1), Epoch(5)).await, Err(fenced));
+        assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()), "the same again");
         assert_eq!(chunk.seal(Epoch(6), seal(512)).await, Ok(()));
         assert_eq!(store.delete(id(1, 1), Epoch(6)).await, Ok(()));
         assert_eq!(other.append(Epoch(5), 0, &[data(&env, 1, 512)]).await, Ok(()), "another group");
-        assert_eq!(store.forget_fence(GroupId(1)).await, Ok(false), "a chunk of the group is here");
+        assert_eq!(store.forget_fence(LaneKey(1)).await, Ok(false), "a chunk of the group is here");
         assert_eq!(store.delete(id(1, 2), Epoch(6)).await, Ok(()));
-        assert_eq!(store.forget_fence(GroupId(1)).await, Ok(true));
+        assert_eq!(store.forget_fence(LaneKey(1)).await, Ok(true));
         assert!(store.fences().is_empty());
     });
 }
@@ -300,12 +300,12 @@ fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
 #[test]
 fn all_groups_are_listed_in_order_or_one() {
     with(|_, store| async move {
-        for (group, segment) in [(3, 1), (1, 2), (2, 5), (1, 1)] {
-            store.create(id(group, segment), Epoch(1)).await.unwrap();
+        for (key, segment) in [(3, 1), (1, 2), (2, 5), (1, 1)] {
+            store.create(id(key, segment), Epoch(1)).await.unwrap();
         }
-        let ids = |group| store.list(group).into_iter().map(|stat| stat.id).collect::<Vec<_>>();
+        let ids = |key| store.list(key).into_iter().map(|stat| stat.id).collect::<Vec<_>>();
         assert_eq!(ids(None), [id(1, 1), id(1, 2), id(2, 5), id(3, 1)]);
-        assert_eq!(ids(Some(GroupId(1))), [id(1, 1), id(1, 2)]);
-        assert_eq!(ids(Some(GroupId(0))), []);
+        assert_eq!(ids(Some(LaneKey(1))), [id(1, 1), id(1, 2)]);
+        assert_eq!(ids(Some(LaneKey(0))), []);
     });
 }

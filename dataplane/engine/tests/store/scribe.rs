@@ -4,7 +4,7 @@ use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, SegmentId};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId};
 use ashlar_engine::store::{ChunkStore, LocalChunk};
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
@@ -96,10 +96,10 @@ impl Scribe {
         Ok(())
     }
 
-    pub async fn fence(&self, group: u64, epoch: u64) -> Result<(), StoreError> {
-        self.model().fence(group, epoch);
-        self.store.fence(GroupId(group), Epoch(epoch)).await?;
-        self.model().fenced(group, epoch);
+    pub async fn fence(&self, key: u64, epoch: u64) -> Result<(), StoreError> {
+        self.model().fence(key, epoch);
+        self.store.fence(LaneKey(key), Epoch(epoch)).await?;
+        self.model().fenced(key, epoch);
         Ok(())
     }
 

@@ -26,7 +26,7 @@ const CAPACITY: u32 = SLOT_BYTES - 8192;
 struct Writer {
     scribe: Scribe,
     control: Control,
-    group: u64,
+    key: u64,
     epoch: u64,
     segment: u32,
     open: Option<(Handle, u64)>,
@@ -38,7 +38,7 @@ impl Writer {
         for _ in 0..STEPS {
             match self.step().await {
                 Ok(()) | Err(StoreError::Full) => {}
-                Err(error) => self.control.fail("store", format!("group {}: {error}", self.group)),
+                Err(error) => self.control.fail("store", format!("group {}: {error}", self.key)),
             }
         }
     }
@@ -67,7 +67,7 @@ impl Writer {
 
     async fn create(&mut self) -> Result<(), StoreError> {
         self.segment += 1;
-        let create = self.scribe.create(id(self.group, self.segment), self.epoch);
+        let create = self.scribe.create(id(self.key, self.segment), self.epoch);
         self.open = self.perhaps(create).await.transpose()?;
         Ok(())
     }
@@ -100,7 +100,7 @@ impl Writer {
 
     async fn fence(&mut self) -> Result<(), StoreError> {
         self.epoch += 1;
-        self.perhaps(self.scribe.fence(self.group, self.epoch)).await.transpose()?;
+        self.perhaps(self.scribe.fence(self.key, self.epoch)).await.transpose()?;
         Ok(())
     }
 
@@ -158,14 +158,14 @@ impl Bench {
                 return;
             }
             let scribe = Scribe { env, store, model: Rc::clone(&bench.model) };
-            for group in 1..=WRITERS {
-                scribe.fence(group, life * 1000).await.unwrap();
+            for key in 1..=WRITERS {
+                scribe.fence(key, life * 1000).await.unwrap();
             }
             scribe.clear(life * 1000).await.unwrap();
-            for group in 1..=WRITERS {
+            for key in 1..=WRITERS {
                 let (scribe, control, count) = (scribe.clone(), bench.control.clone(), Rc::clone(&count));
                 let (epoch, segment) = (life * 1000, life as u32 * 1000);
-                let writer = Writer { scribe, control, group, epoch, segment, open: None, sealed: vec![] };
+                let writer = Writer { scribe, control, key, epoch, segment, open: None, sealed: vec![] };
                 bench.control.spawn_on(bench.node, 0, |_| async move {
                     writer.work().await;
                     count.set(count.get() + 1);

@@ -9,7 +9,7 @@
 
 use ashlar_codec::{crc32c, crc32c_append};
 
-use crate::ids::{BLOCK_GRANULES, Epoch, GRANULE_BYTES, GroupId, LaneId, SegmentId};
+use crate::ids::{BLOCK_GRANULES, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId};
 
 /// The first bytes of each record.
 pub const MAGIC: [u8; 8] = [0x89, b'A', b'L', b'R', 0x0D, 0x0A, 0x1A, 0x0A];
@@ -232,8 +232,8 @@ pub fn encode_header<'a>(
     bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
     bytes[10] = header.align_shift;
     bytes[12..16].copy_from_slice(&(length as u32).to_le_bytes());
-    bytes[16..24].copy_from_slice(&header.lane.group.0.to_le_bytes());
-    bytes[24..26].copy_from_slice(&header.lane.lane.to_le_bytes());
+    bytes[16..24].copy_from_slice(&header.lane.key.0.to_le_bytes());
+    bytes[24..26].copy_from_slice(&header.lane.index.to_le_bytes());
     bytes[26..28].copy_from_slice(&header.in_flight.to_le_bytes());
     bytes[28..32].copy_from_slice(&header.segment.0.to_le_bytes());
     bytes[32..40].copy_from_slice(&header.epoch.0.to_le_bytes());
@@ -321,7 +321,7 @@ pub fn decode_header(bytes: &[u8]) -> Result<Record<'_>, RecordError> {
         return Err(RecordError::Reserved(11));
     }
     let header = Header {
-        lane: LaneId { group: GroupId(u64_at(bytes, 16)), lane: u16_at(bytes, 24) },
+        lane: LaneId { key: LaneKey(u64_at(bytes, 16)), index: u16_at(bytes, 24) },
         segment: SegmentId(u32_at(bytes, 28)),
         epoch: Epoch(u64_at(bytes, 32)),
         sequence: u64_at(bytes, 40),

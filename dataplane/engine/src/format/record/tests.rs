@@ -25,9 +25,9 @@ fn part() -> impl Strategy<Value = Part> {
 
 fn header() -> impl Strategy<Value = Header> {
     (any::<u64>(), any::<[u16; 2]>(), any::<u32>(), any::<u64>(), any::<u64>(), any::<u32>(), 9u8..=12)
-        .prop_map(|(group, [lane, in_flight], segment, epoch, sequence, previous, align_shift)| Header {
+        .prop_map(|(key, [lane, in_flight], segment, epoch, sequence, previous, align_shift)| Header {
             in_flight,
-            lane: LaneId { group: GroupId(group), lane },
+            lane: LaneId { key: LaneKey(key), index: lane },
             segment: SegmentId(segment),
             epoch: Epoch(epoch),
             sequence,
@@ -86,7 +86,7 @@ fn check(bytes: &[u8]) -> Result<(), RecordError> {
 }
 
 fn sample() -> Vec<u8> {
-    let lane = LaneId { group: GroupId(7), lane: 1 };
+    let lane = LaneId { key: LaneKey(7), index: 1 };
     let header = Header {
         lane,
         segment: SegmentId(3),

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::bytes::{check, put, reserved, seal, u32_at, u64_at, uuid_at, valid};
 use super::{Damage, PAGE_BYTES};
-use crate::ids::{Epoch, GroupId};
+use crate::ids::{Epoch, LaneKey};
 
 const MAGIC: [u8; 8] = *b"ASHLFENC";
 const PAGE: usize = PAGE_BYTES as usize;
@@ -22,7 +22,7 @@ const _: () = assert!(ENTRIES_AT + FENCE_PAGE_ENTRIES * ENTRY_BYTES == PAGE);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceEntry {
     /// The group.
-    pub group: GroupId,
+    pub key: LaneKey,
     /// Writers with a lower epoch are rejected.
     pub epoch: Epoch,
 }
@@ -53,9 +53,9 @@ impl FencePage {
         put(bytes, 16, self.device.into_bytes());
         put(bytes, 32, self.sequence.to_le_bytes());
         for (index, entry) in self.entries.iter().enumerate() {
-            let Some(FenceEntry { group, epoch }) = entry else { continue };
+            let Some(FenceEntry { key, epoch }) = entry else { continue };
             assert!(epoch.0 > 0, "epoch 0 fences nobody off");
-            put(bytes, ENTRIES_AT + index * ENTRY_BYTES, group.0.to_le_bytes());
+            put(bytes, ENTRIES_AT + index * ENTRY_BYTES, key.0.to_le_bytes());
             put(bytes, ENTRIES_AT + index * ENTRY_BYTES + 8, epoch.0.to_le_bytes());
         }
         seal(bytes);
@@ -70,9 +70,9 @@ impl FencePage {
         reserved(&bytes[40..ENTRIES_AT])?;
         let mut entries = Vec::with_capacity(FENCE_PAGE_ENTRIES);
         for at in (ENTRIES_AT..PAGE).step_by(ENTRY_BYTES) {
-            let (group, epoch) = (u64_at(bytes, at), u64_at(bytes, at + 8));
-            valid(epoch > 0 || group == 0, "entry")?;
-            let entry = FenceEntry { group: GroupId(group), epoch: Epoch(epoch) };
+            let (key, epoch) = (u64_at(bytes, at), u64_at(bytes, at + 8));
+            valid(epoch > 0 || key == 0, "entry")?;
+            let entry = FenceEntry { key: LaneKey(key), epoch: Epoch(epoch) };
             entries.push((epoch > 0).then_some(entry));
         }
         let (device, page, sequence) = (uuid_at(bytes, 16), u32_at(bytes, 12), u64_at(bytes, 32));
@@ -89,7 +89,7 @@ mod tests {
     fn pages() -> impl Strategy<Value = FencePage> {
         let entry = proptest::option::of(
             (any::<u64>(), 1_u64..)
-                .prop_map(|(group, epoch)| FenceEntry { group: GroupId(group), epoch: Epoch(epoch) }),
+                .prop_map(|(key, epoch)| FenceEntry { key: LaneKey(key), epoch: Epoch(epoch) }),
         );
         let entries = proptest::collection::vec(entry, FENCE_PAGE_ENTRIES);
         (any::<(u128, u32, u64)>(), entries).prop_map(|((device, page, sequence), entries)| FencePage {
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn every_changed_byte_is_seen() {
         let mut entries = vec![None; FENCE_PAGE_ENTRIES];
-        entries[3] = Some(FenceEntry { group: GroupId(5), epoch: Epoch(6) });
+        entries[3] = Some(FenceEntry { key: LaneKey(5), epoch: Epoch(6) });
         let bytes = encode(&FencePage { device: Uuid::from_u128(1), page: 2, sequence: 3, entries });
         for at in 0..PAGE {
             let mut changed = bytes;

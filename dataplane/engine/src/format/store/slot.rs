@@ -10,7 +10,7 @@ use super::Damage;
 use super::bytes::{check, put, reserved, seal, u8_at, u16_at, u32_at, u64_at, uuid_at, valid};
 use crate::chunks::Seal;
 use crate::ids::{
-    CHUNK_GRANULES_MAX, ChunkId, Epoch, GRANULE_BYTES, GroupId, LaneId, SegmentId, SegmentKind,
+    CHUNK_GRANULES_MAX, ChunkId, Epoch, GRANULE_BYTES, LaneId, LaneKey, SegmentId, SegmentKind,
 };
 
 /// The encoded length, in bytes: one sector of any device.
@@ -115,15 +115,15 @@ fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch }: Label) {
     bytes[12] = state;
     bytes[13] = id.kind as u8;
     bytes[14] = id.shard;
-    put(bytes, 44, id.lane.lane.to_le_bytes());
-    put(bytes, 48, id.lane.group.0.to_le_bytes());
+    put(bytes, 44, id.lane.index.to_le_bytes());
+    put(bytes, 48, id.lane.key.0.to_le_bytes());
     put(bytes, 56, id.segment.0.to_le_bytes());
     put(bytes, 64, epoch.0.to_le_bytes());
 }
 
 fn label(bytes: &[u8]) -> Result<Label, Damage> {
     let kind = SegmentKind::of(u8_at(bytes, 13)).ok_or(Damage::Field("kind"))?;
-    let lane = LaneId { group: GroupId(u64_at(bytes, 48)), lane: u16_at(bytes, 44) };
+    let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
     let id = ChunkId { lane, segment: SegmentId(u32_at(bytes, 56)), kind, shard: u8_at(bytes, 14) };
     Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)) })
 }
@@ -144,8 +144,8 @@ mod tests {
 
     fn labels() -> impl Strategy<Value = Label> {
         let kind = (1_u8..=4).prop_map(|code| SegmentKind::of(code).unwrap());
-        (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(|((group, lane, segment, shard, epoch), kind)| {
-            let lane = LaneId { group: GroupId(group), lane };
+        (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(|((key, lane, segment, shard, epoch), kind)| {
+            let lane = LaneId { key: LaneKey(key), index: lane };
             Label { id: ChunkId { lane, segment: SegmentId(segment), kind, shard }, epoch: Epoch(epoch) }
         })
     }

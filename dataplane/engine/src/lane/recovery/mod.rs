@@ -110,7 +110,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let segments = segments_of(&env, stores, id, &config);
         let epoch = Epoch(1);
         for store in segments.stores() {
-            store.fence(id.group, epoch).await?;
+            store.fence(id.key, epoch).await?;
         }
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), Core::new(config.shape));
         *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(0, Vec::new()));
@@ -268,7 +268,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Any error from the stores. Calling it again deletes the remaining chunks.
     pub async fn discard(stores: Vec<C>, id: LaneId) -> Result<(), LaneError> {
         for store in &stores {
-            for stat in store.list(Some(id.group)).into_iter().filter(|stat| stat.id.lane == id) {
+            for stat in store.list(Some(id.key)).into_iter().filter(|stat| stat.id.lane == id) {
                 delete_chunk(store, &stat).await?;
             }
         }
@@ -652,7 +652,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for shard in shards.iter() {
             let store = self.segments.store(shard);
             // Fence first, so that an older writer cannot append after the seal.
-            store.fence(self.id.group, self.epoch).await?;
+            store.fence(self.id.key, self.epoch).await?;
             let Some(chunk) = store.open(self.segments.find(segment, kind, shard)) else { continue };
             match chunk.seal(self.epoch, Seal { length, next: None }).await {
                 // This device rejects writes. Drop its replica, provided that another one remains.
@@ -749,7 +749,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !unfinished.is_empty() {
             // Fence the previous writer before its chunks are deleted.
             for store in self.segments.stores() {
-                match store.fence(self.id.group, self.epoch).await {
+                match store.fence(self.id.key, self.epoch).await {
                     Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
                     fenced => fenced?,
                 }

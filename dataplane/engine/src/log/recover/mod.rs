@@ -195,9 +195,8 @@ async fn fence<C: Chunks>(
     epoch: Epoch,
     over: impl Future<Output = ()>,
 ) -> Result<ShardSet, RecoverError> {
-    let group = segments.lane().group;
-    let fences =
-        segments.stores().iter().cloned().map(|store| async move { store.fence(group, epoch).await });
+    let key = segments.lane().key;
+    let fences = segments.stores().iter().cloned().map(|store| async move { store.fence(key, epoch).await });
     let mut reachable = ShardSet::EMPTY;
     let mut failed = None;
     for (shard, fenced) in (0..).zip(join_until(over, fences).await) {

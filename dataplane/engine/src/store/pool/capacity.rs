@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::Pool;
 use super::reservation::{most_segments, most_segments_beside};
 use crate::chunks::Chunks;
-use crate::ids::GroupId;
+use crate::ids::LaneKey;
 
 /// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
 /// part of a large device for which the other devices cannot hold the remaining replicas.
@@ -48,11 +48,11 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Apportions each group's bytes to the devices, by the number of the group's chunks on each. Visits
     /// every chunk of the pool.
     #[must_use]
-    pub fn apportion(&self, bytes_by_group: &BTreeMap<GroupId, u64>) -> BTreeMap<Uuid, u64> {
+    pub fn apportion(&self, bytes_by_group: &BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64> {
         let places = self.inner.places.borrow();
         let mut bytes_by_device = BTreeMap::new();
         for (id, place) in places.iter() {
-            let Some(bytes) = bytes_by_group.get(&id.lane.group) else { continue };
+            let Some(bytes) = bytes_by_group.get(&id.lane.key) else { continue };
             let share = bytes.div_ceil(places.held(id.lane).into());
             *bytes_by_device.entry(place.device.get()).or_default() += share;
         }

@@ -101,10 +101,10 @@ mod tests {
     use std::task::{Context, Waker};
 
     use super::*;
-    use crate::ids::GroupId;
+    use crate::ids::LaneKey;
 
     fn lane(at: u64) -> LaneId {
-        LaneId { group: GroupId(at), lane: 0 }
+        LaneId { key: LaneKey(at), index: 0 }
     }
 
     fn is_ready(future: Pin<&mut impl Future>) -> bool {

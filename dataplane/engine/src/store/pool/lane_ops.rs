@@ -13,7 +13,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
     #[must_use]
     pub fn copies_of(&self, lane: LaneId) -> usize {
-        let chunks = self.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane);
+        let chunks = self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
         chunks.map(|stat| usize::from(stat.id.shard) % SHARDS_MAX).max().unwrap_or(0) + 1
     }
 
@@ -26,13 +26,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         let mut patience = Patience::new(&self.inner.env);
-        for stat in self.list(Some(lane.group)).into_iter().filter(|stat| stat.id.lane == lane) {
+        for stat in self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane) {
             if let Some(chunk) = self.open(stat.id) {
                 patience.wait(chunk.device(), delete_chunk(self, &stat)).await.transpose()?;
             }
         }
         for store in self.stores() {
-            match patience.wait(store.device(), store.forget_fence(lane.group)).await {
+            match patience.wait(store.device(), store.forget_fence(lane.key)).await {
                 None | Some(Ok(_) | Err(StoreError::NotFound)) => {}
                 Some(Err(error)) => return Err(error),
             }

@@ -42,7 +42,7 @@ use super::wait::Waiters;
 use super::{ChunkStore, LocalChunk};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::SHARDS_MAX;
 use crate::signal::Signal;
 use crate::timeout::awake;
@@ -305,15 +305,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// store enforces the fence immediately and persists it when it responds.
     async fn share_fences(&self) -> Result<(), StoreError> {
         let stores = self.stores();
-        let mut highest: BTreeMap<GroupId, Epoch> = BTreeMap::new();
-        for FenceEntry { group, epoch } in stores.iter().flat_map(ChunkStore::fences) {
-            let fence = highest.entry(group).or_insert(epoch);
+        let mut highest: BTreeMap<LaneKey, Epoch> = BTreeMap::new();
+        for FenceEntry { key, epoch } in stores.iter().flat_map(ChunkStore::fences) {
+            let fence = highest.entry(key).or_insert(epoch);
             *fence = epoch.max(*fence);
         }
         let mut patience = Patience::new(&self.inner.env);
-        for (group, epoch) in highest {
-            for store in stores.iter().filter(|store| store.fence_of(group) < epoch) {
-                match patience.wait(store.device(), store.begin_fence(group, epoch)).await {
+        for (key, epoch) in highest {
+            for store in stores.iter().filter(|store| store.fence_of(key) < epoch) {
+                match patience.wait(store.device(), store.begin_fence(key, epoch)).await {
                     // A concurrent call may have raised the fence further.
                     None | Some(Ok(()) | Err(StoreError::Fenced { .. })) => {}
                     Some(Err(StoreError::Disk(_))) if store.info().failed => {}
@@ -324,13 +324,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Deletes the shadowed chunks of `group` whose counterparts on other stores are sealed or deleted. The
+    /// Deletes the shadowed chunks of `key` whose counterparts on other stores are sealed or deleted. The
     /// group must have been opened with those counterparts.
-    pub async fn delete_shadowed(&self, group: GroupId) {
+    pub async fn delete_shadowed(&self, key: LaneKey) {
         let all = std::mem::take(&mut *self.inner.shadowed.borrow_mut());
         for (device, id) in all {
             let is_written = self.stat(id).is_some_and(|stat| stat.sealed.is_none());
-            if id.lane.group != group || is_written {
+            if id.lane.key != key || is_written {
                 self.inner.shadowed.borrow_mut().push((device, id));
             } else if let Ok(member) = self.inner.member(device) {
                 // An error means that the store has failed. The chunk is found when it is added again.
@@ -341,14 +341,14 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns the groups that have chunks, including chunks being created. Does not iterate over the chunks.
     #[must_use]
-    pub fn groups(&self) -> BTreeSet<GroupId> {
-        self.inner.places.borrow().lanes().map(|lane| lane.group).collect()
+    pub fn groups(&self) -> BTreeSet<LaneKey> {
+        self.inner.places.borrow().lanes().map(|lane| lane.key).collect()
     }
 
     /// Returns the groups that have chunks on `device`, including chunks being created there.
     #[must_use]
-    pub fn groups_on(&self, device: Uuid) -> BTreeSet<GroupId> {
-        self.inner.on(device).iter().map(|place| place.id.lane.group).collect()
+    pub fn groups_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
+        self.inner.on(device).iter().map(|place| place.id.lane.key).collect()
     }
 
     /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
@@ -626,10 +626,10 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
     /// that one persists the fence. The others then get `FENCE_MORE`; a slower store persists it when it
     /// responds.
-    async fn fence(&self, group: GroupId, epoch: Epoch) -> Result<(), StoreError> {
+    async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
         let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
         // Start the fence on every store before waiting for any.
-        let begun: Vec<_> = stores.iter().map(|store| store.begin_fence(group, epoch)).collect();
+        let begun: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
         let (is_raised, raised) = (&Cell::new(false), &Signal::default());
         let fences = begun.into_iter().map(|fence| async move {
             let outcome = fence.await;
@@ -734,10 +734,10 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         self.inner.places.borrow().get(&id).and_then(|place| Inner::stat(place))
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let places = self.inner.places.borrow();
-        let from = places.range(first_of(group.unwrap_or(GroupId(0)))..);
-        let of = from.take_while(|(id, _)| group.is_none_or(|group| id.lane.group == group));
+        let from = places.range(first_of(key.unwrap_or(LaneKey(0)))..);
+        let of = from.take_while(|(id, _)| key.is_none_or(|key| id.lane.key == key));
         of.filter_map(|(_, place)| Inner::stat(place)).collect()
     }
 
@@ -747,8 +747,8 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         self.inner.carrier.run(async move { inner.delete(&place.ok_or(StoreError::NotFound)?, epoch).await })
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move { inner.fence(group, epoch).await })
+        self.inner.carrier.run(async move { inner.fence(key, epoch).await })
     }
 }

@@ -11,7 +11,7 @@ use ashlar_env::{Disk, Env};
 
 use super::Pool;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
-use crate::ids::{ChunkId, GroupId};
+use crate::ids::{ChunkId, LaneKey};
 use crate::segment::SHARDS_MAX;
 use crate::store::ChunkStore;
 
@@ -26,10 +26,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
     pub async fn delete_obsolete(
         &self,
         store: &ChunkStore<E, D>,
-        open: &BTreeSet<GroupId>,
+        open: &BTreeSet<LaneKey>,
     ) -> Result<(), StoreError> {
         for stat in store.list(None) {
-            if open.contains(&stat.id.lane.group) && self.is_obsolete(&stat) {
+            if open.contains(&stat.id.lane.key) && self.is_obsolete(&stat) {
                 store.give_up(stat.id).await?;
             }
         }

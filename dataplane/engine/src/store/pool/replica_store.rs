@@ -15,7 +15,7 @@ use super::placement::Pin;
 use super::reservation::most_segments;
 use super::{Inner, Pool, PoolChunk, Wish};
 use crate::chunks::{ChunkStat, Chunks, Help, Promise, StoreError, StoreInfo};
-use crate::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use crate::segment::SHARDS_MAX;
 
 /// The store of one replica index in a pool. Clones refer to the same store.
@@ -168,8 +168,8 @@ impl<E: Env, D: Disk> Chunks for CopyStore<E, D> {
         self.pool.stat(id)
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
-        let mut all = self.pool.list(group);
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
+        let mut all = self.pool.list(key);
         all.retain(|stat| self.is_own(stat.id));
         all
     }
@@ -178,7 +178,7 @@ impl<E: Env, D: Disk> Chunks for CopyStore<E, D> {
         self.pool.delete(id, epoch)
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        self.pool.fence(group, epoch)
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        self.pool.fence(key, epoch)
     }
 }

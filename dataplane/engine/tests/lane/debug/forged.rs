@@ -9,9 +9,9 @@ use ashlar_codec::crc32c;
 use ashlar_engine::debug::Found;
 use ashlar_engine::format::checkpoint::{Root, SegmentState, State};
 use ashlar_engine::format::map_page;
-use ashlar_engine::ids::{GroupId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::map::Entry;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::buf::{BufPool, PoolPlan};
@@ -23,11 +23,11 @@ use uuid::Uuid;
 use super::{CLUSTER, GROUP, SIZE_BYTES, SLOT_BYTES, World, volume};
 use crate::seeds::{repeatable, seeds};
 
-const OTHER: GroupId = GroupId(0xBEEF);
+const OTHER: LaneKey = LaneKey(0xBEEF);
 const BLOCKS: u64 = 256;
 const FANOUT: usize = 512;
 
-type SimGroups = Groups<SimEnv, SimDisk>;
+type SimGroups = LaneSet<SimEnv, SimDisk>;
 
 /// Runs `body` on a disk initialized from `image`, or on a blank disk. Returns the resulting image.
 fn on<F: Future<Output = ()> + 'static>(
@@ -57,11 +57,11 @@ fn sound() -> DiskImage {
             ..FormatOptions::new(Uuid::from_u128(1), CLUSTER)
         };
         let store = ChunkStore::format(world.env.clone(), world.open(), options).await.unwrap();
-        let groups = Groups::new(world.env.clone(), CLUSTER, LaneConfig::default());
+        let groups = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
         groups.add(store).await.unwrap();
-        for group in [GROUP, OTHER] {
-            groups.create_volume(group, volume(), BLOCKS * 4096, Compression::None).await.unwrap();
-            fill(&world, &groups, group, 0..60, 1).await;
+        for key in [GROUP, OTHER] {
+            groups.create_volume(key, volume(), BLOCKS * 4096, Compression::None).await.unwrap();
+            fill(&world, &groups, key, 0..60, 1).await;
         }
         let lane = groups.lane(GROUP).unwrap();
         let first = lane.snapshot().await.unwrap();
@@ -77,15 +77,15 @@ fn sound() -> DiskImage {
     made.unwrap_or_else(|failure| panic!("{failure}"))
 }
 
-async fn fill(world: &World, groups: &SimGroups, group: GroupId, blocks: std::ops::Range<u64>, with: u8) {
-    let disk = groups.disk(group, volume(), 4096).unwrap();
+async fn fill(world: &World, groups: &SimGroups, key: LaneKey, blocks: std::ops::Range<u64>, with: u8) {
+    let disk = groups.disk(key, volume(), 4096).unwrap();
     for block in blocks {
         disk.write(block * 4096, world.block(with), Durability::Fua).await.unwrap();
     }
 }
 
 async fn open(world: &World) -> SimGroups {
-    let groups = Groups::new(world.env.clone(), CLUSTER, LaneConfig::default());
+    let groups = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
     groups.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
     groups
 }
@@ -130,9 +130,9 @@ fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
         drop((disk, groups));
 
         let report = world.check().await;
-        let group = |found: &&Found| found.group == Some(GROUP);
-        assert!(report.damages.iter().filter(group).any(|found| found.what.contains(named)), "{report:?}");
-        assert_eq!(report.damages.iter().filter(group).count(), report.damages.len(), "{report:?}");
+        let key = |found: &&Found| found.key == Some(GROUP);
+        assert!(report.damages.iter().filter(key).any(|found| found.what.contains(named)), "{report:?}");
+        assert_eq!(report.damages.iter().filter(key).count(), report.damages.len(), "{report:?}");
     });
     done.unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ashlar_engine::debug::What;
 use ashlar_engine::lane::{Compression, LaneConfig, ScrubProgress, ScrubReport};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env};
@@ -12,7 +12,7 @@ use ashlar_sim::{SimDisk, SimEnv};
 
 use super::{CLUSTER, GROUP, SLOT_BYTES, World, run, volume};
 
-type SimGroups = Groups<SimEnv, SimDisk>;
+type SimGroups = LaneSet<SimEnv, SimDisk>;
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
@@ -21,7 +21,7 @@ impl World {
     /// Recovers the group. Everything it wrote earlier is then in sealed segments.
     async fn groups(&self, scrub_bytes_per_second: u64) -> SimGroups {
         let config = LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() };
-        let groups = Groups::new(self.env.clone(), CLUSTER, config);
+        let groups = LaneSet::new(self.env.clone(), CLUSTER, config);
         groups.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
         groups.open(GROUP).await.unwrap();
         groups
@@ -291,7 +291,7 @@ fn a_checkpoint_that_rots_is_written_anew() {
                 groups.lane(GROUP).unwrap().scrub(FAST).await;
             }
             groups.lane(GROUP).unwrap().abandon().await;
-            let again = Groups::new(world.env.clone(), CLUSTER, LaneConfig::default());
+            let again = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
             again.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
             assert_eq!(again.open(GROUP).await.is_ok(), scrubbed);
         });

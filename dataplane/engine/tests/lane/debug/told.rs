@@ -4,7 +4,7 @@
 use ashlar_engine::format::checkpoint::{SnapshotState, State};
 use ashlar_engine::format::control::Control;
 use ashlar_engine::lane::{LaneConfig, LaneError};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Env;
 use ashlar_env::disk::{Disk, Durability};
@@ -19,7 +19,7 @@ impl World {
     pub fn checkpoint(&self) -> (usize, State) {
         let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
         let all = (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, State::decode(&bytes[at..])?)));
-        let all = all.filter(|(_, state)| state.lane.group == GROUP);
+        let all = all.filter(|(_, state)| state.lane.key == GROUP);
         // Pick the first of the two duplicate records.
         all.rev().max_by_key(|(_, state)| state.sequence).expect("there is one")
     }
@@ -50,9 +50,9 @@ impl World {
         Ok(())
     }
 
-    pub async fn opened(&self) -> Result<Groups<SimEnv, SimDisk>, LaneError> {
+    pub async fn opened(&self) -> Result<LaneSet<SimEnv, SimDisk>, LaneError> {
         let store = ChunkStore::open(self.env.clone(), self.open()).await.unwrap();
-        let groups = Groups::new(self.env.clone(), CLUSTER, LaneConfig::default());
+        let groups = LaneSet::new(self.env.clone(), CLUSTER, LaneConfig::default());
         groups.add(store).await.unwrap();
         groups.open(GROUP).await?;
         Ok(groups)
@@ -129,7 +129,7 @@ const ALONE: u64 = 600;
 
 /// Returns a group whose checkpoint has snapshot 2 taken before snapshot 1, so that the current birth does
 /// not exceed the highest snapshot number.
-async fn saved_in_another_order(world: &World) -> Groups<SimEnv, SimDisk> {
+async fn saved_in_another_order(world: &World) -> LaneSet<SimEnv, SimDisk> {
     world.fill(true).await;
     let groups = world.opened().await.unwrap();
     let disk = groups.disk(GROUP, volume(), 4096).unwrap();

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use ashlar_engine::lane::{Damage, LaneConfig, Verified};
-use ashlar_engine::lane_set::Groups;
+use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
@@ -18,14 +18,14 @@ use super::{CLUSTER, GROUP, World, run, volume};
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
-async fn open(world: &World) -> Groups<SimEnv, SimDisk> {
-    let groups = Groups::new(world.env.clone(), CLUSTER, LaneConfig::default());
+async fn open(world: &World) -> LaneSet<SimEnv, SimDisk> {
+    let groups = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
     groups.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
     groups.open(GROUP).await.unwrap();
     groups
 }
 
-async fn verified(groups: &Groups<SimEnv, SimDisk>) -> Verified {
+async fn verified(groups: &LaneSet<SimEnv, SimDisk>) -> Verified {
     let report = RefCell::default();
     groups.lane(GROUP).unwrap().verify(FAST, &report).await.unwrap();
     report.into_inner()

@@ -139,7 +139,7 @@ fn read_beside_work(seed: u64) -> BTreeMap<&'static str, u64> {
                 continue;
             }
             let device = world.control.image(world.disks[0]).read(0, DISK_BYTES as usize);
-            let reader = Reader::open(&document, &device, LANE.group.0);
+            let reader = Reader::open(&document, &device, LANE.key.0);
             assert!(reader.volumes() == work.volumes, "seed {seed}, step {step}: volumes differ");
             for (number, held) in &work.snapshots {
                 assert!(

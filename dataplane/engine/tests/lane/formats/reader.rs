@@ -53,7 +53,7 @@ struct Chunk<'a> {
 pub struct Reader<'a> {
     document: &'a Document,
     align: usize,
-    group: u64,
+    key: u64,
     chunks: BTreeMap<u64, Chunk<'a>>,
     fanout_bits: u64,
     volumes: Volumes,
@@ -84,7 +84,7 @@ pub fn entries(document: &Document, page: &[u8], fanout: usize) -> BTreeMap<usiz
 }
 
 impl<'a> Reader<'a> {
-    pub fn open(document: &'a Document, device: &'a [u8], group: u64) -> Self {
+    pub fn open(document: &'a Document, device: &'a [u8], key: u64) -> Self {
         let superblock = document.read("superblock", &mut &device[..512]).expect("a superblock");
         let align = superblock.get("alignment") as usize;
         let mut chunks = BTreeMap::new();
@@ -102,7 +102,7 @@ impl<'a> Reader<'a> {
                 3 => header.get("length") as usize,
                 _ => continue,
             };
-            if header.get("group") == group {
+            if header.get("group") == key {
                 let (kind, next) = (header.get("kind"), header.get("next"));
                 chunks.insert(header.get("segment"), Chunk { kind, next, data: &slot[8192..8192 + length] });
             }
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
         let mut reader = Self {
             document,
             align,
-            group,
+            key,
             chunks,
             fanout_bits: 0,
             volumes: BTreeMap::new(),
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
         let found = self.document.read("checkpoint", &mut &*bytes)?;
         let length = found.get("length") as usize;
         let crc = crc32c(&[&bytes[..24], &[0; 4], &bytes[28..length]].concat());
-        let own = (found.get("group"), found.get("segment")) == (self.group, segment);
+        let own = (found.get("group"), found.get("segment")) == (self.key, segment);
         (own && u64::from(crc) == found.get("crc")).then_some(found)
     }
 
@@ -320,7 +320,7 @@ impl<'a> Reader<'a> {
     /// sequence.
     fn record(&self, segment: u64, bytes: &[u8], sequence: u64, previous: u64) -> Option<(Values, usize)> {
         let record = self.document.read("record", &mut &*bytes)?;
-        let is_next = (record.get("group"), record.get("segment")) == (self.group, segment)
+        let is_next = (record.get("group"), record.get("segment")) == (self.key, segment)
             && (record.get("sequence"), record.get("previous")) == (sequence, previous);
         let length = record.get("header length") as usize;
         let crc = crc32c(&[&bytes[..60], &bytes[64..length]].concat());
@@ -374,7 +374,7 @@ impl<'a> Reader<'a> {
         let batch = self.document.read("batch", &mut &*bytes)?;
         let start = (batch.get("payload start") + batch.get("payload length")) as usize;
         let mut rest = bytes.get(start..)?;
-        let own = (batch.get("group"), batch.get("segment")) == (self.group, segment);
+        let own = (batch.get("group"), batch.get("segment")) == (self.key, segment);
         let items = (0..batch.get("items")).map(|_| self.document.read("item", &mut rest));
         let items = items.collect::<Option<_>>().filter(|_| own)?;
         Some((items, (bytes.len() - rest.len()).next_multiple_of(self.align)))

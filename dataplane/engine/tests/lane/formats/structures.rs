@@ -15,7 +15,7 @@ use ashlar_engine::format::relocation_index::{Arrivals, bytes_max};
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId, LaneId, SegmentId, SegmentKind};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockSum, Place, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -26,7 +26,7 @@ use uuid::Uuid;
 use super::document::{Document, Values};
 
 const GROUP: u128 = 0x0102_0304_0506_0708;
-const LANE: LaneId = LaneId { group: GroupId(GROUP as u64), lane: 3 };
+const LANE: LaneId = LaneId { key: LaneKey(GROUP as u64), index: 3 };
 const DEVICE: Uuid = Uuid::from_u128(0x1011_1213_1415_1617_1819_1A1B_1C1D_1E1F);
 
 fn uuid(id: Uuid) -> u128 {
@@ -73,7 +73,7 @@ fn what_lies_at_fixed_places_of_a_device() {
     same(&read("superblock", &bytes), &expected);
 
     let mut entries = vec![None; FENCE_PAGE_ENTRIES];
-    entries[FENCE_PAGE_ENTRIES - 1] = Some(FenceEntry { group: GroupId(7), epoch: Epoch(8) });
+    entries[FENCE_PAGE_ENTRIES - 1] = Some(FenceEntry { key: LaneKey(7), epoch: Epoch(8) });
     let mut bytes = [0; 4096];
     FencePage { device: DEVICE, page: 2, sequence: 9, entries }.encode(&mut bytes);
     let page = read("fence page", &bytes);

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
-use ashlar_engine::ids::{ChunkId, Epoch, GroupId};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::DiskError;
@@ -399,9 +399,9 @@ impl Chunks for Far {
         self.0.chunks.borrow().get(&id).copied()
     }
 
-    fn list(&self, group: Option<GroupId>) -> Vec<ChunkStat> {
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let chunks = self.0.chunks.borrow();
-        let is_asked = |stat: &&ChunkStat| group.is_none_or(|group| stat.id.lane.group == group);
+        let is_asked = |stat: &&ChunkStat| key.is_none_or(|key| stat.id.lane.key == key);
         chunks.values().filter(is_asked).copied().collect()
     }
 
@@ -409,10 +409,10 @@ impl Chunks for Far {
         self.change(id, move |store| Box::pin(store.delete(id, epoch)))
     }
 
-    fn fence(&self, group: GroupId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let far = self.clone();
         let asked = self.ask(move |store| {
-            let (fenced, store) = (store.fence(group, epoch), store.clone());
+            let (fenced, store) = (store.fence(key, epoch), store.clone());
             Box::pin(async move { (fenced.await, store.info(), store.list(None)) })
         });
         async move {
