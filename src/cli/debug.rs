@@ -11,7 +11,7 @@ use ashlar_config::Bytes;
 use ashlar_engine::debug::{self, Found, Known, StoreCheck, What};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
-use ashlar_engine::segment::ShardSet;
+use ashlar_engine::segment::ReplicaSet;
 use ashlar_runtime::{
     Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin, usable_cores,
 };
@@ -297,9 +297,9 @@ fn known_of(lane: LaneId, record: &LaneRecord, known: &mut Known) {
         epoch: Epoch(seal.epoch),
         segment: SegmentId(segment),
         length: seal.length,
-        without: ShardSet(seal.without),
+        without: ReplicaSet(seal.without),
         next: SegmentId(seal.next),
-        next_shards: ShardSet(seal.next_shards),
+        next_replica_set: ReplicaSet(seal.next_shards),
     }));
 }
 

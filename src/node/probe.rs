@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use ashlar_cluster::state::DiskIdentity;
-use ashlar_engine::format::store::{Damage, Geometry, PAGE_BYTES, Superblock};
+use ashlar_engine::format::store::{DecodeError, Geometry, PAGE_BYTES, Superblock};
 use ashlar_runtime::{DiskNames, DiskProbe, spawn_blocking};
 use uuid::Uuid;
 
@@ -65,9 +65,11 @@ impl Contents {
             (Ok(superblock), ..) => Self::Device(superblock.device),
             (_, Ok(superblock), _) if fills_disk(&superblock) => Self::Device(superblock.device),
             (.., Some((format, ..))) => Self::Container(format),
-            (Err(Damage::Blank | Damage::Magic), Ok(_) | Err(Damage::Blank | Damage::Magic), _) => {
-                Self::Other
-            }
+            (
+                Err(DecodeError::Blank | DecodeError::Magic),
+                Ok(_) | Err(DecodeError::Blank | DecodeError::Magic),
+                _,
+            ) => Self::Other,
             _ => Self::UnusableSuperblock,
         }
     }

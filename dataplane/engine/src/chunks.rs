@@ -54,7 +54,7 @@ pub enum StoreError {
 impl StoreError {
     /// Returns true if the error is specific to the device, so that another device might succeed.
     #[must_use]
-    pub fn is_of_device(&self) -> bool {
+    pub fn is_device_error(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::NoDevice)
     }
 }
@@ -79,22 +79,22 @@ pub struct StoreInfo {
 
 /// A space reservation: the total number of segments guaranteed to a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promise {
+pub struct Reservation {
     /// Number of segments, including those the lane already has.
     pub segments: u32,
     /// Number of replicas per segment.
-    pub copies: u8,
+    pub replicas: u8,
 }
 
 /// A lane's response to a cross-lane GC request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Help {
+pub enum GcResponse {
     /// The lane reclaimed space.
-    Gained,
+    Reclaimed,
     /// The lane could not reclaim space, or has not received a request yet.
-    None,
+    NoProgress,
     /// The lane is closed and accepts no more requests.
-    Over,
+    Closed,
 }
 
 /// The metadata of a chunk, available without reading it.
@@ -143,7 +143,7 @@ pub trait Chunk: Clone + 'static {
     ///
     /// # Errors
     /// Returns the buffer if a direct read is not possible.
-    fn read_near(
+    fn read_direct(
         &self,
         offset: u32,
         buf: BufMut,
@@ -169,7 +169,7 @@ pub trait Chunk: Clone + 'static {
     fn device(&self) -> Option<uuid::Uuid>;
 
     /// Returns the chunk's device and slot number, if it has them.
-    fn place(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
+    fn device_slot(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
         ready(None)
     }
 
@@ -185,42 +185,42 @@ pub trait Chunks: Clone + 'static {
     /// Returns the store's geometry and current state.
     fn info(&self) -> StoreInfo;
 
-    /// Returns true if a device is available for a new replica of a segment that already has `beside`
+    /// Returns true if a device is available for a new replica of a segment that already has `existing`
     /// replicas on other stores. Ignores free space.
-    fn can_hold(&self, beside: usize) -> bool {
-        let _ = beside;
+    fn can_hold(&self, existing: usize) -> bool {
+        let _ = existing;
         !self.info().failed
     }
 
-    /// Reserves space so that `lane` can have the segments in `promise` in total, including its existing
+    /// Reserves space so that `lane` can have the segments in `reservation` in total, including its existing
     /// ones. Creating another lane's chunk in that space fails with [`StoreError::Full`]. Replaces the lane's
     /// previous reservation. With `force`, succeeds even if the space is not available now.
     ///
     /// # Errors
     /// The largest number of segments that could have been reserved. The previous reservation remains.
-    fn promise(
+    fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Promise,
+        reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
         let _ = (lane, force);
-        ready(if promise.segments == 0 { Ok(()) } else { Err(0) })
+        ready(if reservation.segments == 0 { Ok(()) } else { Err(0) })
     }
 
     /// Asks the other lanes in this store to reclaim space, since only a lane knows its own garbage. Returns
     /// true as soon as one has reclaimed some, or false if none can.
-    fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         let _ = lane;
         ready(false)
     }
 
     /// Reports the result of the last GC request to `lane` and waits for the next. After its first call, a
-    /// lane must keep calling until it reports [`Help::Over`], because other lanes wait for its responses.
-    fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
+    /// lane must keep calling until it reports [`GcResponse::Closed`], because other lanes wait for its responses.
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
         let _ = lane;
         async move {
-            if help != Help::Over {
+            if response != GcResponse::Closed {
                 pending::<()>().await;
             }
         }

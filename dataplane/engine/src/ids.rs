@@ -57,7 +57,7 @@ pub enum SegmentKind {
     /// Pages of the map.
     Map = 2,
     /// Blocks relocated by compaction.
-    Moved = 3,
+    Relocated = 3,
     /// Checkpoints.
     Checkpoint = 4,
 }
@@ -69,7 +69,7 @@ impl SegmentKind {
         match code {
             1 => Some(Self::Log),
             2 => Some(Self::Map),
-            3 => Some(Self::Moved),
+            3 => Some(Self::Relocated),
             4 => Some(Self::Checkpoint),
             _ => None,
         }
@@ -87,5 +87,5 @@ pub struct ChunkId {
     /// The segment's kind.
     pub kind: SegmentKind,
     /// The replica index.
-    pub shard: u8,
+    pub replica_index: u8,
 }

@@ -18,7 +18,7 @@ const PLACES_MAX: usize = 32;
 ///
 /// # Errors
 /// Any error other than a medium error. `bytes` may have grown.
-pub async fn read_around<K: Chunk>(
+pub async fn read_skipping_bad_sectors<K: Chunk>(
     chunk: &K,
     pool: &BufPool,
     (at, length): (u32, u32),

@@ -16,7 +16,7 @@ use ashlar_env::Clock;
 pub(crate) const STEPS: u32 = 8;
 
 /// Sleeps for `time`, not counting pauses of the node.
-pub(crate) async fn awake(clock: impl Clock, time: Duration) {
+pub(crate) async fn pause_tolerant_sleep(clock: impl Clock, time: Duration) {
     for _ in 0..STEPS {
         clock.sleep_until(clock.now().plus(time / STEPS)).await;
     }
@@ -33,7 +33,7 @@ pub(crate) async fn while_answered<F: Future>(
     let mut future = pin!(future);
     loop {
         let known = answers.get();
-        let ended = before(awake(clock.clone(), time), future.as_mut()).await;
+        let ended = before(pause_tolerant_sleep(clock.clone(), time), future.as_mut()).await;
         if ended.is_some() || answers.get() == known {
             return ended;
         }

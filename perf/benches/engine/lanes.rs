@@ -140,15 +140,15 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
         let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
         groups.add(store).await.expect("the first one");
         let server = PoolServer::start(&env, &mesh, groups.pool().clone());
-        receive = Box::new(move |from, message| server.take_in(from, message));
+        receive = Box::new(move |from, message| server.handle_message(from, message));
         groups
     } else {
         let pool = RemotePool::new(&env, &mesh, ReactorId(0));
         let receiver = pool.clone();
-        receive = Box::new(move |_, message| receiver.take_in(message));
-        let groups = LaneSet::away(env.clone(), pool, LaneConfig::default());
-        if let (Some(near), Some(device)) = (groups.near(), device) {
-            near.lend(uuid::Uuid::from_u128(1), device);
+        receive = Box::new(move |_, message| receiver.handle_message(message));
+        let groups = LaneSet::remote(env.clone(), pool, LaneConfig::default());
+        if let (Some(near), Some(device)) = (groups.read_handles(), device) {
+            near.insert(uuid::Uuid::from_u128(1), device);
         }
         groups
     };
@@ -193,7 +193,7 @@ fn measure(
         let clear = reactor.call(move |_, _| async move {
             let home = home();
             home.parts.borrow_mut().clear();
-            for key in home.groups.open_groups() {
+            for key in home.groups.open_lanes() {
                 home.groups.delete_volume(key, VOLUME).await.expect("the device works");
             }
         });

@@ -16,7 +16,7 @@ use ashlar_engine::ids::{LaneId, LaneKey};
 use ashlar_engine::lane::{Compression, Lane, LaneConfig};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
-use ashlar_engine::store::pool::CopyStore;
+use ashlar_engine::store::pool::ReplicaStore;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -79,10 +79,10 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
     env.spawn(async move {
         loop {
             let (from, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
-            server.take_in(from, message);
+            server.handle_message(from, message);
         }
     });
-    let stores = CopyStore::all(groups.pool(), 1);
+    let stores = ReplicaStore::all(groups.pool(), 1);
     HOME.set(Some(groups));
     let id = LaneId { key: LaneKey(6), index: 0 };
     let lane = Lane::create(env.clone(), stores, id, LaneConfig::default()).await.expect("there is space");
@@ -98,10 +98,10 @@ fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
     let (receiver, mesh) = (pool.clone(), mesh.clone());
     env.spawn(async move {
         loop {
-            receiver.take_in(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
+            receiver.handle_message(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
         }
     });
-    HOME.set(Some(Home::away(env.clone(), pool, LaneConfig::default())));
+    HOME.set(Some(Home::remote(env.clone(), pool, LaneConfig::default())));
 }
 
 /// Creates a group on `reactor` and returns its kIOPS per case.

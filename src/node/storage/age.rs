@@ -47,7 +47,7 @@ impl Home {
         open: &BTreeSet<LaneKey>,
     ) -> bool {
         let pool = self.groups.pool();
-        let (stores, in_pool) = (pool.stores(), pool.groups());
+        let (stores, in_pool) = (pool.stores(), pool.lane_keys());
         let is_ahead =
             |group: LaneKey| stores.iter().all(|other| other.fence_of(group) < store.fence_of(group));
         let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.key).collect();

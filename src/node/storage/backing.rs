@@ -51,9 +51,12 @@ impl BackingMonitor {
         if report.is_full {
             return Level::Full;
         }
-        let (Some(room_bytes), Some(file)) = (report.room_bytes, report.file) else { return Level::Enough };
-        let threshold_bytes = (file.allocated_bytes + room_bytes) / 100 * u64::from(self.warn_below_percent);
-        if room_bytes < threshold_bytes { Level::Low } else { Level::Enough }
+        let (Some(available_bytes), Some(file)) = (report.available_bytes, report.file) else {
+            return Level::Enough;
+        };
+        let threshold_bytes =
+            (file.allocated_bytes + available_bytes) / 100 * u64::from(self.warn_below_percent);
+        if available_bytes < threshold_bytes { Level::Low } else { Level::Enough }
     }
 
     /// Returns the warning about a device, if there is one.
@@ -163,8 +166,13 @@ mod tests {
     #[test]
     fn only_a_file_system_that_limits_the_device_is_reported() {
         let file = Some(FileSpace { allocated_bytes: 900, free_bytes: 300, total_bytes: 1 << 40 });
-        let level = |percent, is_full, room_bytes| {
-            BackingMonitor::new(percent).level(&BackingReport { is_full, room_bytes, file, recoveries: 0 })
+        let level = |percent, is_full, available_bytes| {
+            BackingMonitor::new(percent).level(&BackingReport {
+                is_full,
+                available_bytes,
+                file,
+                recoveries: 0,
+            })
         };
         assert_eq!(level(20, false, None), Level::Enough);
         assert_eq!(level(20, false, Some(300)), Level::Enough);

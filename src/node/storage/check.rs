@@ -87,7 +87,7 @@ impl Home {
 
     /// `group`, if it is open on this reactor, or all that are.
     fn groups_of(&self, group: Option<LaneKey>) -> Vec<LaneKey> {
-        let mut open = self.groups.open_groups();
+        let mut open = self.groups.open_lanes();
         open.retain(|open| group.is_none_or(|group| group == self.seats.lane(*open).of));
         open
     }

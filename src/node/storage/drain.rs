@@ -46,7 +46,7 @@ impl Home {
                      replica",
             ));
         };
-        let takes = pool.devices_that_take() - usize::from(pool.takes(device));
+        let takes = pool.writable_devices() - usize::from(pool.accepts_chunks(device));
         if takes < copies {
             let why = format!("groups need {copies} replicas, but only {takes} device(s) would remain");
             return Err(Reason::new(ApiErrorKind::Conflict, why)
@@ -59,7 +59,7 @@ impl Home {
         let chunk_bytes = others.first().map_or(1, |info| u64::from(info.chunk_bytes));
         let packed =
             live.iter().map(|(bytes, copies)| packed_chunks(*bytes, chunk_bytes) * u64::from(*copies));
-        let needed = packed.sum::<u64>() + pool.promised();
+        let needed = packed.sum::<u64>() + pool.reserved_chunks();
         if hold < needed && room < used {
             let [needed, hold] = [needed, hold].map(|chunks| Bytes::new(chunks * chunk_bytes).rounded());
             let why = format!(
@@ -79,7 +79,7 @@ impl Home {
         let others =
             stores.iter().map(|store| store.info()).filter(|info| info.device != device && !info.failed);
         let room: u64 = others.map(|info| u64::from(info.free)).sum();
-        Some((u64::from(used), room.saturating_sub(pool.promised())))
+        Some((u64::from(used), room.saturating_sub(pool.reserved_chunks())))
     }
 
     /// Chunks of `device` for which there is no room on the others now.
@@ -105,7 +105,7 @@ impl Home {
     /// Checks that a device that was drained holds nothing: the control plane is about to give it up. Then it gets nothing any more.
     pub fn check_drained(&self, device: Uuid) -> Result<(), String> {
         let pool = self.groups.pool();
-        match pool.groups_on(device).len() {
+        match pool.lanes_on(device).len() {
             0 => pool.close(device).map_err(|error| error.to_string()),
             groups => Err(format!("{groups} group(s) wrote to the device again during the drain")),
         }
@@ -115,7 +115,7 @@ impl Home {
     pub fn drain(self: Rc<Self>, device: Uuid, operation: u64, control: Control) {
         let home = Rc::clone(&self);
         self.env().spawn(async move {
-            let took_data = home.groups.pool().takes(device);
+            let took_data = home.groups.pool().accepts_chunks(device);
             let failure = home.move_all(device, operation).await.err();
             if failure.is_some() {
                 home.unless_it_stops(&control).await;
@@ -131,7 +131,7 @@ impl Home {
 
     /// Ends the segments that the groups of this reactor write.
     async fn roll_all(&self) -> Result<(), String> {
-        for group in self.groups.open_groups() {
+        for group in self.groups.open_lanes() {
             if let Some(lane) = self.groups.lane(group) {
                 lane.roll().await.map_err(|error| error.to_string())?;
             }
@@ -153,7 +153,7 @@ impl Home {
             let drained = match self.groups.pool().drain(device, note).await {
                 Ok(drained) => drained,
                 // Hosts have taken the room meanwhile; there may be more to be gained.
-                Err(error @ PoolError::NoPlace { .. }) => {
+                Err(error @ PoolError::NoTarget { .. }) => {
                     why = error.to_string();
                     continue;
                 }

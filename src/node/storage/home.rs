@@ -130,8 +130,8 @@ pub(super) fn home() -> Rc<Home> {
 /// Takes in what another reactor has sent for the engine.
 pub(crate) fn take_in(from: ReactorId, message: StoreMessage) {
     match &home().way {
-        Way::Here(server) => server.take_in(from, message),
-        Way::There(pool) => pool.take_in(message),
+        Way::Here(server) => server.handle_message(from, message),
+        Way::There(pool) => pool.handle_message(message),
     }
 }
 
@@ -145,7 +145,7 @@ pub(super) fn set_up(env: &ReactorEnv, mesh: &NodeMesh, engine: SetUp) {
         (groups, Way::Here(server))
     } else {
         let pool = RemotePool::new(env, mesh, at);
-        (LaneSet::away(env.clone(), pool.clone(), config), Way::There(pool))
+        (LaneSet::remote(env.clone(), pool.clone(), config), Way::There(pool))
     };
     let coordinator = KeptDecisions::new(env.clone(), Control::clone(&control), inventory);
     groups.set_coordinator(Rc::new(coordinator));
@@ -183,7 +183,7 @@ struct Tally {
 
 impl Home {
     fn tally(&self) -> Tally {
-        let copies = self.groups.copies();
+        let copies = self.groups.replication();
         let sum = |count: fn(&Copies) -> u64| copies.values().map(count).sum::<u64>();
         Tally {
             scrubbed: self.groups.scrub_totals(),
@@ -296,7 +296,7 @@ impl Home {
         if force {
             match self.read_device_id(device.clone()).await {
                 Ok(found) => check_not_member(known, found)?,
-                Err(error @ OpenError::Silent) => return Err(failed(error)),
+                Err(error @ OpenError::Unresponsive) => return Err(failed(error)),
                 Err(_) => {}
             }
         }
@@ -324,8 +324,11 @@ impl Home {
         node: Uuid,
         known: &BTreeMap<Uuid, state::Device>,
     ) -> bool {
-        let options =
-            StoreOptions { cluster: Some(node), answer_max: Some(RETURN_MAX), ..StoreOptions::default() };
+        let options = StoreOptions {
+            cluster: Some(node),
+            response_timeout: Some(RETURN_MAX),
+            ..StoreOptions::default()
+        };
         let store = ChunkStore::open_with(self.env.clone(), device.clone(), options).await;
         store.is_ok_and(|store| !known.contains_key(&store.device()) && store.list(None).is_empty())
     }
@@ -367,7 +370,7 @@ impl Home {
     ) -> Result<(), String> {
         let device = device.attach(&self.env).map_err(|error| error.to_string())?;
         // It is tried again if it does not answer, and others wait to be served meanwhile.
-        let options = StoreOptions { answer_max: Some(RETURN_MAX), ..StoreOptions::default() };
+        let options = StoreOptions { response_timeout: Some(RETURN_MAX), ..StoreOptions::default() };
         let store = ChunkStore::open_with(self.env.clone(), device, options).await;
         let store = store.map_err(|error| error.to_string())?;
         // Another device is refused below, and must not be changed.
@@ -386,7 +389,7 @@ impl Home {
     /// Has devices that failed before take data until `needed` do. Which.
     pub fn use_failed(&self, failed: &[Uuid], needed: usize) -> Vec<Uuid> {
         let pool = self.groups.pool();
-        let is_wanted = |device: &&Uuid| pool.devices_that_take() < needed && pool.reopen(**device).is_ok();
+        let is_wanted = |device: &&Uuid| pool.writable_devices() < needed && pool.reopen(**device).is_ok();
         failed.iter().filter(is_wanted).copied().collect()
     }
 
@@ -394,7 +397,7 @@ impl Home {
     pub fn groups_on_failed_devices(&self) -> BTreeSet<LaneKey> {
         let pool = self.groups.pool();
         let failed = pool.stores().into_iter().filter(|store| store.failure().is_some());
-        failed.flat_map(|store| pool.groups_on(store.device())).collect()
+        failed.flat_map(|store| pool.lanes_on(store.device())).collect()
     }
 
     /// Waits for a while.
@@ -405,14 +408,14 @@ impl Home {
     /// Has a device take data again. False where it has failed since it was opened.
     pub fn use_again(&self, device: Uuid) -> bool {
         let _ = self.groups.pool().reopen(device);
-        self.groups.pool().takes(device)
+        self.groups.pool().accepts_chunks(device)
     }
 
     /// Reads a device that another reactor has, as well. Where that cannot be, it is asked for what is read.
     pub fn lend(&self, id: Uuid, device: OpenDevice) {
-        let Some(near) = self.groups.near() else { return };
+        let Some(near) = self.groups.read_handles() else { return };
         match device.attach_read_only(&self.env) {
-            Ok(disk) => near.lend(id, disk),
+            Ok(disk) => near.insert(id, disk),
             Err(error) => {
                 tracing::debug!(
                     device = %id,
@@ -424,8 +427,8 @@ impl Home {
 
     /// Leaves a device alone that another reactor has.
     pub fn take_back(&self, id: Uuid) {
-        if let Some(near) = self.groups.near() {
-            near.take_back(id);
+        if let Some(near) = self.groups.read_handles() {
+            near.remove(id);
         }
     }
 
@@ -460,9 +463,9 @@ impl Home {
                 .hint("reconnect the missing device; see `ashlar status` for details"));
         }
         let made = if new.thick {
-            self.groups.create_thick_volume_in(group, copies, id, new.size_bytes, compression).await
+            self.groups.create_thick_volume(group, copies, id, new.size_bytes, compression).await
         } else {
-            self.groups.create_volume_in(group, copies, id, new.size_bytes, compression).await
+            self.groups.create_replicated_volume(group, copies, id, new.size_bytes, compression).await
         };
         made.map_err(|error| reason_of_size(&error, self.lanes_beside(group), 0))
     }

@@ -58,7 +58,7 @@ pub(super) fn not_formatted(error: &FormatError, devices: &BTreeMap<Uuid, state:
             "check that this is the right disk (`lsblk -f`), because device names can change between boots. \
              If nothing on it is needed, --force erases it"
         }
-        FormatError::Silent => return Reason::new(ApiErrorKind::Failed, error.to_string()),
+        FormatError::Unresponsive => return Reason::new(ApiErrorKind::Failed, error.to_string()),
         _ => "",
     };
     Reason::new(ApiErrorKind::Invalid, error.to_string()).hint(next)

@@ -8,8 +8,8 @@ use std::time::Duration;
 use ashlar_cluster::api::Phase;
 use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneNote, LaneRecord, LaneSeal};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
-use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, Refused};
-use ashlar_engine::segment::ShardSet;
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
+use ashlar_engine::segment::ReplicaSet;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::ReactorEnv;
 
@@ -51,14 +51,14 @@ impl KeptDecisions {
         state.lanes().get(&state::GroupId(lane.key.0))?.get(&lane.index).map(look)
     }
 
-    fn keep(&self, lane: LaneId, note: LaneNote) -> impl Future<Output = Result<(), Refused>> + 'static {
+    fn keep(&self, lane: LaneId, note: LaneNote) -> impl Future<Output = Result<(), CommitError>> + 'static {
         let (env, control) = (self.env.clone(), Control::clone(&self.control));
         let end = env.now().plus(TRIED_MAX);
         let action = Action::NoteLane { group: state::GroupId(lane.key.0), lane: lane.index, note };
         async move {
             loop {
                 let Some(control) = control.get() else {
-                    return Err(Refused("the control plane has not started yet".into()));
+                    return Err(CommitError("the control plane has not started yet".into()));
                 };
                 match control.submit(action.clone()).await {
                     Ok(_) => return Ok(()),
@@ -71,7 +71,7 @@ impl KeptDecisions {
                             Phase::Draining => !matches!(note, LaneNote::Checkpoint { .. }),
                         };
                         if !passes(&refusal) || !waits || env.now() >= end {
-                            return Err(Refused(refusal.cause));
+                            return Err(CommitError(refusal.cause));
                         }
                         tracing::warn!(
                             "cannot write the control state; host writes are paused: {}",
@@ -105,7 +105,7 @@ impl Home {
     }
 }
 
-type Committed = Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
+type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
 impl Coordinator for KeptDecisions {
     fn commit_seal(&self, decision: Decision) -> Committed {
@@ -114,7 +114,7 @@ impl Coordinator for KeptDecisions {
             length: decision.length,
             without: decision.without.0,
             next: decision.next.0,
-            next_shards: decision.next_shards.0,
+            next_shards: decision.next_replica_set.0,
         };
         Box::pin(self.keep(decision.lane, LaneNote::Seal { segment: decision.segment.0, seal }))
     }
@@ -126,9 +126,9 @@ impl Coordinator for KeptDecisions {
             epoch: Epoch(seal.epoch),
             segment,
             length: seal.length,
-            without: ShardSet(seal.without),
+            without: ReplicaSet(seal.without),
             next: SegmentId(seal.next),
-            next_shards: ShardSet(seal.next_shards),
+            next_replica_set: ReplicaSet(seal.next_shards),
         })
     }
 

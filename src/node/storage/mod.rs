@@ -124,7 +124,7 @@ impl NodeStorage {
     fn with_engine(self, node: &Config, lanes: LaneConfig) -> Self {
         let mut config = LaneConfig { scrub_bytes_per_second: node.scrub.rate.get(), ..lanes };
         config.log.latency_floor = SLOW_DEVICE;
-        config.log.answer_max = SILENT_DEVICE;
+        config.log.response_timeout = SILENT_DEVICE;
         if let Some(bytes) = std::env::var(CHECKPOINT_BYTES).ok().and_then(|text| text.parse().ok()) {
             config.checkpoint_bytes = bytes;
         }
@@ -278,7 +278,8 @@ impl NodeStorage {
             return;
         }
         let is_older = self.is_older();
-        let found = self.seats.run(|home| async move { home.groups.found() }).await.unwrap_or_default();
+        let found =
+            self.seats.run(|home| async move { home.groups.stored_lanes() }).await.unwrap_or_default();
         let Ok(open) = self.open_groups().await else { return };
         // In the order in which they were made, as far as that is known.
         let number = |group: &LaneKey| known.get(group).map_or(u32::MAX, |(number, _)| *number);
@@ -328,7 +329,8 @@ impl NodeStorage {
 
     /// Opens a group. Why not is logged.
     async fn recover(&self, group: LaneKey, copies: u8) -> Result<(), LaneError> {
-        let open = move |home: Rc<Home>| async move { home.groups.open_copies(group, copies.into()).await };
+        let open =
+            move |home: Rc<Home>| async move { home.groups.open_replicated(group, copies.into()).await };
         match self.seats.run_in(group, open).await {
             Ok(Ok(recovery)) => {
                 let reactor = self.seats.of(group).id().0;
@@ -347,7 +349,7 @@ impl NodeStorage {
 
     /// The groups that are in use, on any reactor.
     async fn open_groups(&self) -> Result<BTreeSet<LaneKey>, Reason> {
-        let open = self.seats.run_on_all(|home| async move { home.groups.open_groups() }).await?;
+        let open = self.seats.run_on_all(|home| async move { home.groups.open_lanes() }).await?;
         Ok(open.into_iter().flatten().collect())
     }
 
@@ -453,7 +455,7 @@ impl NodeStorage {
         let stay: BTreeSet<_> = alone.filter(|group| !all_there || failing.contains(group)).collect();
         let shut = self.seats.run_on_all(move |home| {
             let stay = stay.clone();
-            async move { home.groups.shut_failed(&stay).await }
+            async move { home.groups.take_failed_offline(&stay).await }
         });
         let shut = shut.await?.into_iter().flatten().map(|group| GroupId(self.seats.lane(group).of.0));
         self.away.lock().expect("no panic while held").extend(shut);
@@ -550,7 +552,7 @@ impl NodeStorage {
 
     /// The groups with something on `device`.
     async fn groups_on<'a>(&self, state: &'a State, device: Uuid) -> Result<Vec<&'a Group>, Reason> {
-        let on = move |home: Rc<Home>| async move { home.groups.pool().groups_on(device) };
+        let on = move |home: Rc<Home>| async move { home.groups.pool().lanes_on(device) };
         let on = self.seats.run(on).await?;
         let is_on = |group: &&Group| group.lanes().any(|lane| on.contains(&LaneKey(lane.0)));
         Ok(state.groups().values().filter(is_on).collect())

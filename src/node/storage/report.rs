@@ -55,7 +55,7 @@ impl Home {
         live.low_space_percent = self.gauge.low_percent();
         live.scrubs = self.scrubs();
         live.operations = self.drains.borrow().clone();
-        for (group, copies) in self.groups.copies() {
+        for (group, copies) in self.groups.replication() {
             if copies.segments_short > 0 {
                 let of = GroupId(self.seats.lane(group).of.0);
                 *live.degraded.entry(of).or_default() += copies.bytes_short;
@@ -91,7 +91,7 @@ impl Home {
                 sentences.push(format!("group {}: {more} more corruption(s)", group_name(state, lane.of)));
             }
         }
-        for group in self.groups.open_groups() {
+        for group in self.groups.open_lanes() {
             let failure = self.groups.lane(group).and_then(|lane| lane.failure());
             let name = || group_name(state, self.seats.lane(group).of);
             match failure {

@@ -208,7 +208,8 @@ impl Seats {
                 places.all.len() - places.count(at)
             };
             // One that is too busy to hear it hears the next.
-            let _ = run_at(reactor, move |home| async move { home.groups.set_elsewhere(elsewhere) }).await;
+            let _ = run_at(reactor, move |home| async move { home.groups.set_remote_lane_count(elsewhere) })
+                .await;
         }
     }
 }

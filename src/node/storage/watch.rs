@@ -29,7 +29,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
     let mut tries_to_serve = Tries::default();
     let mut refused = BTreeSet::new();
     // How many devices took data, and which were missing, when all groups were last served that can be.
-    let mut served_by = (home.groups.pool().devices_that_take(), BTreeSet::new(), 0);
+    let mut served_by = (home.groups.pool().writable_devices(), BTreeSet::new(), 0);
     loop {
         env.sleep_until(env.now().plus(LOOK)).await;
         here().set_space(home.look_at_space().await);
@@ -62,7 +62,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
                 tracing::warn!(%device, "cannot record that a device has recovered: {}", refusal.cause);
             }
         }
-        let takes = home.groups.pool().devices_that_take();
+        let takes = home.groups.pool().writable_devices();
         // One that is given up is missed no more: groups were waiting for it.
         let missing: BTreeSet<_> =
             home.missing_devices(&control.state()).into_iter().map(|(device, _)| device).collect();
@@ -84,7 +84,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
         if control.state().groups().values().all(|group| group.policy.replicas < 2) {
             continue;
         }
-        let others = home.groups.pool().devices_that_take() != home.rebuilt_on.get();
+        let others = home.groups.pool().writable_devices() != home.rebuilt_on.get();
         let is_time = (others || env.now() >= home.rebuild_from.get()) && !home.rebuilding.get();
         if is_time
             && home.misses_copies().await
@@ -97,7 +97,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
 
 /// Whether a log has failed since it could not have kept what it must.
 pub(super) fn is_refusal(failure: &LaneError) -> bool {
-    matches!(failure, LaneError::Log(LogError::Refused(_)))
+    matches!(failure, LaneError::Log(LogError::Commit(_)))
 }
 
 impl Home {
@@ -112,7 +112,7 @@ impl Home {
     /// The devices that had failed and are used again.
     fn recovered_devices(&self, state: &State) -> Vec<Uuid> {
         let failed = state.devices().values().filter(|device| device.state == DeviceState::Failed);
-        failed.map(|device| device.id).filter(|device| self.groups.pool().takes(*device)).collect()
+        failed.map(|device| device.id).filter(|device| self.groups.pool().accepts_chunks(*device)).collect()
     }
 
     /// Keeps in `refused` the groups whose logs took no more writes since the control state could not be written, until they are
@@ -128,7 +128,7 @@ impl Home {
         }
         let look = |home: Rc<Self>| async move {
             let failure = |group| Some((group, home.groups.lane(group)?.failure()));
-            home.groups.open_groups().into_iter().filter_map(failure).collect::<Vec<_>>()
+            home.groups.open_lanes().into_iter().filter_map(failure).collect::<Vec<_>>()
         };
         for (group, failure) in self.seats.run_on_all(look).await.into_iter().flatten().flatten() {
             if failure.is_some_and(|failure| is_refusal(&failure)) {
@@ -152,9 +152,9 @@ impl Home {
 
     /// A device that takes data, if there are groups that are not served or take no writes, as the `refused` ones.
     async fn one_to_serve_by(&self, state: &State, refused: &BTreeSet<LaneKey>) -> Option<Uuid> {
-        let device = state.active_devices().find(|device| self.groups.pool().takes(device.id))?.id;
+        let device = state.active_devices().find(|device| self.groups.pool().accepts_chunks(device.id))?.id;
         let sound = |home: Rc<Self>| async move {
-            let open = home.groups.open_groups().into_iter();
+            let open = home.groups.open_lanes().into_iter();
             let is_sound =
                 |group: &LaneKey| home.groups.lane(*group).is_none_or(|lane| lane.failure().is_none());
             open.filter(is_sound).collect::<Vec<_>>()
@@ -186,7 +186,7 @@ impl Home {
     /// Whether a group of any reactor has copies to make.
     async fn misses_copies(&self) -> bool {
         let misses = |home: Rc<Self>| async move {
-            home.groups.copies().values().any(|copies| copies.segments_to_make > 0)
+            home.groups.replication().values().any(|copies| copies.segments_to_make > 0)
         };
         self.seats.run_on_all(misses).await.is_ok_and(|all| all.contains(&true))
     }
@@ -201,7 +201,7 @@ impl Home {
 
     /// Says how much there is to be done for an operation that makes copies here.
     fn expect_copies(&self, operation: u64) {
-        let total_bytes = self.groups.copies().values().map(|copies| copies.bytes_short).sum();
+        let total_bytes = self.groups.replication().values().map(|copies| copies.bytes_short).sum();
         self.drains.borrow_mut().insert(operation, Progress { done_bytes: 0, total_bytes });
     }
 
@@ -210,7 +210,7 @@ impl Home {
         if self.rebuilding.replace(true) {
             return;
         }
-        self.rebuilt_on.set(self.groups.pool().devices_that_take());
+        self.rebuilt_on.set(self.groups.pool().writable_devices());
         let home = Rc::clone(&self);
         self.env().spawn(async move {
             let seats = &home.seats;

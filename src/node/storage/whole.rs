@@ -58,7 +58,7 @@ impl NodeStorage {
 
     /// Closes a volume group as it is.
     async fn shut(&self, group: LaneKey) {
-        let shut = |home: Rc<Home>, lane: Lane| async move { home.groups.shut(lane.group).await };
+        let shut = |home: Rc<Home>, lane: Lane| async move { home.groups.take_offline(lane.group).await };
         let _ = self.seats.run_in_lanes(group, shut).await;
     }
 
@@ -66,8 +66,7 @@ impl NodeStorage {
     pub(super) async fn create_in_lanes(&self, new: LogVolume) -> Result<(), Reason> {
         let group = LaneKey(new.group.0);
         if new.is_lazy {
-            let devices =
-                self.seats.run(|home| async move { home.groups.pool().devices_that_take() }).await?;
+            let devices = self.seats.run(|home| async move { home.groups.pool().writable_devices() }).await?;
             if devices < new.policy.replicas.into() {
                 return Err(reason(&StoreError::NoDevice.into()));
             }

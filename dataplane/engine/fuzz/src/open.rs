@@ -65,7 +65,7 @@ fn page_start(page: u64) -> u64 {
 
 fn id(segment: u32) -> ChunkId {
     let lane = LaneId { key: LaneKey(1), index: 0 };
-    ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, shard: 0 }
+    ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
 }
 
 /// Runs `task` in a simulation with one disk, initialized from `image` or else empty. Returns the resulting
@@ -155,7 +155,12 @@ async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
     }
     for segment in 0..=info.free {
         let lane = LaneId { key: LaneKey(u64::MAX), index: u16::MAX };
-        let id = ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Moved, shard: u8::MAX };
+        let id = ChunkId {
+            lane,
+            segment: SegmentId(segment),
+            kind: SegmentKind::Relocated,
+            replica_index: u8::MAX,
+        };
         let taken = store.stat(id).is_some();
         match store.create(id, Epoch(u64::MAX)).await.err() {
             None => assert!(segment < info.free && !taken && !info.failed),

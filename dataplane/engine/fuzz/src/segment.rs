@@ -38,20 +38,20 @@ pub fn segment_format(data: &[u8]) {
     if which & 0x80 == 0 && !bytes.is_empty() {
         match kind {
             SegmentKind::Log => reseal_record(&mut bytes),
-            SegmentKind::Map | SegmentKind::Moved => reseal_batch(&mut bytes),
+            SegmentKind::Map | SegmentKind::Relocated => reseal_batch(&mut bytes),
             SegmentKind::Checkpoint => reseal_checkpoint(&mut bytes),
         }
     }
-    let id = ChunkId { lane: LANE, segment: SEGMENT, kind, shard: 0 };
+    let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
     for is_sealed in [false, true] {
         let found = scan(id, is_sealed, ALIGN, &bytes);
         let _ = contents(id, is_sealed, ALIGN, &bytes);
-        assert!(found.whole <= (bytes.len() / ALIGN) as u64, "nothing is found twice");
+        assert!(found.intact <= (bytes.len() / ALIGN) as u64, "nothing is found twice");
     }
     let _ = one(id, ALIGN, &bytes, 0);
     match kind {
         SegmentKind::Log => log(&bytes),
-        SegmentKind::Map | SegmentKind::Moved => batches(&bytes),
+        SegmentKind::Map | SegmentKind::Relocated => batches(&bytes),
         SegmentKind::Checkpoint => checkpoint(&bytes),
     }
 }
@@ -171,7 +171,7 @@ fn checkpoint(bytes: &[u8]) {
     for told in said.into_iter().flatten() {
         match told {
             Told::Control(control) => same_control(&control),
-            Told::Data { first, sums, .. } => assert!(record::is_range(first, sums.len() as u64)),
+            Told::Data { first, checksums, .. } => assert!(record::is_range(first, checksums.len() as u64)),
             Told::Clear { first, count, .. } => assert!(record::is_range(first, count.into())),
             Told::Opened(_) | Told::Sealed(..) | Told::Unknown => {}
         }

@@ -9,7 +9,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::scan::{Scanned, scan};
+use super::scan::{ScanResult, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
 use crate::lane::{CheckReport, DamagedBlock, LaneConfig, LaneError};
@@ -114,7 +114,7 @@ pub struct Known {
 struct Flawed {
     device: String,
     id: ChunkId,
-    scanned: Scanned,
+    scanned: ScanResult,
 }
 
 type Stores<E, D> = Vec<(String, ChunkStore<E, D>)>;
@@ -193,7 +193,7 @@ async fn chunks<E: Env, D: Disk>(
         let (bytes, unreadable) = read(store, &stat).await;
         device.bytes += bytes.len() as u64;
         let scanned = scan(stat.id, stat.sealed.is_some(), info.align_bytes as usize, &bytes);
-        device.whole += scanned.whole;
+        device.whole += scanned.intact;
         let place = |byte: u32, what: String| Found {
             device: Some(path.to_owned()),
             key: Some(stat.id.lane.key),
@@ -207,7 +207,7 @@ async fn chunks<E: Env, D: Disk>(
             let what = "the last checkpoint is not whole: a crash while it was written, or damage";
             report.notes.push(place(byte, what.into()));
         }
-        if !scanned.flaws.is_empty() {
+        if !scanned.corrupt.is_empty() {
             flawed.push(Flawed { device: path.to_owned(), id: stat.id, scanned });
         }
     }
@@ -258,7 +258,7 @@ async fn groups<E: Env, D: Disk>(
     let config = LaneConfig { free_part: 0, ..LaneConfig::default() };
     let groups = LaneSet::new(env.clone(), cluster, config);
     let Known { copies, decisions, checkpoints } = known;
-    groups.set_coordinator(Rc::new(LocalCoordinator::knowing(decisions, checkpoints)));
+    groups.set_coordinator(Rc::new(LocalCoordinator::with_commits(decisions, checkpoints)));
     for (path, store) in stores {
         match groups.add(store.clone()).await {
             Ok(added) => {
@@ -270,7 +270,7 @@ async fn groups<E: Env, D: Disk>(
             Err(error) => report.damage(path, error.to_string()),
         }
     }
-    for key in groups.found() {
+    for key in groups.stored_lanes() {
         if is_leftover(&groups, key, report, flawed) {
             let what =
                 "it has no checkpoint: what is left of a group that was deleted or never finished".into();
@@ -327,7 +327,7 @@ async fn recovered<E: Env, D: Disk>(
     checked: &mut LaneCheck,
 ) -> Result<(BTreeMap<u32, VolumeId>, CheckReport), LaneError> {
     let recovery = match copies {
-        Some(copies) => groups.open_copies(key, copies).await?,
+        Some(copies) => groups.open_replicated(key, copies).await?,
         None => groups.open(key).await?,
     };
     checked.replayed = recovery.replayed;
@@ -376,7 +376,7 @@ fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<LaneKey, Told>, report: &mut Store
     for Flawed { device, id, scanned } in flawed {
         let key = id.lane.key;
         let known = told.get(&key);
-        for flaw in scanned.flaws {
+        for flaw in scanned.corrupt {
             let place = (id.segment, flaw.byte);
             if known.is_some_and(|known| known.places.contains(&place)) {
                 let same = |found: &&mut Found| {

@@ -11,7 +11,8 @@ use super::text::{
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Spot, State};
 use crate::format::store::{
-    Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
+    Superblock,
 };
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
 
@@ -46,7 +47,7 @@ pub enum DumpError {
     Disk(#[from] DiskError),
     /// Neither superblock is valid.
     #[error("neither superblock can be read ({0}), so nobody knows where anything else is")]
-    Superblock(Damage),
+    Superblock(DecodeError),
     /// The requested structure does not exist.
     #[error("{0}")]
     NotThere(String),
@@ -95,13 +96,13 @@ impl<D: Disk> Raw<'_, D> {
         Ok(bytes)
     }
 
-    async fn superblock_at(&self, at: u64) -> Result<Result<Superblock, Damage>, DiskError> {
+    async fn superblock_at(&self, at: u64) -> Result<Result<Superblock, DecodeError>, DiskError> {
         let page = self.read(at, PAGE).await?;
         Ok(Superblock::decode(page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger")))
     }
 
     /// Returns the offset of the second superblock, given the result of reading the first.
-    fn second(&self, first: &Result<Superblock, Damage>) -> Option<u64> {
+    fn second(&self, first: &Result<Superblock, DecodeError>) -> Option<u64> {
         let size = self.disk.info().size_bytes;
         let formatted = first.as_ref().map_or(size, |it| it.geometry.size_bytes.min(size));
         Geometry::second_superblock(formatted)
@@ -154,7 +155,7 @@ impl<D: Disk> Raw<'_, D> {
         &self,
         it: &Superblock,
         slot: u32,
-    ) -> Result<[Result<SlotHeader, Damage>; 2], DiskError> {
+    ) -> Result<[Result<SlotHeader, DecodeError>; 2], DiskError> {
         let both = self.read(it.geometry.slot_start(slot), 2 * PAGE).await?;
         let decode =
             |at: usize| SlotHeader::decode(both[at..at + HEADER_BYTES].try_into().expect("its length"));
@@ -162,7 +163,7 @@ impl<D: Disk> Raw<'_, D> {
     }
 
     /// Returns the authoritative header of `slot`: the valid copy with the greater sequence number.
-    async fn header(&self, it: &Superblock, slot: u32) -> Result<Result<SlotHeader, Damage>, DiskError> {
+    async fn header(&self, it: &Superblock, slot: u32) -> Result<Result<SlotHeader, DecodeError>, DiskError> {
         let [a, b] = self.headers(it, slot).await?;
         Ok(match (a, b) {
             (Ok(a), Ok(b)) => Ok(if b.sequence > a.sequence { b } else { a }),
@@ -314,7 +315,7 @@ impl<D: Disk> Raw<'_, D> {
     ) -> Result<String, DumpError> {
         let has_pages = |id: &ChunkId| {
             (id.lane.key, id.lane.index) == (key, lane)
-                && matches!(id.kind, SegmentKind::Map | SegmentKind::Moved)
+                && matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated)
         };
         let known = |item: &&Item| {
             let address = item.address;

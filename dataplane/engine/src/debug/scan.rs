@@ -10,7 +10,7 @@ use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
 
 /// A corrupt range of a chunk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flaw {
+pub struct CorruptRange {
     /// The offset in the chunk, in bytes.
     pub byte: u32,
     /// The volume's number in the lane, if known.
@@ -21,7 +21,7 @@ pub struct Flaw {
     pub what: String,
 }
 
-impl Flaw {
+impl CorruptRange {
     fn at(byte: usize, what: impl Into<String>) -> Self {
         Self { byte: byte as u32, volume: None, block: None, what: what.into() }
     }
@@ -29,13 +29,13 @@ impl Flaw {
 
 /// The result of scanning a chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scanned {
+pub struct ScanResult {
     /// Number of intact records, batches or checkpoints.
-    pub whole: u64,
+    pub intact: u64,
     /// Number of blocks and pages in them.
     pub items: u64,
     /// The corruption found.
-    pub flaws: Vec<Flaw>,
+    pub corrupt: Vec<CorruptRange>,
     /// Byte offset of an invalid tail, which is either corrupt or an unacknowledged append torn by a crash.
     pub torn: Option<u32>,
 }
@@ -46,10 +46,10 @@ pub struct Scanned {
 /// In an unsealed chunk, only provably acknowledged data is reported as corrupt, because a crash may leave
 /// any part of the appends in flight.
 #[must_use]
-pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
+pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     match id.kind {
         SegmentKind::Log => log(id, is_sealed, align, bytes),
-        SegmentKind::Map | SegmentKind::Moved => batches(id, is_sealed, align, bytes),
+        SegmentKind::Map | SegmentKind::Relocated => batches(id, is_sealed, align, bytes),
         SegmentKind::Checkpoint => checkpoints(id, is_sealed, align, bytes),
     }
 }
@@ -66,8 +66,8 @@ pub(super) fn record_at(id: ChunkId, bytes: &[u8], at: usize) -> Result<Record<'
     }
 }
 
-fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
-    let mut found = Scanned::default();
+fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+    let mut found = ScanResult::default();
     // Flaws with their record's sequence number, and the sequence number below which all records were
     // acknowledged.
     let (mut flaws, mut acknowledged) = (Vec::new(), 0);
@@ -77,7 +77,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
             Ok(record) => {
                 let sequence = record.header.sequence;
                 acknowledged = record.acknowledged_below().max(acknowledged);
-                found.whole += 1;
+                found.intact += 1;
                 found.items += payload(&record, &bytes[at..], at, |flaw| flaws.push((sequence, flaw)));
                 at += record.total_bytes();
                 last = Some(sequence);
@@ -96,36 +96,36 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
                 }
                 let end = next.unwrap_or(bytes.len());
                 let what = format!("no record can be read up to byte {end}: {error}");
-                flaws.push((last.map_or(0, |last| last + 1), Flaw::at(at, what)));
+                flaws.push((last.map_or(0, |last| last + 1), CorruptRange::at(at, what)));
                 at = end;
             }
         }
     }
     flaws.retain(|(sequence, _)| is_sealed || *sequence < acknowledged);
-    found.flaws = flaws.into_iter().map(|(_, flaw)| flaw).collect();
+    found.corrupt = flaws.into_iter().map(|(_, flaw)| flaw).collect();
     found
 }
 
 /// Verifies a record's payload. Returns its number of blocks.
-fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(Flaw)) -> u64 {
-    let (mut sums, mut blocks, mut wrong) = (Vec::new(), 0, false);
-    record.for_each(&mut sums, |extent, place| {
-        let Extent::Data { volume, first, sums } = extent else { return };
+fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(CorruptRange)) -> u64 {
+    let (mut checksums, mut blocks, mut wrong) = (Vec::new(), 0, false);
+    record.for_each(&mut checksums, |extent, place| {
+        let Extent::Data { volume, first, checksums } = extent else { return };
         let mut place = place;
-        for (block, sum) in (first..).zip(sums) {
+        for (block, sum) in (first..).zip(checksums) {
             let end = place + usize::from(sum.granules) * GRANULE_BYTES;
             blocks += 1;
             if crc32c(&bytes[place..end]) != sum.crc {
                 wrong = true;
                 let what = "a block has a wrong checksum".into();
                 let byte = (at + place) as u32;
-                flaw(Flaw { byte, volume: Some(volume), block: Some(block), what });
+                flaw(CorruptRange { byte, volume: Some(volume), block: Some(block), what });
             }
             place = end;
         }
     });
     if !wrong && let Err(error) = verify_payload(record, bytes) {
-        flaw(Flaw::at(at, error.to_string()));
+        flaw(CorruptRange::at(at, error.to_string()));
     }
     blocks
 }
@@ -140,16 +140,16 @@ pub(super) fn batch_at(id: ChunkId, bytes: &[u8], at: usize, align: usize) -> Op
     (own && total <= bytes.len()).then_some((total, items))
 }
 
-fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
-    let mut found = Scanned::default();
+fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+    let mut found = ScanResult::default();
     let mut at = 0;
     while at + align <= bytes.len() {
         if let Some((total, items)) = batch_at(id, bytes, at, align) {
-            found.whole += 1;
+            found.intact += 1;
             found.items += items.len() as u64;
-            found.flaws.extend(items.iter().filter_map(|item| item_flaw(item, bytes)));
+            found.corrupt.extend(items.iter().filter_map(|item| item_flaw(item, bytes)));
             if items.is_empty() && relocation_index::sources(&bytes[at..at + total], id.segment).is_none() {
-                found.flaws.push(Flaw::at(at, "where its blocks came from cannot be read"));
+                found.corrupt.push(CorruptRange::at(at, "where its blocks came from cannot be read"));
             }
             at += total;
             continue;
@@ -160,18 +160,18 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned 
             break;
         }
         let end = next.unwrap_or(bytes.len());
-        found.flaws.push(Flaw::at(at, format!("no batch can be read up to byte {end}")));
+        found.corrupt.push(CorruptRange::at(at, format!("no batch can be read up to byte {end}")));
         at = end;
     }
     if !is_sealed {
         // Several batches are in flight at once, and none records which were acknowledged. Live data is
         // verified through the maps instead.
-        found.flaws.clear();
+        found.corrupt.clear();
     }
     found
 }
 
-fn item_flaw(item: &Item, bytes: &[u8]) -> Option<Flaw> {
+fn item_flaw(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
     if stored.is_some_and(|stored| crc32c(stored) == item.crc) {
@@ -184,7 +184,7 @@ fn item_flaw(item: &Item, bytes: &[u8]) -> Option<Flaw> {
             None,
         ),
     };
-    Some(Flaw { byte: start as u32, volume: Some(item.volume), block, what })
+    Some(CorruptRange { byte: start as u32, volume: Some(item.volume), block, what })
 }
 
 /// Decodes the checkpoint at offset `at` of chunk `id`. Returns its padded length in bytes, and its state if
@@ -204,13 +204,13 @@ pub(super) fn checkpoint_at(
     }
 }
 
-fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scanned {
-    let mut found = Scanned::default();
+fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
+    let mut found = ScanResult::default();
     let (mut at, mut newest) = (0, 0);
     while at + align <= bytes.len() {
         let state = checkpoint_at(id, bytes, at, align);
         if let Some((total, Some(state))) = &state {
-            found.whole += 1;
+            found.intact += 1;
             newest = state.sequence;
             at += total;
             continue;
@@ -227,7 +227,7 @@ fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scan
             break;
         }
         let end = next.unwrap_or(bytes.len());
-        found.flaws.push(Flaw::at(at, format!("no checkpoint can be read up to byte {end}")));
+        found.corrupt.push(CorruptRange::at(at, format!("no checkpoint can be read up to byte {end}")));
         at = end;
     }
     found
@@ -245,13 +245,13 @@ mod tests {
     #[test]
     fn damage_to_where_blocks_came_from_is_found() {
         let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
-        let id = ChunkId { lane, segment, kind: SegmentKind::Moved, shard: 0 };
+        let id = ChunkId { lane, segment, kind: SegmentKind::Relocated, replica_index: 0 };
         let mut bytes = Arrivals::default().encode(lane, segment, 512, 512).expect("nothing fits");
         for (at, whole) in [(200, true), (0, false)] {
-            assert_eq!(scan(id, true, 512, &bytes).flaws.len(), 0);
+            assert_eq!(scan(id, true, 512, &bytes).corrupt.len(), 0);
             bytes[at] ^= 1;
             let found = scan(id, true, 512, &bytes);
-            assert_eq!((found.flaws.len(), found.whole), (1, u64::from(whole)), "byte {at}");
+            assert_eq!((found.corrupt.len(), found.intact), (1, u64::from(whole)), "byte {at}");
             bytes[at] ^= 1;
         }
     }
@@ -268,11 +268,11 @@ mod tests {
                 bytes[..8].copy_from_slice(&MAGIC);
             }
             let kind = SegmentKind::of(kind).unwrap();
-            let id = ChunkId { lane: LaneId { key: LaneKey(1), index: 0 }, segment: SegmentId(1), kind, shard: 0 };
+            let id = ChunkId { lane: LaneId { key: LaneKey(1), index: 0 }, segment: SegmentId(1), kind, replica_index: 0 };
             let found = scan(id, sealed, 512, &bytes);
-            prop_assert_eq!(found.whole, 0);
+            prop_assert_eq!(found.intact, 0);
             // A sealed chunk must be valid throughout, whereas the end of an open one is unknown.
-            prop_assert_eq!(!found.flaws.is_empty(), sealed && bytes.len() >= 512);
+            prop_assert_eq!(!found.corrupt.is_empty(), sealed && bytes.len() >= 512);
         }
     }
 }

@@ -11,9 +11,9 @@ use crate::format::checkpoint::{Root, SegmentState, State};
 use crate::format::control::Control;
 use crate::format::delta::{self, Told};
 use crate::format::map_page;
-use crate::format::record::{BlockSum, Extent, Record, verify_payload};
+use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
-use crate::format::store::{Content, Damage, Superblock};
+use crate::format::store::{Content, DecodeError, Superblock};
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
 use crate::map::Entry;
 
@@ -25,7 +25,7 @@ pub(super) fn field(out: &mut String, name: &str, value: impl std::fmt::Display)
     line(out, 1, format!("{name:<24} {value}"));
 }
 
-pub(super) fn put_superblock(out: &mut String, name: &str, at: u64, found: &Result<Superblock, Damage>) {
+pub(super) fn put_superblock(out: &mut String, name: &str, at: u64, found: &Result<Superblock, DecodeError>) {
     line(out, 0, format!("superblock {name}, at byte {at}"));
     let it = match found {
         Ok(it) => it,
@@ -48,7 +48,7 @@ fn kind(kind: SegmentKind) -> &'static str {
     match kind {
         SegmentKind::Log => "log",
         SegmentKind::Map => "map",
-        SegmentKind::Moved => "moved",
+        SegmentKind::Relocated => "moved",
         SegmentKind::Checkpoint => "checkpoints",
     }
 }
@@ -70,7 +70,7 @@ pub(super) fn content(content: &Content) -> String {
         id.lane.index,
         id.segment.0,
         kind(id.kind),
-        id.shard,
+        id.replica_index,
         label.epoch.0
     )
 }
@@ -87,7 +87,7 @@ fn entry(entry: Entry) -> String {
         usize::from(entry.granules()) * GRANULE_BYTES,
         entry.crc(),
         entry.birth(),
-        if entry.is_copy() { ", a copy" } else { "" }
+        if entry.is_reflink() { ", a copy" } else { "" }
     )
 }
 
@@ -104,7 +104,7 @@ pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Str
             SegmentKind::Log => {
                 record_at(id, bytes, at).map(|it| (it.total_bytes(), record_line(&it, &bytes[at..]))).ok()
             }
-            SegmentKind::Map | SegmentKind::Moved => batch_at(id, bytes, at, align)
+            SegmentKind::Map | SegmentKind::Relocated => batch_at(id, bytes, at, align)
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(id, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
@@ -120,8 +120,8 @@ pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Str
 }
 
 fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
-    let (mut sums, mut extents) = (Vec::new(), 0);
-    record.for_each(&mut sums, |_, _| extents += 1);
+    let (mut checksums, mut extents) = (Vec::new(), 0);
+    record.for_each(&mut checksums, |_, _| extents += 1);
     let next = record.next().map_or(String::new(), |next| format!(", next segment {}", next.0));
     let verified = match verify_payload(record, bytes) {
         Ok(()) => String::new(),
@@ -149,7 +149,7 @@ pub fn one(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String,
             let record = record_at(id, bytes, at).map_err(|error| nothing(error.to_string()))?;
             put_record(&mut out, &record, &bytes[at..]);
         }
-        SegmentKind::Map | SegmentKind::Moved => {
+        SegmentKind::Map | SegmentKind::Relocated => {
             let (total, items) =
                 batch_at(id, bytes, at, align).ok_or_else(|| nothing("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
@@ -215,8 +215,8 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
 }
 
 /// Prints the stored size and checksum of each block, starting at block `first`.
-fn put_sums(out: &mut String, first: u64, sums: &[BlockSum]) {
-    for (block, sum) in (first..).zip(sums) {
+fn put_sums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
+    for (block, sum) in (first..).zip(checksums) {
         let stored = usize::from(sum.granules) * GRANULE_BYTES;
         line(out, 2, format!("block {block}: {stored} bytes, CRC {:08x}", sum.crc));
     }
@@ -239,15 +239,15 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
     field(out, "bytes in all", record.total_bytes());
     let payload = verify_payload(record, bytes).map_or_else(|error| error.to_string(), |()| "whole".into());
     field(out, "payload", payload);
-    let mut sums = Vec::new();
-    record.for_each(&mut sums, |extent, place| match extent {
-        Extent::Data { volume, first, sums } => {
+    let mut checksums = Vec::new();
+    record.for_each(&mut checksums, |extent, place| match extent {
+        Extent::Data { volume, first, checksums } => {
             line(
                 out,
                 1,
-                format!("data: volume {volume}, {} blocks from {first}, at byte {place}", sums.len()),
+                format!("data: volume {volume}, {} blocks from {first}, at byte {place}", checksums.len()),
             );
-            put_sums(out, first, sums);
+            put_sums(out, first, checksums);
         }
         Extent::Zero { volume, first, count } => {
             line(out, 1, format!("zero: volume {volume}, {count} blocks from {first}"));
@@ -279,8 +279,9 @@ pub(super) fn put_state(out: &mut String, state: &State) {
     field(out, "log from", format!("segment {} byte {}", position.segment.0, position.offset));
     field(out, "next record", position.sequence);
     field(out, "header CRC before", format!("{:08x}", position.previous));
-    let shards: Vec<_> = position.shards.iter().map(|shard| shard.to_string()).collect();
-    field(out, "shards of that segment", shards.join(", "));
+    let replica_set: Vec<_> =
+        position.replica_set.iter().map(|replica_index| replica_index.to_string()).collect();
+    field(out, "shards of that segment", replica_set.join(", "));
     field(out, "birth", state.birth);
     field(out, "next segment", state.next_segment);
     field(out, "next volume", state.next_volume);
@@ -370,15 +371,18 @@ pub(super) fn put_digest(out: &mut String, state: &State) {
             Told::Sealed(segment, length) => {
                 line(out, 1, format!("log: segment {} is sealed at {length} bytes", segment.0));
             }
-            Told::Data { volume, first, sums, place } => {
+            Told::Data { volume, first, checksums, place } => {
                 let byte = u64::from(place.granule) * GRANULE_BYTES as u64;
                 let place = format!("segment {} byte {byte}", place.segment.0);
                 line(
                     out,
                     1,
-                    format!("log: data: volume {volume}, {} blocks from {first}, at {place}", sums.len()),
+                    format!(
+                        "log: data: volume {volume}, {} blocks from {first}, at {place}",
+                        checksums.len()
+                    ),
                 );
-                put_sums(out, first, &sums);
+                put_sums(out, first, &checksums);
             }
             Told::Clear { volume, first, count } => {
                 line(out, 1, format!("log: cleared: volume {volume}, {count} blocks from {first}"));

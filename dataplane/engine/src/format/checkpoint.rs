@@ -16,7 +16,7 @@ use crate::format::wire::{Reader, Writer};
 use crate::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use crate::log::Position;
 use crate::map::{Address, Entry};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 /// Size of the header, which contains the checkpoint's length, in bytes.
 pub const HEADER_BYTES: usize = 32;
@@ -246,7 +246,7 @@ impl State {
             .u32(position.offset)
             .u64(position.sequence)
             .u32(position.previous)
-            .u8(position.shards.0);
+            .u8(position.replica_set.0);
         out.u32(self.birth)
             .u32(self.next_segment)
             .u32(self.pages_bytes)
@@ -388,7 +388,7 @@ impl State {
                 offset: fields.u32()?,
                 sequence: fields.u64()?,
                 previous: fields.u32()?,
-                shards: ShardSet(fields.u8()?),
+                replica_set: ReplicaSet(fields.u8()?),
             },
             birth: fields.u32()?,
             next_segment: fields.u32()?,
@@ -512,7 +512,7 @@ pub(crate) mod tests {
                 offset: 4096,
                 sequence: 99,
                 previous: 1,
-                shards: ShardSet(1),
+                replica_set: ReplicaSet(1),
             },
             birth: 3,
             next_segment: 8,

@@ -167,7 +167,7 @@ mod tests {
     fn encoding_round_trips() {
         let id = VolumeId(uuid::Uuid::from_u128(0x1234_5678_9ABC));
         let address = crate::map::Address { segment: crate::ids::SegmentId(5), position: 9 };
-        let entry = Entry::new(address, 64, 0x5EED, 3).copied(0);
+        let entry = Entry::new(address, 64, 0x5EED, 3).reflinked(0);
         for control in [
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: false },
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: true },

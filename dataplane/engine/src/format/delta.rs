@@ -13,10 +13,10 @@ use crate::format::record::{DATA_BLOCKS_MAX, is_range};
 use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
 use crate::log::recover::Event;
-use crate::log::{Applied, AppliedOp, BlockSum, Place};
+use crate::log::{Applied, AppliedOp, BlockChecksum, BlockLocation};
 
 /// Bytes per block in a delta: its granule count and checksum.
-const SUM_BYTES: usize = 5;
+const CHECKSUM_BYTES: usize = 5;
 
 /// An owned log event, which outlives the log's buffers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,9 +32,9 @@ pub enum Told {
         /// The first block.
         first: u64,
         /// The stored size and checksum of each block.
-        sums: SmallVec<[BlockSum; 1]>,
+        checksums: SmallVec<[BlockChecksum; 1]>,
         /// The location of the data in the log.
-        place: Place,
+        place: BlockLocation,
     },
     /// Blocks were zeroed or unmapped.
     Clear {
@@ -58,8 +58,8 @@ impl Told {
             Event::Opened(segment) => Self::Opened(segment),
             Event::Sealed(segment, length) => Self::Sealed(segment, length),
             Event::Applied(AppliedOp { op, .. }) => match op {
-                Applied::Data { volume, first, sums, place } => {
-                    Self::Data { volume, first, sums: sums.into(), place }
+                Applied::Data { volume, first, checksums, place } => {
+                    Self::Data { volume, first, checksums: checksums.into(), place }
                 }
                 Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
                     Self::Clear { volume, first, count }
@@ -113,10 +113,10 @@ impl Digest {
             Event::Opened(segment) => out.u8(1).u32(segment.0),
             Event::Sealed(segment, length) => out.u8(2).u32(segment.0).u32(length),
             Event::Applied(AppliedOp { op, .. }) => match op {
-                Applied::Data { volume, first, sums, place } => {
+                Applied::Data { volume, first, checksums, place } => {
                     out.u8(3).u32(volume).u64(first).u32(place.segment.0).u32(place.granule);
-                    out.u32(sums.len() as u32);
-                    sums.iter().fold(out, |out, sum| out.u8(sum.granules).u32(sum.crc))
+                    out.u32(checksums.len() as u32);
+                    checksums.iter().fold(out, |out, sum| out.u8(sum.granules).u32(sum.crc))
                 }
                 Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
                     out.u8(4).u32(volume).u64(first).u32(count)
@@ -144,14 +144,14 @@ fn told(fields: &mut Reader<'_>) -> Option<Told> {
         2 => Told::Sealed(SegmentId(fields.u32()?), fields.u32()?),
         3 => {
             let (volume, first) = (fields.u32()?, fields.u64()?);
-            let place = Place { segment: SegmentId(fields.u32()?), granule: fields.u32()? };
-            let count = fields.count(SUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
-            let sum = |_| Some(BlockSum { granules: fields.u8()?, crc: fields.u32()? });
-            let sums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
-            if !is_range(first, count as u64) || !is_place(place, &sums) {
+            let place = BlockLocation { segment: SegmentId(fields.u32()?), granule: fields.u32()? };
+            let count = fields.count(CHECKSUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
+            let sum = |_| Some(BlockChecksum { granules: fields.u8()?, crc: fields.u32()? });
+            let checksums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
+            if !is_range(first, count as u64) || !is_place(place, &checksums) {
                 return None;
             }
-            Told::Data { volume, first, sums, place }
+            Told::Data { volume, first, checksums, place }
         }
         4 => {
             let (volume, first, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
@@ -167,10 +167,10 @@ fn told(fields: &mut Reader<'_>) -> Option<Told> {
     })
 }
 
-/// Returns true if blocks of the sizes in `sums` can be stored at `place`.
-fn is_place(place: Place, sums: &[BlockSum]) -> bool {
-    let end = sums.iter().fold(u64::from(place.granule), |end, sum| end + u64::from(sum.granules));
-    let are_blocks = sums.iter().all(|sum| (1..=BLOCK_GRANULES).contains(&sum.granules));
+/// Returns true if blocks of the sizes in `checksums` can be stored at `place`.
+fn is_place(place: BlockLocation, checksums: &[BlockChecksum]) -> bool {
+    let end = checksums.iter().fold(u64::from(place.granule), |end, sum| end + u64::from(sum.granules));
+    let are_blocks = checksums.iter().all(|sum| (1..=BLOCK_GRANULES).contains(&sum.granules));
     place.segment.0 != 0 && are_blocks && end <= u64::from(CHUNK_GRANULES_MAX)
 }
 
@@ -186,12 +186,13 @@ mod tests {
 
     #[test]
     fn a_delta_round_trips_log_events() {
-        let place = Place { segment: SegmentId(9), granule: 128 };
-        let sums = [BlockSum { granules: 64, crc: 5 }, BlockSum { granules: 3, crc: u32::MAX }];
+        let place = BlockLocation { segment: SegmentId(9), granule: 128 };
+        let checksums =
+            [BlockChecksum { granules: 64, crc: 5 }, BlockChecksum { granules: 3, crc: u32::MAX }];
         let control = Control::Snapshot { number: 4 }.encode();
         let events = [
             Event::Opened(SegmentId(9)),
-            applied(Applied::Data { volume: 1, first: 1 << 40, sums: &sums, place }),
+            applied(Applied::Data { volume: 1, first: 1 << 40, checksums: &checksums, place }),
             applied(Applied::Control(&control)),
             applied(Applied::Zero { volume: 2, first: 7, count: 9 }),
             applied(Applied::Unmap { volume: 2, first: 8, count: 1 }),
@@ -211,15 +212,15 @@ mod tests {
 
     #[test]
     fn a_delta_with_out_of_range_blocks_is_rejected() {
-        let place = Place { segment: SegmentId(9), granule: 0 };
-        let sums = [BlockSum { granules: 1, crc: 5 }; 2];
-        let many = [sums[0]; DATA_BLOCKS_MAX + 1];
-        let data = |first, sums| applied(Applied::Data { volume: 1, first, sums, place });
+        let place = BlockLocation { segment: SegmentId(9), granule: 0 };
+        let checksums = [BlockChecksum { granules: 1, crc: 5 }; 2];
+        let many = [checksums[0]; DATA_BLOCKS_MAX + 1];
+        let data = |first, checksums| applied(Applied::Data { volume: 1, first, checksums, place });
         let clear = |first, count| applied(Applied::Unmap { volume: 1, first, count });
         for (event, is_one) in [
-            (data(BLOCK_END_MAX - 2, &sums), true),
-            (data(BLOCK_END_MAX - 1, &sums), false),
-            (data(u64::MAX, &sums), false),
+            (data(BLOCK_END_MAX - 2, &checksums), true),
+            (data(BLOCK_END_MAX - 1, &checksums), false),
+            (data(u64::MAX, &checksums), false),
             (data(0, &[]), false),
             (data(0, &many), false),
             (clear(BLOCK_END_MAX - 2, 2), true),

@@ -89,13 +89,13 @@ impl Entry {
     /// Returns the entry for a reflink copy of this block made at `birth`, which shares the stored bytes. The
     /// copy of a hole is a hole.
     #[must_use]
-    pub const fn copied(self, birth: u32) -> Self {
+    pub const fn reflinked(self, birth: u32) -> Self {
         if self.is_empty() { Self::hole(birth) } else { Self { place: self.place | COPY, birth, ..self } }
     }
 
     /// Returns true if the entry shares data that was written for another block.
     #[must_use]
-    pub const fn is_copy(self) -> bool {
+    pub const fn is_reflink(self) -> bool {
         self.place & COPY != 0
     }
 
@@ -149,10 +149,10 @@ mod tests {
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!(entry.address(), Address { segment: SegmentId(segment), position });
             prop_assert_eq!((entry.granules(), entry.crc(), entry.birth()), (granules, crc, birth));
-            let copy = entry.copied(birth ^ 1);
+            let copy = entry.reflinked(birth ^ 1);
             prop_assert_eq!(Entry::decode(&copy.encode()), Some(copy));
             prop_assert_eq!((copy.address(), copy.granules(), copy.crc()), (entry.address(), granules, crc));
-            prop_assert_eq!((copy.is_copy(), entry.is_copy(), copy.birth()), (true, false, birth ^ 1));
+            prop_assert_eq!((copy.is_reflink(), entry.is_reflink(), copy.birth()), (true, false, birth ^ 1));
         }
 
         #[test]

@@ -4,7 +4,7 @@ use ashlar_env::disk::DiskError;
 
 use crate::chunks::StoreError;
 use crate::log::LogError;
-use crate::segment::ShardError;
+use crate::segment::ReplicaError;
 
 /// An error from a lane operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,8 +71,8 @@ impl From<LogError> for LaneError {
     }
 }
 
-impl From<ShardError> for LaneError {
-    fn from(failed: ShardError) -> Self {
+impl From<ReplicaError> for LaneError {
+    fn from(failed: ReplicaError) -> Self {
         if failed.error == StoreError::Full { Self::Full } else { Self::Store(failed.error) }
     }
 }

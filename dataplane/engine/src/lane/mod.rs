@@ -160,7 +160,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     directs: Rc<io::object_pools::FuturePool>,
     reads: Rc<io::object_pools::FuturePool>,
     writes: Rc<io::object_pools::FuturePool>,
-    sums: Rc<io::object_pools::VecPool<u32>>,
+    checksums: Rc<io::object_pools::VecPool<u32>>,
     entries: Rc<io::object_pools::VecPool<Entry>>,
     runs: Rc<io::object_pools::VecPool<io::read::Run>>,
 }
@@ -182,7 +182,7 @@ pub(crate) struct Shared {
 impl Sink for Rc<Shared> {
     /// Prefetches the map entry of the operation's first block. Applying operations one by one would stall on
     /// each cache miss; back-to-back lookups let the CPU overlap the misses.
-    fn is_next(&self, op: &Op) {
+    fn prefetch(&self, op: &Op) {
         if let Op::Data { volume, first, .. } = op
             && let Some(volume) = self.core.borrow().volumes.get(volume)
         {
@@ -237,16 +237,16 @@ impl Shared {
     fn apply(&self, op: &AppliedOp<'_>) -> Result<(), crate::map::Missing> {
         let mut core = self.core.borrow_mut();
         let data_bytes = match op.op {
-            Applied::Data { sums, .. } => stored_bytes(sums) as u64,
+            Applied::Data { checksums, .. } => stored_bytes(checksums) as u64,
             _ => 0,
         };
         self.logged_bytes.set(self.logged_bytes.get() + data_bytes + OPERATION_BYTES);
         match op.op {
-            Applied::Data { volume, first, sums, place } => {
+            Applied::Data { volume, first, checksums, place } => {
                 let birth = core.birth;
                 let mut position = place.granule;
                 let mut entries = smallvec::SmallVec::<[Entry; 16]>::new();
-                for sum in sums {
+                for sum in checksums {
                     let address = crate::map::Address { segment: place.segment, position };
                     entries.push(Entry::new(address, sum.granules, sum.crc, birth));
                     position += u32::from(sum.granules);
@@ -358,7 +358,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             directs: Rc::default(),
             reads: Rc::default(),
             writes: Rc::default(),
-            sums: Rc::default(),
+            checksums: Rc::default(),
             entries: Rc::default(),
             runs: Rc::default(),
         })

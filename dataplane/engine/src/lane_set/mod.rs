@@ -1,6 +1,6 @@
 //! The groups of one reactor: a lane per group ID, over a pool of devices.
 //!
-//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`LaneSet::away`]), and
+//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`LaneSet::remote`]), and
 //! other reactors access their volumes by message. A volume group that spans several reactors appears here as
 //! one group per lane.
 
@@ -22,8 +22,8 @@ use crate::lane::{
     VolumeDisk,
 };
 use crate::log::{Coordinator, LocalCoordinator};
-use crate::remote::{AnyPool, AnyStore, Near, RemotePool};
-use crate::segment::SHARDS_MAX;
+use crate::remote::{AnyPool, AnyStore, ReadHandles, RemotePool};
+use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
 use unwritten::Unwritten;
@@ -42,8 +42,8 @@ const SCRUB_LOOK: Duration = Duration::from_secs(5);
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 
 /// Maximum replica count of a group.
-pub const COPIES_MAX: usize = 3;
-const _: () = assert!(COPIES_MAX <= SHARDS_MAX);
+pub const LANE_REPLICAS_MAX: usize = 3;
+const _: () = assert!(LANE_REPLICAS_MAX <= REPLICAS_MAX);
 
 /// Maximum number of attempts to open a group when devices fail during recovery.
 const OPEN_TRIES: usize = 3;
@@ -77,14 +77,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// except that its leaf cache limit is shared by all groups.
     #[must_use]
     pub fn new(env: E, cluster: Uuid, config: LaneConfig) -> Self {
-        let pool = AnyPool::Here(Pool::new(&env, cluster));
+        let pool = AnyPool::Local(Pool::new(&env, cluster));
         Self::over(env, pool, config)
     }
 
     /// Creates an empty set of groups over a pool on another reactor.
     #[must_use]
-    pub fn away(env: E, pool: RemotePool, config: LaneConfig) -> Self {
-        Self::over(env, AnyPool::There(pool, Near::default()), config)
+    pub fn remote(env: E, pool: RemotePool, config: LaneConfig) -> Self {
+        Self::over(env, AnyPool::Remote(pool, ReadHandles::default()), config)
     }
 
     fn over(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
@@ -137,17 +137,17 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     #[must_use]
     pub fn pool(&self) -> &Pool<E, D> {
         match &self.inner.pool {
-            AnyPool::Here(pool) => pool,
-            AnyPool::There(..) => panic!("the devices are on another reactor"),
+            AnyPool::Local(pool) => pool,
+            AnyPool::Remote(..) => panic!("the devices are on another reactor"),
         }
     }
 
     /// Returns this reactor's shared read handles, if the pool is on another reactor.
     #[must_use]
-    pub fn near(&self) -> Option<&Near<D>> {
+    pub fn read_handles(&self) -> Option<&ReadHandles<D>> {
         match &self.inner.pool {
-            AnyPool::Here(_) => None,
-            AnyPool::There(_, near) => Some(near),
+            AnyPool::Local(_) => None,
+            AnyPool::Remote(_, near) => Some(near),
         }
     }
 
@@ -156,18 +156,18 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// # Panics
     /// If the pool is on another reactor.
     #[must_use]
-    pub fn found(&self) -> BTreeSet<LaneKey> {
+    pub fn stored_lanes(&self) -> BTreeSet<LaneKey> {
         self.pool().list(None).into_iter().map(|stat| stat.id.lane.key).collect()
     }
 
     /// Returns the open groups, including those that were never written and have no lane.
     #[must_use]
-    pub fn open_groups(&self) -> Vec<LaneKey> {
+    pub fn open_lanes(&self) -> Vec<LaneKey> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
         lanes.keys().chain(unwritten.keys()).copied().collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns true if `key` is one of [`Self::open_groups`].
+    /// Returns true if `key` is one of [`Self::open_lanes`].
     #[must_use]
     pub fn is_open(&self, key: LaneKey) -> bool {
         self.lane(key).is_some() || self.unwritten(key).is_some()
@@ -191,7 +191,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     ///
     /// # Errors
     /// See [`Lane::open_with`].
-    pub async fn open_copies(&self, key: LaneKey, copies: usize) -> Result<Recovery, LaneError> {
+    pub async fn open_replicated(&self, key: LaneKey, copies: usize) -> Result<Recovery, LaneError> {
         self.open_with(key, Some(copies)).await
     }
 
@@ -205,7 +205,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             let coordinator = self.coordinator();
             match Lane::open_with(env, stores, lane_of(key), coordinator, inner.config).await {
                 // A device failed during recovery. Retry without it.
-                Err(LaneError::Store(error)) if copies > 1 && error.is_of_device() && tries < OPEN_TRIES => {}
+                Err(LaneError::Store(error))
+                    if copies > 1 && error.is_device_error() && tries < OPEN_TRIES => {}
                 opened => {
                     let (lane, recovery) = opened?;
                     break (lane, copies, recovery);
@@ -242,7 +243,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        self.create_volume_in(key, 1, id, size_bytes, compression).await
+        self.create_replicated_volume(key, 1, id, size_bytes, compression).await
     }
 
     /// Creates an empty volume. If its group does not exist, creates it with `copies` replicas on distinct
@@ -250,7 +251,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     ///
     /// # Errors
     /// As [`Self::create_volume`]; [`StoreError::NoDevice`] if there are too few devices.
-    pub async fn create_volume_in(
+    pub async fn create_replicated_volume(
         &self,
         key: LaneKey,
         copies: usize,
@@ -275,8 +276,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// be reserved, has the other groups reclaim space and retries.
     ///
     /// # Errors
-    /// As [`Self::create_volume_in`]; [`LaneError::Unreserved`].
-    pub async fn create_thick_volume_in(
+    /// As [`Self::create_replicated_volume`]; [`LaneError::Unreserved`].
+    pub async fn create_thick_volume(
         &self,
         key: LaneKey,
         copies: usize,
@@ -364,7 +365,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Sets the number of groups on the node's other reactors, which share the leaf cache limit and the scrub
     /// rate.
-    pub fn set_elsewhere(&self, groups: usize) {
+    pub fn set_remote_lane_count(&self, groups: usize) {
         self.inner.elsewhere.set(groups);
         self.share_cache();
     }
@@ -400,13 +401,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Deletes a group and all its data.
     async fn delete(&self, key: LaneKey) -> Result<(), LaneError> {
-        self.shut(key).await;
+        self.take_offline(key).await;
         self.discard(key).await
     }
 
     /// Closes a group without a checkpoint, because storage that it needs is unavailable. Its volumes return
     /// errors until it is reopened.
-    pub async fn shut(&self, key: LaneKey) {
+    pub async fn take_offline(&self, key: LaneKey) {
         if self.unwritten_at_rest(key).await.is_some() {
             self.inner.unwritten.borrow_mut().remove(&key);
         }
@@ -419,7 +420,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Closes the groups that reject writes after a device failure, except those in `stay`. Returns the
     /// closed groups.
-    pub async fn shut_failed(&self, stay: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
+    pub async fn take_failed_offline(&self, stay: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
         let failed = |lane: &PoolLane<E, D>| lane.failure().is_some();
         let groups: Vec<_> = {
             let lanes = self.inner.lanes.borrow();
@@ -427,7 +428,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             lanes.iter().filter(closes).map(|(key, _)| *key).collect()
         };
         for key in &groups {
-            self.shut(*key).await;
+            self.take_offline(*key).await;
         }
         groups
     }
@@ -486,7 +487,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Returns the replication status of each open group.
     #[must_use]
-    pub fn copies(&self) -> BTreeMap<LaneKey, Copies> {
+    pub fn replication(&self) -> BTreeMap<LaneKey, Copies> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.copies())).collect()
     }
 

@@ -21,7 +21,7 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, PoolLane, lane_of};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Reservation, StoreError};
 use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::ids::{LaneKey, SegmentKind};
 use crate::lane::{
@@ -29,7 +29,7 @@ use crate::lane::{
 };
 use crate::log::Inventory;
 use crate::remote::AnyStore;
-use crate::segment::own_memory;
+use crate::segment::heap_buffer;
 use crate::signal::Signal;
 
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
@@ -129,13 +129,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// used. The caller must ensure that no missing device can hold part of it.
     ///
     /// # Errors
-    /// As [`Self::open_copies`], if there is a lane that may hold data and cannot be opened.
+    /// As [`Self::open_replicated`], if there is a lane that may hold data and cannot be opened.
     pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
         if self.lane(key).is_none() {
             let stores = self.inner.pool.enter(lane_of(key), Some(spec.replicas)).await;
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
-                match self.open_copies(key, spec.replicas).await {
+                match self.open_replicated(key, spec.replicas).await {
                     Err(LaneError::Damaged(_)) if !may_hold_data(&stores[0], &chunks).await => {
                         self.discard(key).await?;
                     }
@@ -268,14 +268,14 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if copies == 0 {
             return Err(StoreError::NoDevice.into());
         }
-        let reserve = |segments| store.promise(lane, Promise { segments, copies }, false);
+        let reserve = |segments| store.reserve_space(lane, Reservation { segments, replicas: copies }, false);
         let mut may_gain = true;
         let created = loop {
             match reserve(NEW_LANE_SEGMENTS).await {
                 Ok(()) => break self.create(key, replicas, 1, Compression::None).await,
                 Err(possible) if may_gain => {
                     let _ = reserve(possible).await;
-                    may_gain = store.ask_others(lane).await;
+                    may_gain = store.request_gc(lane).await;
                 }
                 Err(_) => break Err(LaneError::Full),
             }
@@ -294,7 +294,7 @@ async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
     }
     for stat in chunks.iter().filter(|chunk| chunk.id.kind == SegmentKind::Log) {
         let Some(chunk) = store.open(stat.id) else { return true };
-        let buf = own_memory(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
+        let buf = heap_buffer(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
         let Ok(bytes) = chunk.read(0, buf).await else { return true };
         let header = decode_header(&bytes).map(|record| record.header);
         if header.is_ok_and(|header| header.lane == stat.id.lane && header.segment == stat.id.segment) {

@@ -8,10 +8,10 @@ use ashlar_env::join::join_until;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{GRANULE_BYTES, SegmentId};
-use crate::segment::{Replica, ShardError, ShardSet, no_answer};
-use crate::timeout::awake;
+use crate::segment::{Replica, ReplicaError, ReplicaSet, timeout_error};
+use crate::timeout::pause_tolerant_sleep;
 
-use super::op::{Applied, AppliedOp, LogError, Op, Place, Position, Sink, runs};
+use super::op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink, runs};
 use super::state::{InFlight, Item, State};
 use super::writer::{Done, Shared};
 use crate::format::record::stored_bytes;
@@ -23,10 +23,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         match done.result {
             Ok(()) => {
                 let took = self.env.now().since(done.begun);
-                state.latency[usize::from(done.shard)].add(took);
+                state.latency[usize::from(done.replica_index)].add(took);
                 let record = state.in_flight.iter_mut().find(|record| record.sequence == done.sequence);
                 if let Some(record) = record {
-                    record.pending = record.pending.without(ShardSet::of(done.shard));
+                    record.pending = record.pending.without(ReplicaSet::of(done.replica_index));
                 }
             }
             Err(StoreError::Fenced { fence }) => {
@@ -36,7 +36,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
             // may hold a new replica by now.
             Err(error) if state.in_flight.iter().any(|record| record.sequence == done.sequence) => {
-                state.break_shard(ShardError { shard: done.shard, error });
+                state.break_shard(ReplicaError { replica_index: done.replica_index, error });
             }
             Err(_) => {}
         }
@@ -54,8 +54,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
             state.applied = position;
             if let Some(next) = record.next {
-                let shards = self.segments.shards(next);
-                state.applied = Position { segment: next, offset: 0, shards, ..position };
+                let replica_set = self.segments.replica_set(next);
+                state.applied = Position { segment: next, offset: 0, replica_set, ..position };
                 state.unsealed += 1;
             }
             drop(state);
@@ -75,7 +75,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let planted = self.config.planted;
         let at = match state.in_flight.front() {
             Some(first) if first.pending.is_empty() => 0,
-            Some(first) if planted.acknowledge_first && first.pending != first.shards => 0,
+            Some(first) if planted.acknowledge_first && first.pending != first.replica_set => 0,
             Some(_) if planted.acknowledge_unordered => {
                 state.in_flight.iter().position(|record| record.pending.is_empty())?
             }
@@ -91,7 +91,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 Item::Op(op) => Some(op),
                 Item::Roll => None,
             });
-            ops.for_each(|op| self.sink.is_next(op));
+            ops.for_each(|op| self.sink.prefetch(op));
         }
         let mut at = record.payload_at;
         for queued in &record.ops {
@@ -108,30 +108,31 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     async fn seal(&self, segment: SegmentId, seal: Seal) {
-        let (shards, epoch) = (self.segments.shards(segment), self.epoch);
+        let (replica_set, epoch) = (self.segments.replica_set(segment), self.epoch);
         let replicas = self.segments.replicas(segment).into_iter();
         let seals = replicas.map(|replica| async move { replica.chunk.seal(epoch, seal).await });
-        let over = awake(self.env.clone(), self.config.answer_max);
+        let over = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
         let mut failures = Vec::new();
-        for (shard, sealed) in shards.iter().zip(join_until(over, seals).await) {
-            match sealed.unwrap_or_else(|| Err(no_answer())) {
+        for (replica_index, sealed) in replica_set.iter().zip(join_until(over, seals).await) {
+            match sealed.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) => {}
                 Err(StoreError::Fenced { fence }) => return self.fail(LogError::Fenced { fence }),
-                Err(error) => failures.push(ShardError { shard, error }),
+                Err(error) => failures.push(ReplicaError { replica_index, error }),
             }
         }
-        if failures.len() == shards.len() {
+        if failures.len() == replica_set.len() {
             // No replica could be sealed. Keep them: they hold the only copies and may still be readable.
             return failures.pop().map_or((), |failed| self.fail(failed.into()));
         }
         let old = self.segments.replicas(segment);
         for failed in failures {
-            self.segments.leave(segment, ShardSet::of(failed.shard));
-            let fails =
-                |replica: &Replica<C::Chunk>| replica.shard == failed.shard && replica.chunk.is_failing();
+            self.segments.drop_replicas(segment, ReplicaSet::of(failed.replica_index));
+            let fails = |replica: &Replica<C::Chunk>| {
+                replica.replica_index == failed.replica_index && replica.chunk.is_failing()
+            };
             let mut state = self.state.borrow_mut();
             let device_in = |replicas: &[Replica<C::Chunk>]| {
-                let replica = replicas.iter().find(|replica| replica.shard == failed.shard);
+                let replica = replicas.iter().find(|replica| replica.replica_index == failed.replica_index);
                 replica.map(|replica| replica.chunk.device())
             };
             // The replica may have moved to another device since.
@@ -160,15 +161,15 @@ fn take_settlers<K>(state: &mut State<K>) -> Vec<Waker> {
 /// run of blocks. Returns the stored payload length in bytes.
 fn each_applied(op: &Op, segment: SegmentId, at: u32, mut tell: impl FnMut(Applied<'_>)) -> usize {
     match op {
-        Op::Data { volume, first, sums, .. } => {
+        Op::Data { volume, first, checksums, .. } => {
             let (volume, mut end) = (*volume, at as usize);
-            for (first, sums) in runs(*first, sums) {
-                let place = Place { segment, granule: (end / GRANULE_BYTES) as u32 };
-                tell(match sums[0].is_hole() {
-                    true => Applied::Zero { volume, first, count: sums.len() as u32 },
-                    false => Applied::Data { volume, first, sums, place },
+            for (first, checksums) in runs(*first, checksums) {
+                let place = BlockLocation { segment, granule: (end / GRANULE_BYTES) as u32 };
+                tell(match checksums[0].is_hole() {
+                    true => Applied::Zero { volume, first, count: checksums.len() as u32 },
+                    false => Applied::Data { volume, first, checksums, place },
                 });
-                end += stored_bytes(sums);
+                end += stored_bytes(checksums);
             }
             end - at as usize
         }

@@ -31,7 +31,7 @@ pub(super) struct Assembler {
     /// Creates a replacement pool.
     make_pool: Box<dyn Fn() -> BufPool>,
     align: usize,
-    own_bytes_min: usize,
+    zero_copy_bytes_min: usize,
     /// For each operation, the length of the payload prefix that is passed through without a copy.
     own: Vec<usize>,
     /// Lengths of the copied runs before, between and after the zero-copy buffers, in reverse order.
@@ -43,14 +43,14 @@ pub(super) struct Assembler {
 }
 
 impl Assembler {
-    pub fn new(env: &impl Env, align: usize, own_bytes_min: usize) -> Self {
+    pub fn new(env: &impl Env, align: usize, zero_copy_bytes_min: usize) -> Self {
         let env = env.clone();
         let make_pool = move || env.pool(PLAN);
         Self {
             pool: make_pool(),
             make_pool: Box::new(make_pool),
             align,
-            own_bytes_min,
+            zero_copy_bytes_min,
             own: Vec::new(),
             runs: Vec::new(),
             pieces: Pieces::new(),
@@ -96,7 +96,7 @@ impl Assembler {
             match &queued.item {
                 Item::Op(Op::Data { payload, .. }) => {
                     let aligned = at % self.align == 0 && payload.as_ptr().addr().is_multiple_of(self.align);
-                    if aligned && payload.len() >= self.own_bytes_min.max(self.align) {
+                    if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
                         own = payload.len() - payload.len() % self.align;
                         self.runs.push(run);
                         run = 0;

@@ -12,7 +12,7 @@ pub struct LogConfig {
     /// gets a record of its own.
     pub record_bytes_max: usize,
     /// Minimum payload size, in bytes, at which the aligned part is passed to the stores without a copy.
-    pub own_bytes_min: usize,
+    pub zero_copy_bytes_min: usize,
     /// Maximum segment size in bytes, capped by the stores' chunk size.
     pub segment_bytes_max: u32,
     /// A replica is slow if an append takes longer than both this multiple of its recent p99.9 latency and
@@ -21,9 +21,9 @@ pub struct LogConfig {
     /// The append latency up to which a replica is never considered slow.
     pub latency_floor: Duration,
     /// Timeout for a store to raise a fence, or to create or seal a chunk, once another store has responded.
-    pub answer_max: Duration,
+    pub response_timeout: Duration,
     /// Retry interval for creating a segment that the log needs in order to continue.
-    pub create_again: Duration,
+    pub create_retry_interval: Duration,
     /// Bugs for the tests to find.
     #[doc(hidden)]
     pub planted: Planted,
@@ -34,12 +34,12 @@ impl Default for LogConfig {
         Self {
             window: 8,
             record_bytes_max: 256 << 10,
-            own_bytes_min: 32 << 10,
+            zero_copy_bytes_min: 32 << 10,
             segment_bytes_max: u32::MAX,
             latency_multiple: 8,
             latency_floor: Duration::from_millis(20),
-            answer_max: Duration::from_secs(1),
-            create_again: Duration::from_millis(100),
+            response_timeout: Duration::from_secs(1),
+            create_retry_interval: Duration::from_millis(100),
             planted: Planted::default(),
         }
     }

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use crate::ids::{Epoch, LaneId, SegmentId};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,17 +21,17 @@ pub struct Decision {
     /// The segment's final length, in bytes.
     pub length: u32,
     /// The replicas that are no longer valid, because they may lack acknowledged records.
-    pub without: ShardSet,
+    pub without: ReplicaSet,
     /// The segment in which the log continues.
     pub next: SegmentId,
     /// The replicas of the next segment.
-    pub next_shards: ShardSet,
+    pub next_replica_set: ReplicaSet,
 }
 
 /// The coordinator did not commit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Refused(pub String);
+pub struct CommitError(pub String);
 
 /// A durable register of decisions, one for each segment that ended with a failure. The last decision for a
 /// segment is authoritative.
@@ -43,8 +43,8 @@ pub trait Coordinator: 'static {
     /// Commits `decision`. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]; the decision may have been committed nevertheless.
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
+    /// [`CommitError`]; the decision may have been committed nevertheless.
+    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
     /// Returns the committed decision for `segment`. Recovery calls this after obtaining its epoch, when no
     /// older writer can commit.
@@ -55,11 +55,11 @@ pub trait Coordinator: 'static {
     /// earlier segments may be dropped. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]; the checkpoint may have been committed nevertheless.
+    /// [`CommitError`]; the checkpoint may have been committed nevertheless.
     fn commit_checkpoint(
         &self,
         checkpoint: CheckpointMin,
-    ) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+    ) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
         let _ = checkpoint;
         Box::pin(ready(Ok(())))
     }
@@ -68,8 +68,8 @@ pub trait Coordinator: 'static {
     /// while its devices are missing. Completes when the commit is durable.
     ///
     /// # Errors
-    /// [`Refused`]; the change may have been committed nevertheless.
-    fn commit_written(&self, lane: LaneId) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+    /// [`CommitError`]; the change may have been committed nevertheless.
+    fn commit_written(&self, lane: LaneId) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
         let _ = lane;
         Box::pin(ready(Ok(())))
     }
@@ -130,7 +130,7 @@ pub struct LocalCoordinator {
 impl LocalCoordinator {
     /// Creates a coordinator preloaded with the commits of another one.
     #[must_use]
-    pub fn knowing(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
+    pub fn with_commits(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
         let known = Self::default();
         *known.decisions.borrow_mut() = decisions;
         *known.checkpoints.borrow_mut() = checkpoints.into_iter().map(|known| (known.lane, known)).collect();
@@ -145,10 +145,10 @@ impl LocalCoordinator {
     }
 
     /// Admits a commit by the writer of `lane` with `epoch`, unless a newer writer has taken over.
-    fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), Refused> {
+    fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), CommitError> {
         self.take(lane, epoch);
         let taken = self.epochs.borrow()[&lane];
-        if epoch < taken { Err(Refused(format!("epoch {} has taken over", taken.0))) } else { Ok(()) }
+        if epoch < taken { Err(CommitError(format!("epoch {} has taken over", taken.0))) } else { Ok(()) }
     }
 
     /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
@@ -164,7 +164,7 @@ impl LocalCoordinator {
 }
 
 impl Coordinator for LocalCoordinator {
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
         let admitted = self.admit(decision.lane, decision.epoch);
         if admitted.is_ok() {
             self.decisions.borrow_mut().push(decision);
@@ -179,7 +179,7 @@ impl Coordinator for LocalCoordinator {
     fn commit_checkpoint(
         &self,
         checkpoint: CheckpointMin,
-    ) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+    ) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
         if let Err(refused) = self.admit(checkpoint.lane, checkpoint.epoch) {
             return Box::pin(ready(Err(refused)));
         }

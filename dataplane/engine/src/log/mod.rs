@@ -17,7 +17,7 @@
 //! applied in order, so nothing in the new segment is acknowledged before the *next* record is durable on
 //! every replica. Following the chain therefore finds every acknowledged record, whether or not the old
 //! segment was sealed. A segment is sealed in the background once its last record is applied.
-//! [`Log::settled`] waits until all segments before the current one are sealed; a checkpoint may then use
+//! [`Log::sealed_position`] waits until all segments before the current one are sealed; a checkpoint may then use
 //! that position as the start of recovery.
 //!
 //! # When a replica fails
@@ -29,7 +29,7 @@
 //! resent, because they are durable on all valid replicas. If the only replica fails, or all do, the log
 //! fails permanently ([`LogError::Failed`]).
 //!
-//! Replicas are added back in the same way ([`Log::widen`]): a new segment is created on more stores, and
+//! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores, and
 //! nothing in it is acknowledged until the coordinator has committed that the log continues there.
 //!
 //! # When the pool is full
@@ -54,10 +54,10 @@ mod state;
 mod waiters;
 mod writer;
 
-pub use crate::format::record::BlockSum;
+pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
-pub use coordinator::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
-pub use op::{Applied, AppliedOp, LogError, Op, Place, Position, Sink};
+pub use coordinator::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
+pub use op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink};
 pub use recover::{Event, RecoverError, Recovered, recover};
 pub use waiters::Append;
 pub use writer::Log;

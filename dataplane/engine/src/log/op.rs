@@ -5,9 +5,9 @@ use smallvec::SmallVec;
 
 use crate::chunks::StoreError;
 use crate::ids::SegmentId;
-use crate::segment::{ShardError, ShardSet};
+use crate::segment::{ReplicaError, ReplicaSet};
 
-use crate::format::record::{BlockSum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
+use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
 
 /// An operation to be logged.
 #[derive(Debug)]
@@ -20,8 +20,8 @@ pub enum Op {
         first: u64,
         /// the stored blocks, concatenated at granule boundaries
         payload: Buf,
-        /// one checksum per block; a hole ([`BlockSum::HOLE`]) has no bytes in the payload
-        sums: SmallVec<[BlockSum; 4]>,
+        /// one checksum per block; a hole ([`BlockChecksum::HOLE`]) has no bytes in the payload
+        checksums: SmallVec<[BlockChecksum; 4]>,
     },
     /// Blocks of zeros.
     Zero {
@@ -49,12 +49,12 @@ impl Op {
     /// Returns true if the operation's lengths are consistent and within limits.
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Data { first, payload, sums, .. } => {
-                is_range(*first, sums.len() as u64)
-                    && sums.len() <= DATA_BLOCKS_MAX
-                    && sums.iter().all(|sum| sum.granules <= 64)
-                    && !sums.iter().all(BlockSum::is_hole)
-                    && payload.len() == stored_bytes(sums)
+            Self::Data { first, payload, checksums, .. } => {
+                is_range(*first, checksums.len() as u64)
+                    && checksums.len() <= DATA_BLOCKS_MAX
+                    && checksums.iter().all(|sum| sum.granules <= 64)
+                    && !checksums.iter().all(BlockChecksum::is_hole)
+                    && payload.len() == stored_bytes(checksums)
             }
             Self::Zero { first, count, .. } | Self::Unmap { first, count, .. } => {
                 is_range(*first, u64::from(*count))
@@ -69,11 +69,11 @@ impl Op {
     }
 }
 
-/// Splits `sums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the first
+/// Splits `checksums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the first
 /// block and the checksums of each run.
-pub(super) fn runs(first: u64, sums: &[BlockSum]) -> impl Iterator<Item = (u64, &[BlockSum])> {
+pub(super) fn runs(first: u64, checksums: &[BlockChecksum]) -> impl Iterator<Item = (u64, &[BlockChecksum])> {
     let mut next = first;
-    sums.chunk_by(|one, other| one.is_hole() == other.is_hole()).map(move |run| {
+    checksums.chunk_by(|one, other| one.is_hole() == other.is_hole()).map(move |run| {
         let first = next;
         next += run.len() as u64;
         (first, run)
@@ -82,7 +82,7 @@ pub(super) fn runs(first: u64, sums: &[BlockSum]) -> impl Iterator<Item = (u64, 
 
 /// The location of a stored block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct BlockLocation {
     /// The segment.
     pub segment: SegmentId,
     /// The offset in the segment, in granules of 64 bytes.
@@ -99,9 +99,9 @@ pub enum Applied<'a> {
         /// the first block
         first: u64,
         /// one checksum per block
-        sums: &'a [BlockSum],
+        checksums: &'a [BlockChecksum],
         /// the location of the first block; the others follow contiguously
-        place: Place,
+        place: BlockLocation,
     },
     /// Blocks of zeros.
     Zero {
@@ -141,7 +141,7 @@ pub struct AppliedOp<'a> {
 pub trait Sink: 'static {
     /// Hints that `op` will soon be passed to [`Self::applied`], so that the sink can prefetch memory. Must
     /// have no other effect.
-    fn is_next(&self, op: &Op) {
+    fn prefetch(&self, op: &Op) {
         let _ = op;
     }
 
@@ -169,14 +169,14 @@ pub struct Position {
     /// The header CRC of the preceding record.
     pub previous: u32,
     /// The stores with replicas of the segment.
-    pub shards: ShardSet,
+    pub replica_set: ReplicaSet,
 }
 
 impl Position {
-    /// Returns the start of a log whose first segment is on `shards`.
+    /// Returns the start of a log whose first segment is on `replica_set`.
     #[must_use]
-    pub const fn origin(shards: ShardSet) -> Self {
-        Self { segment: SegmentId(1), offset: 0, sequence: 1, previous: 0, shards }
+    pub const fn origin(replica_set: ReplicaSet) -> Self {
+        Self { segment: SegmentId(1), offset: 0, sequence: 1, previous: 0, replica_set }
     }
 }
 
@@ -197,14 +197,14 @@ pub enum LogError {
     },
     /// No writable replica is left.
     #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
-    Failed(ShardError),
+    Failed(ReplicaError),
     /// The coordinator did not commit the exclusion of a replica.
     #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
-    Refused(String),
+    Commit(String),
 }
 
-impl From<ShardError> for LogError {
-    fn from(failed: ShardError) -> Self {
+impl From<ReplicaError> for LogError {
+    fn from(failed: ReplicaError) -> Self {
         match failed.error {
             StoreError::Fenced { fence } => Self::Fenced { fence },
             _ => Self::Failed(failed),

@@ -8,8 +8,8 @@ use ashlar_env::Env;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::segment::{Replicas, ShardError, ShardSet};
-use crate::timeout::awake;
+use crate::segment::{ReplicaError, ReplicaSet, Replicas};
+use crate::timeout::pause_tolerant_sleep;
 
 use super::op::{LogError, Sink};
 use super::state::{Open, Spare};
@@ -18,23 +18,23 @@ use super::writer::{Log, Shared};
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// Adds replicas to the log if devices are available for more than the current segment has. Returns true
     /// if the log will switch to the wider segment.
-    pub async fn widen(&self) -> bool {
+    pub async fn add_replicas(&self) -> bool {
         let shared = self.shared();
         let current = {
             let state = shared.state.borrow();
             if state.failed.is_some() || state.closed || state.must_leave() {
                 return false;
             }
-            state.current.shards()
+            state.current.replica_set()
         };
-        let shards = shared.segments.placeable(current);
-        if !current.without(shards).is_empty() || shards == current {
+        let replica_set = shared.segments.placeable(current);
+        if !current.without(replica_set).is_empty() || replica_set == current {
             return false;
         }
-        let Ok((segment, replicas)) = shared.make_segment(shards, false).await else { return false };
+        let Ok((segment, replicas)) = shared.make_segment(replica_set, false).await else { return false };
         let made = Open { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
-        let is_wider = state.current.shards().len() < shards.len() && state.wider.is_none();
+        let is_wider = state.current.replica_set().len() < replica_set.len() && state.wider.is_none();
         // The log may have rolled during the creation, and segment numbers must increase along the log.
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
@@ -43,7 +43,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             return false;
         }
         // The returning replicas have just responded, so they are no longer broken.
-        state.broken = state.broken.without(shards.without(state.current.shards()));
+        state.broken = state.broken.without(replica_set.without(state.current.replica_set()));
         state.wider = Some(made);
         drop(state);
         shared.wake();
@@ -58,8 +58,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 
     /// Returns the stores that hold the current segment.
     #[must_use]
-    pub fn shards(&self) -> ShardSet {
-        self.shared().state.borrow().current.shards()
+    pub fn replica_set(&self) -> ReplicaSet {
+        self.shared().state.borrow().current.replica_set()
     }
 }
 
@@ -83,17 +83,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         state.tries += 1;
         let number = state.tries;
         state.spare = Spare::Making(number);
-        let shards = state.healthy();
-        let may_be_pinned = shards.len() > 1 && state.is_rolling();
+        let replica_set = state.healthy();
+        let may_be_pinned = replica_set.len() > 1 && state.is_rolling();
         drop(state);
         let shared = Rc::clone(self);
         self.env.spawn(async move {
-            let mut made = shared.make_segment(shards, reserved).await;
+            let mut made = shared.make_segment(replica_set, reserved).await;
             let error = made.as_ref().err().map(|failed| &failed.error);
             if may_be_pinned && matches!(error, Some(StoreError::Full | StoreError::NoDevice)) {
                 // The previous segment pins its devices until it is sealed: see `store/pool/placement.rs`.
                 if shared.is_wanted_after_roll(number).await {
-                    made = shared.make_segment(shards, reserved).await;
+                    made = shared.make_segment(replica_set, reserved).await;
                 }
             }
             if let Some(segment) = shared.spare_made(number, reserved, made) {
@@ -129,15 +129,15 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.make_spare();
     }
 
-    /// Creates a segment on `shards`, using the stores' reserve if `reserved`. A store that times out counts
+    /// Creates a segment on `replica_set`, using the stores' reserve if `reserved`. A store that times out counts
     /// as failed if another one has responded.
     pub async fn make_segment(
         &self,
-        shards: ShardSet,
+        replica_set: ReplicaSet,
         reserved: bool,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
-        let over = awake(self.env.clone(), self.config.answer_max);
-        self.segments.create_until(over, reserved, SegmentKind::Log, self.epoch, shards).await
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
+        let over = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
+        self.segments.create_until(over, reserved, SegmentKind::Log, self.epoch, replica_set).await
     }
 
     /// Deletes an unused preallocated segment in the background.
@@ -157,7 +157,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self: &Rc<Self>,
         number: u64,
         reserved: bool,
-        made: Result<(SegmentId, Replicas<C::Chunk>), ShardError>,
+        made: Result<(SegmentId, Replicas<C::Chunk>), ReplicaError>,
     ) -> Option<SegmentId> {
         let mut state = self.state.borrow_mut();
         if state.closed || !matches!(state.spare, Spare::Making(wanted) if wanted == number) {
@@ -170,11 +170,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.spare = Spare::Ready(Open { segment, replicas, end: 0 });
                 state.full = reserved;
             }
-            Err(ShardError { error: StoreError::Full, .. }) => {
+            Err(ReplicaError { error: StoreError::Full, .. }) => {
                 state.full = true;
                 state.exhausted = reserved;
             }
-            Err(ShardError { error: StoreError::Fenced { fence }, .. }) => fenced = Some(fence),
+            Err(ReplicaError { error: StoreError::Fenced { fence }, .. }) => fenced = Some(fence),
             Err(failed) => state.break_shard(failed),
         }
         let again = matches!(state.spare, Spare::Missing) && !state.full && !state.must_leave();

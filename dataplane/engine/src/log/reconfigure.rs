@@ -20,7 +20,7 @@ use ashlar_env::slots::Slots;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, Seal, StoreError};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 use super::coordinator::Decision;
 use super::op::{LogError, Position, Sink};
@@ -55,13 +55,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Returns true if the log has failed, or every record in flight is durable on all healthy replicas.
     fn others_end(&self) -> bool {
         let state = self.state.borrow();
-        let waits = |pending: ShardSet| !pending.without(state.broken).is_empty();
+        let waits = |pending: ReplicaSet| !pending.without(state.broken).is_empty();
         state.failed.is_some() || !state.in_flight.iter().any(|record| waits(record.pending))
     }
 
     /// Returns a new segment on the remaining replicas, and the set of broken ones. Returns `None` if the log
     /// has failed.
-    async fn next_on_healthy(self: &Rc<Self>) -> Option<(Open<C::Chunk>, ShardSet)> {
+    async fn next_on_healthy(self: &Rc<Self>) -> Option<(Open<C::Chunk>, ReplicaSet)> {
         loop {
             let (present, healthy, broken, mut spare, wider) = {
                 let mut state = self.state.borrow_mut();
@@ -88,8 +88,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 self.give_back(std::mem::replace(&mut spare, Spare::Missing));
             }
             if let Spare::Ready(mut next) = spare {
-                next.replicas.retain(|replica| !broken.contains(replica.shard));
-                self.segments.leave(next.segment, broken);
+                next.replicas.retain(|replica| !broken.contains(replica.replica_index));
+                self.segments.drop_replicas(next.segment, broken);
                 return Some((next, broken));
             }
             // Use the reserve if necessary: the queued operations may be the ones that free space.
@@ -97,7 +97,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 Ok((segment, replicas)) => return Some((Open { segment, replicas, end: 0 }, broken)),
                 Err(failed) => match failed.error {
                     StoreError::Full => {
-                        let again = self.env.now().plus(self.config.create_again);
+                        let again = self.env.now().plus(self.config.create_retry_interval);
                         self.env.sleep_until(again).await;
                     }
                     StoreError::Fenced { fence } => self.fail(LogError::Fenced { fence }),
@@ -108,56 +108,56 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Commits the ends of the current segment and of all segments with records in flight.
-    async fn commit(&self, next: &Open<C::Chunk>, broken: ShardSet) -> Result<(), LogError> {
+    async fn commit(&self, next: &Open<C::Chunk>, broken: ReplicaSet) -> Result<(), LogError> {
         let decisions = {
             let state = self.state.borrow();
-            let decide = |segment, length, next, next_shards: ShardSet| Decision {
+            let decide = |segment, length, next, next_replica_set: ReplicaSet| Decision {
                 lane: self.segments.lane(),
                 epoch: self.epoch,
                 segment,
                 length,
-                without: self.segments.shards(segment).and(broken),
+                without: self.segments.replica_set(segment).and(broken),
                 next,
-                next_shards: next_shards.without(broken),
+                next_replica_set: next_replica_set.without(broken),
             };
             let mut decisions = Vec::new();
             for record in &state.in_flight {
                 if let Some(next) = record.next {
-                    let next_shards = self.segments.shards(next);
-                    decisions.push(decide(record.segment, record.end, next, next_shards));
+                    let next_replica_set = self.segments.replica_set(next);
+                    decisions.push(decide(record.segment, record.end, next, next_replica_set));
                 }
             }
             let current = &state.current;
-            decisions.push(decide(current.segment, current.end, next.segment, next.shards()));
+            decisions.push(decide(current.segment, current.end, next.segment, next.replica_set()));
             decisions
         };
         for decision in decisions {
             let committed = self.coordinator.commit_seal(decision).await;
-            committed.map_err(|refused| LogError::Refused(refused.to_string()))?;
+            committed.map_err(|refused| LogError::Commit(refused.to_string()))?;
         }
         Ok(())
     }
 
     /// Continues in `next` without the `broken` replicas, whose exclusion is committed. A replica that broke
     /// since then is handled in the next round.
-    fn go_on_in(self: &Rc<Self>, next: Open<C::Chunk>, broken: ShardSet) {
+    fn go_on_in(self: &Rc<Self>, next: Open<C::Chunk>, broken: ReplicaSet) {
         let (ended, length) = {
             let mut state = self.state.borrow_mut();
             for record in &mut state.in_flight {
                 record.pending = record.pending.without(broken);
-                self.segments.leave(record.segment, broken);
+                self.segments.drop_replicas(record.segment, broken);
             }
-            self.segments.leave(state.current.segment, broken);
+            self.segments.drop_replicas(state.current.segment, broken);
             (state.current.segment, state.current.end)
         };
         self.apply();
-        let (segment, shards) = (next.segment, next.shards());
+        let (segment, replica_set) = (next.segment, next.replica_set());
         {
             let mut state = self.state.borrow_mut();
             state.current = next;
             // The dropped replicas are not part of the new segment.
             state.broken = state.broken.without(broken);
-            state.applied = Position { segment, offset: 0, shards, ..state.applied };
+            state.applied = Position { segment, offset: 0, replica_set, ..state.applied };
             state.unsealed += 1;
         }
         self.sink.segment_opened(segment);

@@ -17,12 +17,12 @@ use super::op::{LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, Queued, Spare, State};
 use super::writer::{Attempt, Done, Shared};
 use crate::format::record::{
-    BlockSum, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header, PAYLOAD_BYTES_MAX, SUM_BYTES,
-    encode_header,
+    BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
+    PAYLOAD_BYTES_MAX, encode_header,
 };
 
 /// Placeholder volume, first block and checksums for an operation without data.
-const NO_DATA: (u32, u64, &[BlockSum]) = (0, 0, &[]);
+const NO_DATA: (u32, u64, &[BlockChecksum]) = (0, 0, &[]);
 
 /// The next action of the send loop.
 enum Step {
@@ -57,9 +57,9 @@ impl Size {
             Op::Zero { .. } | Op::Unmap { .. } => 0,
         };
         let header = match op {
-            Op::Data { sums, .. } => {
-                let data = sums.iter().filter(|sum| !sum.is_hole()).count();
-                runs(0, sums).count() * EXTENT_BYTES + data * SUM_BYTES
+            Op::Data { checksums, .. } => {
+                let data = checksums.iter().filter(|sum| !sum.is_hole()).count();
+                runs(0, checksums).count() * EXTENT_BYTES + data * CHECKSUM_BYTES
             }
             _ => EXTENT_BYTES,
         };
@@ -204,7 +204,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let (sequence, offset) = (state.sequence, state.current.end);
         let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
         let end = offset + size.total(self.align) as u32;
-        let shards = state.healthy();
+        let replica_set = state.healthy();
         let segment = state.current.segment;
         let record = InFlight {
             sequence,
@@ -214,8 +214,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             crc,
             ops,
             next: None,
-            shards,
-            pending: shards,
+            replica_set,
+            pending: replica_set,
             begun: self.env.now(),
         };
         state.in_flight.push_back(record);
@@ -244,7 +244,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         ops.extend(asked);
         let pieces = state.assembler.assemble(&state.header, &mut ops);
         let ids = start(state, pieces, slots, attempt);
-        let (sequence, shards, end) = (state.sequence, state.healthy(), state.current.end + self.align);
+        let (sequence, replica_set, end) = (state.sequence, state.healthy(), state.current.end + self.align);
         state.in_flight.push_back(InFlight {
             sequence,
             segment: state.current.segment,
@@ -253,8 +253,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             crc,
             ops,
             next: Some(next.segment),
-            shards,
-            pending: shards,
+            replica_set,
+            pending: replica_set,
             begun: self.env.now(),
         });
         state.current = next;
@@ -285,7 +285,7 @@ fn start<K: Clone, F: Future<Output = Done>>(
     attempt: &impl Fn(Attempt<K>) -> F,
 ) -> SmallVec<[SlotId; 4]> {
     let broken = state.broken;
-    let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.shard));
+    let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.replica_index));
     healthy
         .map(|replica| {
             let (replica, pieces) = (replica.clone(), pieces.clone());
@@ -310,17 +310,17 @@ fn refuse<K>(state: &mut State<K>) -> Step {
 
 /// Returns the extents of `op`. Data with holes yields one extent per run of blocks.
 fn extents(op: &Op) -> impl Iterator<Item = Extent<'_>> {
-    let ((volume, first, sums), other) = match op {
-        Op::Data { volume, first, sums, .. } => ((*volume, *first, &sums[..]), None),
+    let ((volume, first, checksums), other) = match op {
+        Op::Data { volume, first, checksums, .. } => ((*volume, *first, &checksums[..]), None),
         &Op::Zero { volume, first, count } => (NO_DATA, Some(Extent::Zero { volume, first, count })),
         &Op::Unmap { volume, first, count } => (NO_DATA, Some(Extent::Unmap { volume, first, count })),
         Op::Control(bytes) => {
             (NO_DATA, Some(Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) }))
         }
     };
-    let runs = runs(first, sums).map(move |(first, run)| match run[0].is_hole() {
+    let runs = runs(first, checksums).map(move |(first, run)| match run[0].is_hole() {
         true => Extent::Zero { volume, first, count: run.len() as u32 },
-        false => Extent::Data { volume, first, sums: run },
+        false => Extent::Data { volume, first, checksums: run },
     });
     runs.chain(other)
 }

@@ -14,7 +14,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
-use crate::segment::{ShardError, ShardSet};
+use crate::segment::{ReplicaError, ReplicaSet};
 use crate::timeout::STEPS;
 
 use super::op::Sink;
@@ -62,8 +62,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return None;
         }
         let pending = state.in_flight.iter().flat_map(|record| {
-            let shards = record.pending.and(healthy);
-            shards.iter().map(|shard| record.begun.plus(self.bound(&state.latency[usize::from(shard)])))
+            let replica_set = record.pending.and(healthy);
+            replica_set.iter().map(|replica_index| {
+                record.begun.plus(self.bound(&state.latency[usize::from(replica_index)]))
+            })
         });
         pending.min()
     }
@@ -73,11 +75,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let now = self.env.now();
         let mut state = self.state.borrow_mut();
         let healthy = state.healthy();
-        let mut late = ShardSet::EMPTY;
+        let mut late = ReplicaSet::EMPTY;
         for record in &state.in_flight {
-            for shard in record.pending.and(healthy).iter() {
-                if now >= record.begun.plus(self.bound(&state.latency[usize::from(shard)])) {
-                    late = late.with(ShardSet::of(shard));
+            for replica_index in record.pending.and(healthy).iter() {
+                if now >= record.begun.plus(self.bound(&state.latency[usize::from(replica_index)])) {
+                    late = late.with(ReplicaSet::of(replica_index));
                 }
             }
         }
@@ -86,10 +88,10 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.in_flight.iter_mut().for_each(|record| record.begun = now);
             return;
         }
-        for shard in late.iter() {
-            let bound = self.bound(&state.latency[usize::from(shard)]);
+        for replica_index in late.iter() {
+            let bound = self.bound(&state.latency[usize::from(replica_index)]);
             let error = StoreError::Disk(DiskError::Medium(format!("no answer within {bound:?}")));
-            state.break_shard(ShardError { shard, error });
+            state.break_shard(ReplicaError { replica_index, error });
         }
     }
 

@@ -7,7 +7,7 @@ use ashlar_env::Instant;
 
 use crate::chunks::Chunk;
 use crate::ids::SegmentId;
-use crate::segment::{Replicas, SHARDS_MAX, ShardError, ShardSet, no_answer};
+use crate::segment::{REPLICAS_MAX, ReplicaError, ReplicaSet, Replicas, timeout_error};
 
 use super::assemble::Assembler;
 use super::latency::Latency;
@@ -38,9 +38,9 @@ pub(super) struct InFlight {
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
-    /// The replicas that the record was sent to (`shards`), and those that have not completed it (`pending`).
-    pub shards: ShardSet,
-    pub pending: ShardSet,
+    /// The replicas that the record was sent to (`replica_set`), and those that have not completed it (`pending`).
+    pub replica_set: ReplicaSet,
+    pub pending: ReplicaSet,
     /// The time at which the record was sent.
     pub begun: Instant,
 }
@@ -53,16 +53,16 @@ pub(super) struct Open<K> {
 }
 
 impl<K> Open<K> {
-    pub fn shards(&self) -> ShardSet {
-        self.replicas.iter().map(|replica| replica.shard).collect()
+    pub fn replica_set(&self) -> ReplicaSet {
+        self.replicas.iter().map(|replica| replica.replica_index).collect()
     }
 }
 
 impl<K: Chunk> Open<K> {
     /// Returns the replicas whose devices have failed.
-    pub fn failing(&self) -> ShardSet {
+    pub fn failing(&self) -> ReplicaSet {
         let failing = self.replicas.iter().filter(|replica| replica.chunk.is_failing());
-        failing.map(|replica| replica.shard).collect()
+        failing.map(|replica| replica.replica_index).collect()
     }
 }
 
@@ -96,14 +96,14 @@ pub(super) struct State<K> {
     /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,
     /// The failed or slow replicas (`broken`), and the error of the most recent one (`breakage`).
-    pub broken: ShardSet,
-    pub breakage: Option<ShardError>,
+    pub broken: ReplicaSet,
+    pub breakage: Option<ReplicaError>,
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
     pub settlers: Vec<Waker>,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
-    pub latency: [Latency; SHARDS_MAX],
+    pub latency: [Latency; REPLICAS_MAX],
     pub assembler: Assembler,
     /// Reusable allocations.
     pub header: Vec<u8>,
@@ -112,8 +112,8 @@ pub(super) struct State<K> {
 
 impl<K> State<K> {
     /// Returns the replicas of the current segment that have not failed.
-    pub fn healthy(&self) -> ShardSet {
-        self.current.shards().without(self.broken)
+    pub fn healthy(&self) -> ReplicaSet {
+        self.current.replica_set().without(self.broken)
     }
 
     /// Returns true while a segment before the current one has records in flight or is not sealed yet.
@@ -124,19 +124,19 @@ impl<K> State<K> {
     /// Returns true if the log must switch to a segment on other stores, to drop a broken replica or to add a
     /// returning one.
     pub fn must_leave(&self) -> bool {
-        let leaves = !self.current.shards().and(self.broken).is_empty();
+        let leaves = !self.current.replica_set().and(self.broken).is_empty();
         self.failed.is_none() && (leaves || self.wider.is_some())
     }
 
-    /// Marks replica `failed.shard` as broken.
-    pub fn break_shard(&mut self, failed: ShardError) {
-        let wider = self.wider.as_ref().map_or(ShardSet::EMPTY, Open::shards);
+    /// Marks replica `failed.replica_index` as broken.
+    pub fn break_shard(&mut self, failed: ReplicaError) {
+        let wider = self.wider.as_ref().map_or(ReplicaSet::EMPTY, Open::replica_set);
         // Ignore errors from a replica that has already been dropped.
-        let has_part = self.current.shards().with(wider).contains(failed.shard);
+        let has_part = self.current.replica_set().with(wider).contains(failed.replica_index);
         // The last healthy replica never times out.
-        let is_last = self.healthy().without(ShardSet::of(failed.shard)).is_empty();
-        if has_part && !(is_last && failed.error == no_answer()) {
-            self.broken = self.broken.with(ShardSet::of(failed.shard));
+        let is_last = self.healthy().without(ReplicaSet::of(failed.replica_index)).is_empty();
+        if has_part && !(is_last && failed.error == timeout_error()) {
+            self.broken = self.broken.with(ReplicaSet::of(failed.replica_index));
             self.breakage = Some(failed);
         }
     }

@@ -10,7 +10,7 @@ use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{Epoch, SegmentKind};
-use crate::segment::{Replica, SHARDS_MAX, Segments};
+use crate::segment::{REPLICAS_MAX, Replica, Segments};
 
 use super::assemble::{Assembler, Pieces};
 use super::config::LogConfig;
@@ -59,7 +59,7 @@ pub(super) struct Attempt<K> {
 /// A completed append to one replica.
 pub(super) struct Done {
     pub sequence: u64,
-    pub shard: u8,
+    pub replica_index: u8,
     pub begun: Instant,
     pub result: Result<(), StoreError>,
 }
@@ -105,7 +105,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             _ => failed.into(),
         })?;
         let open = Open { segment, replicas, end: 0 };
-        let position = Position { segment, ..Position::origin(open.shards()) };
+        let position = Position { segment, ..Position::origin(open.replica_set()) };
         Ok(Self::start(env, segments, coordinator, epoch, config, sink, open, position))
     }
 
@@ -157,13 +157,13 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             previous: position.previous,
             applied: position,
             failed: None,
-            broken: segments.all().without(position.shards),
+            broken: segments.all().without(position.replica_set),
             breakage: None,
             unsealed: 0,
             settlers: Vec::new(),
             closed: false,
             latency: Default::default(),
-            assembler: Assembler::new(&env, align as usize, config.own_bytes_min),
+            assembler: Assembler::new(&env, align as usize, config.zero_copy_bytes_min),
             header: Vec::new(),
             batches: Vec::new(),
         };
@@ -206,7 +206,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// As [`Self::append`].
     pub fn roll(&self) -> impl Future<Output = Result<(), LogError>> + use<E, C, S> {
         let rolled = self.handle.0.queue(Item::Roll, None);
-        let settled = self.settled();
+        let settled = self.sealed_position();
         async move {
             rolled.await?;
             settled.await.map(|_| ())
@@ -225,7 +225,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     ///
     /// # Errors
     /// The log's latched error.
-    pub fn settled(&self) -> impl Future<Output = Result<Position, LogError>> + use<E, C, S> {
+    pub fn sealed_position(&self) -> impl Future<Output = Result<Position, LogError>> + use<E, C, S> {
         let shared = Rc::clone(&self.handle.0);
         poll_fn(move |cx| {
             let mut state = shared.state.borrow_mut();
@@ -358,7 +358,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 /// Returns the maximum number of appends in flight: two windows on all replicas, plus those of dropped
 /// replicas.
 fn slots_max(window: usize) -> usize {
-    window * 4 * SHARDS_MAX * SHARDS_MAX
+    window * 4 * REPLICAS_MAX * REPLICAS_MAX
 }
 
 async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
@@ -367,9 +367,9 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
     let attempt = move |attempt: Attempt<C::Chunk>| {
         let begun = env.now();
         async move {
-            let Attempt { sequence, replica: Replica { shard, chunk }, offset, pieces } = attempt;
+            let Attempt { sequence, replica: Replica { replica_index, chunk }, offset, pieces } = attempt;
             let append = chunk.append(epoch, offset, &pieces);
-            Done { sequence, shard, begun, result: append.await }
+            Done { sequence, replica_index, begun, result: append.await }
         }
     };
     let (clock, mut timer) = (shared.env.clone(), None);

@@ -11,7 +11,7 @@ mod tree;
 
 pub use crate::format::map_entry::{Address, Entry};
 pub use changes::Changes;
-pub use tree::{Counts, Missing, NotAPage, Shape, Tree, merge_with};
+pub use tree::{MapAccounting, Missing, NotAPage, Shape, Tree, merge_with};
 
 #[cfg(test)]
 mod tests;

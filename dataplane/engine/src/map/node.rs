@@ -269,10 +269,10 @@ impl Leaf {
 
     /// Returns the memory used by the leaf's full entry array, merged or cached, in bytes.
     #[must_use]
-    pub fn whole_bytes(&self) -> usize {
+    pub fn entry_array_bytes(&self) -> usize {
         match (&self.full, &self.base) {
             (Some(entries), _) | (None, Base::Cached(_, entries)) => size_of_val(&**entries),
-            (None, Base::Earlier(node)) => node.leaf().borrow().whole_bytes(),
+            (None, Base::Earlier(node)) => node.leaf().borrow().entry_array_bytes(),
             (None, Base::Empty | Base::Stored(_)) => 0,
         }
     }

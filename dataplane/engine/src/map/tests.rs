@@ -51,7 +51,7 @@ struct World {
     saved_bytes: u64,
 }
 
-impl Counts for World {
+impl MapAccounting for World {
     fn replaced(&mut self, old: Entry, new: Entry, _generation: u64) {
         self.mapped += i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         if !old.is_empty() {
@@ -67,7 +67,7 @@ impl Counts for World {
 
     fn leaf_in_memory(&mut self, _block: u64) {}
 
-    fn wants_back(&self, _page: Entry) -> bool {
+    fn should_evict(&self, _page: Entry) -> bool {
         self.is_crowded
     }
 }

@@ -78,7 +78,7 @@ pub struct Missing {
 }
 
 /// Callbacks for the space and memory accounting of changes to a tree.
-pub trait Counts {
+pub trait MapAccounting {
     /// Reports that a change in `generation` replaced entry `old` with `new`. Either may be empty.
     fn replaced(&mut self, old: Entry, new: Entry, generation: u64);
 
@@ -90,7 +90,7 @@ pub trait Counts {
 
     /// Returns true if the clean leaf stored at `page` should be evicted before it is changed. A fully loaded
     /// dirty leaf cannot be evicted until it is saved.
-    fn wants_back(&self, page: Entry) -> bool;
+    fn should_evict(&self, page: Entry) -> bool;
 }
 
 /// A volume's map. Cloning takes constant time and yields an independent copy-on-write version.
@@ -189,7 +189,7 @@ impl Tree {
         &mut self,
         missing: Missing,
         bytes: &[u8],
-        counts: &mut impl Counts,
+        counts: &mut impl MapAccounting,
     ) -> Result<(), NotAPage> {
         let entries = map_page::decode(bytes, self.shape.fanout()).ok_or(NotAPage)?;
         let level = self.level;
@@ -227,7 +227,7 @@ impl Tree {
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
         birth: u32,
         generation: u64,
-        counts: &mut impl Counts,
+        counts: &mut impl MapAccounting,
     ) -> Result<u64, Missing> {
         debug_assert!(self.shape.index(0, block) + entries.len() <= self.shape.fanout(), "a leaf at a time");
         if entries.clone().all(Entry::is_empty) && self.is_empty_at(block) {
@@ -249,7 +249,7 @@ impl Tree {
             level -= 1;
         }
         more += new_page_bytes(slot, shape);
-        if let Some(page) = slot.saved().filter(|page| !page.is_empty() && counts.wants_back(*page)) {
+        if let Some(page) = slot.saved().filter(|page| !page.is_empty() && counts.should_evict(*page)) {
             *slot = Slot::Stored(page);
         }
         let node = own_leaf(slot, birth, generation);
@@ -278,7 +278,7 @@ impl Tree {
     /// # Errors
     /// As for [`Self::find`].
     pub fn extent(&self, block: u64) -> Result<(bool, u64), Missing> {
-        match self.behind_nothing(block) {
+        match self.empty_subtree_end(block) {
             end if end > block => Ok((false, end)),
             _ => Ok((!self.find(block)?.is_empty(), block + 1)),
         }
@@ -286,7 +286,7 @@ impl Tree {
 
     /// Returns the end of the empty subtree that contains `block`, or `block` itself if there is none.
     #[must_use]
-    pub fn behind_nothing(&self, block: u64) -> u64 {
+    pub fn empty_subtree_end(&self, block: u64) -> u64 {
         let Some(level) = self.empty_level(block) else { return block };
         let span = self.shape.span(level);
         (block - block % span).saturating_add(span)
@@ -377,7 +377,7 @@ impl Tree {
 
     /// Replaces the leaf of `block` with a reference to its page, if it is clean and not the root. It then
     /// stays in memory only if another version holds it.
-    pub fn let_go_of_leaf(&self, block: u64) {
+    pub fn release_leaf(&self, block: u64) {
         let Some(parent) = self.node_at(1, block) else { return };
         let slot = &mut parent.children().borrow_mut()[self.shape.index(1, block)];
         if let Some(page) = slot.saved() {
@@ -413,7 +413,7 @@ fn empty_children(shape: Shape) -> Box<[Slot]> {
     (0..shape.fanout()).map(|_| Slot::Empty).collect()
 }
 
-fn load(missing: Missing, entries: Box<[Entry]>, counts: &mut impl Counts) -> Node {
+fn load(missing: Missing, entries: Box<[Entry]>, counts: &mut impl MapAccounting) -> Node {
     if missing.level > 0 {
         let children = entries.iter().map(|entry| Slot::of(*entry)).collect();
         return Node::loaded(missing.page, Body::Inner(RefCell::new(children)));
@@ -424,14 +424,14 @@ fn load(missing: Missing, entries: Box<[Entry]>, counts: &mut impl Counts) -> No
 }
 
 /// Caches the base of `leaf` for readers.
-fn cache(leaf: &Node, missing: Missing, entries: Box<[Entry]>, counts: &mut impl Counts) {
+fn cache(leaf: &Node, missing: Missing, entries: Box<[Entry]>, counts: &mut impl MapAccounting) {
     if leaf.leaf().borrow_mut().cache(missing.page, entries) {
         leaf.used.set(true);
         list(leaf, missing.block, counts);
     }
 }
 
-fn list(leaf: &Node, block: u64, counts: &mut impl Counts) {
+fn list(leaf: &Node, block: u64, counts: &mut impl MapAccounting) {
     if leaf.list() {
         counts.leaf_in_memory(block);
     }
@@ -507,7 +507,7 @@ fn change(
     first: usize,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
     generation: u64,
-    counts: &mut impl Counts,
+    counts: &mut impl MapAccounting,
 ) {
     let over_nothing = matches!(leaf.base, Base::Empty);
     let mut give_way = |old: Entry, new: Entry| {
@@ -525,7 +525,7 @@ fn change(
 }
 
 /// Merges a leaf if that requires no page from disk.
-fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut impl Counts) {
+fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut impl MapAccounting) {
     let below = match &leaf.base {
         Base::Empty => Some(vec![Entry::EMPTY; shape.fanout()].into_boxed_slice()),
         Base::Stored(_) => None,
@@ -537,7 +537,7 @@ fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut 
     }
 }
 
-fn merge_over(leaf: &mut Leaf, mut entries: Box<[Entry]>, generation: u64, counts: &mut impl Counts) {
+fn merge_over(leaf: &mut Leaf, mut entries: Box<[Entry]>, generation: u64, counts: &mut impl MapAccounting) {
     let counted = matches!(leaf.base, Base::Empty);
     for (at, new) in leaf.changes.all() {
         let old = std::mem::replace(&mut entries[at], new);
@@ -554,7 +554,7 @@ fn merge(
     node: &Rc<Node>,
     fanout: usize,
     lowest: &mut Option<(Entry, Box<[Entry]>)>,
-    counts: &mut impl Counts,
+    counts: &mut impl MapAccounting,
 ) {
     let mut leaf = node.leaf().borrow_mut();
     if leaf.full.is_some() {
@@ -583,7 +583,12 @@ impl Tree {
     ///
     /// # Errors
     /// The page to load and pass to [`merge_with`].
-    pub fn merge_leaf(&self, node: &Rc<Node>, block: u64, counts: &mut impl Counts) -> Result<(), Missing> {
+    pub fn merge_leaf(
+        &self,
+        node: &Rc<Node>,
+        block: u64,
+        counts: &mut impl MapAccounting,
+    ) -> Result<(), Missing> {
         let page = lowest_page(node);
         match page {
             Some(page) if node.leaf().borrow().full.is_none() => Err(Missing { level: 0, block, page }),
@@ -617,7 +622,7 @@ pub fn merge_with(
     shape: Shape,
     page: Entry,
     bytes: &[u8],
-    counts: &mut impl Counts,
+    counts: &mut impl MapAccounting,
 ) -> Result<(), NotAPage> {
     let entries = map_page::decode(bytes, shape.fanout()).ok_or(NotAPage)?;
     merge(node, shape.fanout(), &mut Some((page, entries)), counts);

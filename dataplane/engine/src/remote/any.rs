@@ -6,46 +6,46 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{Near, RemoteChunk, RemotePool, RemoteStore};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
+use super::{ReadHandles, RemoteChunk, RemotePool, RemoteStore};
+use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::store::pool::{CopyStore, Pool, PoolChunk};
+use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// A local or remote pool. Clones refer to the same pool.
 pub enum AnyPool<E, D> {
     /// On this reactor.
-    Here(Pool<E, D>),
+    Local(Pool<E, D>),
     /// On another reactor. Some of its devices can be read directly from this one.
-    There(RemotePool, Near<D>),
+    Remote(RemotePool, ReadHandles<D>),
 }
 
 /// The store of one replica index in a local or remote pool.
 pub enum AnyStore<E, D> {
     /// On this reactor.
-    Here(CopyStore<E, D>),
+    Local(ReplicaStore<E, D>),
     /// On another reactor.
-    There(RemoteStore, Near<D>),
+    Remote(RemoteStore, ReadHandles<D>),
 }
 
 /// A handle to a chunk in a local or remote pool.
 pub enum AnyChunk<E, D> {
     /// On this reactor.
-    Here(PoolChunk<E, D>),
+    Local(PoolChunk<E, D>),
     /// On another reactor.
-    There(RemoteChunk, Near<D>),
+    Remote(RemoteChunk, ReadHandles<D>),
 }
 
 /// One of two futures with the same output.
 enum Either<A, B> {
-    Here(A),
-    There(B),
+    Local(A),
+    Remote(B),
 }
 
 impl<A: Future, B: Future<Output = A::Output>> Either<A, B> {
     async fn end(self) -> A::Output {
         match self {
-            Self::Here(future) => future.await,
-            Self::There(future) => future.await,
+            Self::Local(future) => future.await,
+            Self::Remote(future) => future.await,
         }
     }
 }
@@ -55,8 +55,8 @@ macro_rules! clones {
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
-                    Self::Here(it) => Self::Here(it.clone()),
-                    Self::There(it, near) => Self::There(it.clone(), near.clone()),
+                    Self::Local(it) => Self::Local(it.clone()),
+                    Self::Remote(it, near) => Self::Remote(it.clone(), near.clone()),
                 }
             }
         }
@@ -69,8 +69,8 @@ clones!(AnyPool AnyStore AnyChunk);
 macro_rules! begin {
     ($self:expr, $it:ident => $operation:expr) => {
         match $self {
-            Self::Here($it) => Either::Here($operation),
-            Self::There($it, _) => Either::There($operation),
+            Self::Local($it) => Either::Local($operation),
+            Self::Remote($it, _) => Either::Remote($operation),
         }
         .end()
     };
@@ -80,13 +80,13 @@ macro_rules! begin {
 macro_rules! make {
     ($self:expr, $it:ident => $operation:expr) => {
         match $self {
-            Self::Here($it) => {
+            Self::Local($it) => {
                 let made = $operation;
-                Either::Here(async move { made.await.map(AnyChunk::Here) })
+                Either::Local(async move { made.await.map(AnyChunk::Local) })
             }
-            Self::There($it, near) => {
+            Self::Remote($it, near) => {
                 let (made, near) = ($operation, near.clone());
-                Either::There(async move { made.await.map(|chunk| AnyChunk::There(chunk, near)) })
+                Either::Remote(async move { made.await.map(|chunk| AnyChunk::Remote(chunk, near)) })
             }
         }
         .end()
@@ -98,13 +98,13 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
     /// the replica count is inferred from the lane's chunks.
     pub async fn enter(&self, lane: LaneId, copies: Option<usize>) -> Vec<AnyStore<E, D>> {
         match self {
-            Self::Here(pool) => {
-                let copies = copies.unwrap_or_else(|| pool.copies_of(lane));
-                CopyStore::all(pool, copies).into_iter().map(AnyStore::Here).collect()
+            Self::Local(pool) => {
+                let copies = copies.unwrap_or_else(|| pool.replica_count(lane));
+                ReplicaStore::all(pool, copies).into_iter().map(AnyStore::Local).collect()
             }
-            Self::There(pool, near) => {
+            Self::Remote(pool, near) => {
                 let stores = pool.enter(lane, copies).await.into_iter();
-                stores.map(|store| AnyStore::There(store, near.clone())).collect()
+                stores.map(|store| AnyStore::Remote(store, near.clone())).collect()
             }
         }
     }
@@ -113,8 +113,8 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
     /// been opened with those sealed chunks.
     pub async fn delete_shadowed(&self, key: LaneKey) {
         match self {
-            Self::Here(pool) => pool.delete_shadowed(key).await,
-            Self::There(pool, _) => pool.delete_shadowed(key).await,
+            Self::Local(pool) => pool.delete_shadowed(key).await,
+            Self::Remote(pool, _) => pool.delete_shadowed(key).await,
         }
     }
 
@@ -125,14 +125,14 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
     /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         match self {
-            Self::Here(pool) => pool.discard(lane).await,
-            Self::There(pool, _) => pool.discard(lane).await,
+            Self::Local(pool) => pool.discard(lane).await,
+            Self::Remote(pool, _) => pool.discard(lane).await,
         }
     }
 
     /// Refreshes the cached state of a remote pool.
     pub async fn look(&self) {
-        if let Self::There(pool, _) = self {
+        if let Self::Remote(pool, _) = self {
             pool.look().await;
         }
     }
@@ -143,33 +143,33 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn info(&self) -> StoreInfo {
         match self {
-            Self::Here(store) => store.info(),
-            Self::There(store, _) => store.info(),
+            Self::Local(store) => store.info(),
+            Self::Remote(store, _) => store.info(),
         }
     }
 
     fn can_hold(&self, beside: usize) -> bool {
         match self {
-            Self::Here(store) => store.can_hold(beside),
-            Self::There(store, _) => store.can_hold(beside),
+            Self::Local(store) => store.can_hold(beside),
+            Self::Remote(store, _) => store.can_hold(beside),
         }
     }
 
-    fn promise(
+    fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Promise,
+        promise: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        begin!(self, store => store.promise(lane, promise, force))
+        begin!(self, store => store.reserve_space(lane, promise, force))
     }
 
-    fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        begin!(self, store => store.ask_others(lane))
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+        begin!(self, store => store.request_gc(lane))
     }
 
-    fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
-        begin!(self, store => store.asked(lane, help))
+    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
+        begin!(self, store => store.next_gc_request(lane, help))
     }
 
     fn create(
@@ -190,22 +190,22 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
-            Self::Here(store) => store.open(id).map(AnyChunk::Here),
-            Self::There(store, near) => store.open(id).map(|chunk| AnyChunk::There(chunk, near.clone())),
+            Self::Local(store) => store.open(id).map(AnyChunk::Local),
+            Self::Remote(store, near) => store.open(id).map(|chunk| AnyChunk::Remote(chunk, near.clone())),
         }
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
         match self {
-            Self::Here(store) => store.stat(id),
-            Self::There(store, _) => store.stat(id),
+            Self::Local(store) => store.stat(id),
+            Self::Remote(store, _) => store.stat(id),
         }
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         match self {
-            Self::Here(store) => store.list(key),
-            Self::There(store, _) => store.list(key),
+            Self::Local(store) => store.list(key),
+            Self::Remote(store, _) => store.list(key),
         }
     }
 
@@ -233,45 +233,45 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         let chunk = self.clone();
         async move {
             match chunk {
-                Self::Here(chunk) => chunk.local()?.read(offset, buf).await,
-                Self::There(chunk, _) => chunk.read(offset, buf).await,
+                Self::Local(chunk) => chunk.local()?.read(offset, buf).await,
+                Self::Remote(chunk, _) => chunk.read(offset, buf).await,
             }
         }
     }
 
-    fn read_near(
+    fn read_direct(
         &self,
         offset: u32,
         buf: BufMut,
     ) -> Result<impl Future<Output = Result<BufMut, StoreError>> + 'static, BufMut> {
-        let Self::There(chunk, near) = self else { return Err(buf) };
+        let Self::Remote(chunk, near) = self else { return Err(buf) };
         let Some((device, start)) = chunk.at() else { return Err(buf) };
         near.read(device, start + u64::from(offset), buf)
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
         match self {
-            Self::Here(chunk) => chunk.read_now(offset, out),
-            Self::There(..) => false,
+            Self::Local(chunk) => chunk.read_now(offset, out),
+            Self::Remote(..) => false,
         }
     }
 
     fn is_failing(&self) -> bool {
         match self {
-            Self::Here(chunk) => chunk.is_failing(),
-            Self::There(chunk, _) => chunk.is_failing(),
+            Self::Local(chunk) => chunk.is_failing(),
+            Self::Remote(chunk, _) => chunk.is_failing(),
         }
     }
 
     fn device(&self) -> Option<Uuid> {
         match self {
-            Self::Here(chunk) => Some(chunk.device()),
-            Self::There(chunk, _) => chunk.device(),
+            Self::Local(chunk) => Some(chunk.device()),
+            Self::Remote(chunk, _) => chunk.device(),
         }
     }
 
-    fn place(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        begin!(self, chunk => chunk.place())
+    fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
+        begin!(self, chunk => chunk.device_slot())
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {

@@ -14,7 +14,7 @@ use super::store::RemoteStore;
 use super::{Answer, Facts, Message, Request, Shown, StoreMessage};
 use crate::chunks::{ChunkStat, StoreError, StoreInfo};
 use crate::ids::{ChunkId, LaneId, LaneKey};
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 
 /// A pool on another reactor. Clones refer to the same pool.
 #[derive(Clone)]
@@ -156,13 +156,13 @@ impl RemotePool {
         Self(Rc::new(Client {
             post: way(spawn, mesh, at),
             calls: Rc::default(),
-            facts: Cell::new(Facts { infos: [info; SHARDS_MAX], devices: 0 }),
+            facts: Cell::new(Facts { infos: [info; REPLICAS_MAX], devices: 0 }),
             lanes: RefCell::default(),
         }))
     }
 
     /// Handles a message from the pool's reactor.
-    pub fn take_in(&self, message: StoreMessage) {
+    pub fn handle_message(&self, message: StoreMessage) {
         match message.0 {
             Message::Answer(call, answer) => {
                 if let Answer::Changed(changed) = &answer
@@ -195,7 +195,7 @@ impl RemotePool {
             unreachable!("an answer of another kind")
         };
         mirror.renew(chunks);
-        let store = |shard| RemoteStore::new(&self.0, &mirror, lane, shard, copies);
+        let store = |replica_index| RemoteStore::new(&self.0, &mirror, lane, replica_index, copies);
         (0..copies as u8).map(store).collect()
     }
 

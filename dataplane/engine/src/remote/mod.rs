@@ -12,7 +12,7 @@
 //!   sends cache updates before any response that may have changed the state. Only a lane itself creates,
 //!   seals and deletes its chunks, so the cache is current for those. Other changes to the pool arrive with
 //!   the lane's next change, or after [`LOOK`].
-//! * **Reads.** A reactor with a shared read handle to a device ([`Near`]) reads checksummed data directly
+//! * **Reads.** A reactor with a shared read handle to a device ([`ReadHandles`]) reads checksummed data directly
 //!   from the chunk's last known location. If the data there has changed, it sends a request instead.
 //! * **Bounds.** A pending request either holds a buffer from a bounded pool or is one of the few that a lane
 //!   issues at a time. Reactors never stop receiving, and requests that wait for other lanes do not occupy
@@ -32,13 +32,13 @@ use ashlar_env::buf::{Buf, BufMut};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, Help, Promise, Seal, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
 pub use client::RemotePool;
-pub use read_handles::Near;
+pub use read_handles::ReadHandles;
 pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 
@@ -95,19 +95,19 @@ enum Request {
         key: LaneKey,
         epoch: Epoch,
     },
-    Promise {
+    Reservation {
         lane: LaneId,
-        promise: Promise,
+        promise: Reservation,
         force: bool,
     },
-    /// See [`Chunks::ask_others`](crate::chunks::Chunks::ask_others).
+    /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc).
     AskOthers {
         lane: LaneId,
     },
-    /// See [`Chunks::asked`](crate::chunks::Chunks::asked).
+    /// See [`Chunks::next_gc_request`](crate::chunks::Chunks::next_gc_request).
     Asked {
         lane: LaneId,
-        help: Help,
+        help: GcResponse,
     },
     /// Registers a lane that is about to be created or opened, with its replica count if known.
     Enter {
@@ -163,7 +163,7 @@ struct Shown {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Facts {
     /// The pool's info for each replica count, starting at 1.
-    infos: [StoreInfo; SHARDS_MAX],
+    infos: [StoreInfo; REPLICAS_MAX],
     /// Number of devices that accept new chunks.
     devices: usize,
 }

@@ -13,29 +13,29 @@ use crate::chunks::StoreError;
 type Lent<D> = (Uuid, Rc<D>);
 
 /// A reactor's shared read handles. Clones refer to the same set.
-pub struct Near<D>(Rc<RefCell<Vec<Lent<D>>>>);
+pub struct ReadHandles<D>(Rc<RefCell<Vec<Lent<D>>>>);
 
-impl<D> Clone for Near<D> {
+impl<D> Clone for ReadHandles<D> {
     fn clone(&self) -> Self {
         Self(Rc::clone(&self.0))
     }
 }
 
-impl<D> Default for Near<D> {
+impl<D> Default for ReadHandles<D> {
     fn default() -> Self {
         Self(Rc::default())
     }
 }
 
-impl<D: Disk> Near<D> {
+impl<D: Disk> ReadHandles<D> {
     /// Registers `disk` as the read handle for `device`, replacing any previous one.
-    pub fn lend(&self, device: Uuid, disk: D) {
-        self.take_back(device);
+    pub fn insert(&self, device: Uuid, disk: D) {
+        self.remove(device);
         self.0.borrow_mut().push((device, Rc::new(disk)));
     }
 
     /// Removes the read handle for `device`.
-    pub fn take_back(&self, device: Uuid) {
+    pub fn remove(&self, device: Uuid) {
         self.0.borrow_mut().retain(|(lent, _)| *lent != device);
     }
 

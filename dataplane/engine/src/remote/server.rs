@@ -17,8 +17,8 @@ use super::sender::{Post, way};
 use super::{Answer, Changed, Facts, LOOK, Message, Notice, Request, Shown, StoreMessage};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
-use crate::segment::SHARDS_MAX;
-use crate::store::pool::{CopyStore, Pool, PoolChunk};
+use crate::segment::REPLICAS_MAX;
+use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// Maximum number of requests executing concurrently. Further requests are queued.
 const SERVING_MAX: usize = 8192;
@@ -58,7 +58,7 @@ struct Inner<E, D> {
 /// A lane on another reactor.
 struct Served<E, D> {
     at: ReactorId,
-    copies: Vec<CopyStore<E, D>>,
+    copies: Vec<ReplicaStore<E, D>>,
     /// Hash of the chunk locations last reported to the lane's reactor; see [`places`].
     told: u64,
 }
@@ -95,12 +95,12 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
     }
 
     /// Handles a message from reactor `from`.
-    pub fn take_in(&self, from: ReactorId, message: StoreMessage) {
+    pub fn handle_message(&self, from: ReactorId, message: StoreMessage) {
         let Message::Ask(call, request) = message.0 else { unreachable!("nobody was asked anything") };
         let request = match request {
-            Request::AskOthers { lane } => return self.wait(from, call, self.0.pool.ask_others(lane)),
+            Request::AskOthers { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
             Request::Asked { lane, help } => {
-                let asked = self.0.pool.asked(lane, help);
+                let asked = self.0.pool.next_gc_request(lane, help);
                 return self.wait(from, call, async move {
                     asked.await;
                     true
@@ -205,15 +205,15 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 None => Err(StoreError::NotFound),
             }),
             Request::Place { id } => Answer::Place(match self.chunk(id) {
-                Some(chunk) => chunk.place().await,
+                Some(chunk) => chunk.device_slot().await,
                 None => None,
             }),
             Request::Create { .. } | Request::Seal { .. } | Request::Delete { .. } => {
                 Box::pin(self.change(request)).await
             }
             Request::Fence { key, epoch } => Answer::Done(self.pool.fence(key, epoch).await),
-            Request::Promise { lane, promise, force } => {
-                Answer::Promised(self.pool.promise(lane, promise, force).await)
+            Request::Reservation { lane, promise, force } => {
+                Answer::Promised(self.pool.reserve_space(lane, promise, force).await)
             }
             Request::AskOthers { .. } | Request::Asked { .. } => unreachable!("it does not wait in the line"),
             Request::Enter { lane, copies } => self.enter(from, lane, copies),
@@ -258,8 +258,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
     async fn create(&self, id: ChunkId, epoch: Epoch, from_reserve: bool) -> Result<(), StoreError> {
         let store = {
             let lanes = self.lanes.borrow();
-            let shard = usize::from(id.shard) % SHARDS_MAX;
-            lanes.get(&id.lane).and_then(|lane| lane.copies.get(shard)).cloned()
+            let replica_index = usize::from(id.replica_index) % REPLICAS_MAX;
+            lanes.get(&id.lane).and_then(|lane| lane.copies.get(replica_index)).cloned()
         };
         let store = store.ok_or(StoreError::NotFound)?;
         let chunk = match from_reserve {
@@ -298,9 +298,9 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     fn enter(&self, at: ReactorId, lane: LaneId, copies: Option<usize>) -> Answer {
         self.forget(lane);
-        let copies = copies.unwrap_or_else(|| self.pool.copies_of(lane));
+        let copies = copies.unwrap_or_else(|| self.pool.replica_count(lane));
         let chunks = self.show_all(lane);
-        let served = Served { at, copies: CopyStore::all(&self.pool, copies), told: places(&chunks) };
+        let served = Served { at, copies: ReplicaStore::all(&self.pool, copies), told: places(&chunks) };
         self.lanes.borrow_mut().insert(lane, served);
         Answer::Entered { copies, chunks }
     }
@@ -317,7 +317,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             return;
         }
         let infos = std::array::from_fn(|at| self.pool.info_for(at + 1));
-        let facts = Facts { infos, devices: self.pool.devices_that_take() };
+        let facts = Facts { infos, devices: self.pool.writable_devices() };
         let health: Vec<_> =
             self.pool.stores().iter().map(|store| (store.device(), store.info().failed)).collect();
         // Chunks move off devices that have failed or are being removed.

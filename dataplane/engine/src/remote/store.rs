@@ -8,9 +8,9 @@ use uuid::Uuid;
 
 use super::client::{Client, Known, Mirror, done};
 use super::{Answer, Request};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
+use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 
 /// The store of one replica index of a lane. Clones refer to the same store.
 #[derive(Clone)]
@@ -18,7 +18,7 @@ pub struct RemoteStore {
     client: Rc<Client>,
     mirror: Rc<Mirror>,
     lane: LaneId,
-    shard: u8,
+    replica_index: u8,
     copies: usize,
 }
 
@@ -34,10 +34,10 @@ impl RemoteStore {
         client: &Rc<Client>,
         mirror: &Rc<Mirror>,
         lane: LaneId,
-        shard: u8,
+        replica_index: u8,
         copies: usize,
     ) -> Self {
-        Self { client: Rc::clone(client), mirror: Rc::clone(mirror), lane, shard, copies }
+        Self { client: Rc::clone(client), mirror: Rc::clone(mirror), lane, replica_index, copies }
     }
 
     fn begin_create(
@@ -66,13 +66,13 @@ impl Chunks for RemoteStore {
         self.client.facts().devices > beside
     }
 
-    fn promise(
+    fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Promise,
+        promise: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        let call = self.client.ask(Request::Promise { lane, promise, force });
+        let call = self.client.ask(Request::Reservation { lane, promise, force });
         async move {
             match call.await {
                 Answer::Promised(promised) => promised,
@@ -81,12 +81,12 @@ impl Chunks for RemoteStore {
         }
     }
 
-    fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         let call = self.client.ask(Request::AskOthers { lane });
         async move { matches!(call.await, Answer::Helped(true)) }
     }
 
-    fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
+    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
         let call = self.client.ask(Request::Asked { lane, help });
         async move { drop(call.await) }
     }
@@ -122,7 +122,7 @@ impl Chunks for RemoteStore {
             return Vec::new();
         }
         let mut all = self.mirror.list();
-        all.retain(|stat| stat.id.shard % SHARDS_MAX as u8 == self.shard);
+        all.retain(|stat| stat.id.replica_index % REPLICAS_MAX as u8 == self.replica_index);
         all
     }
 
@@ -175,7 +175,7 @@ impl Chunk for RemoteChunk {
         self.at().map(|(device, _)| device)
     }
 
-    fn place(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
+    fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
         let call = self.client.ask(Request::Place { id: self.known.id() });
         async move {
             match call.await {

@@ -13,7 +13,7 @@ use ashlar_env::buf::BufMut;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::{Inner, Replica, Segments, no_answer, own_memory};
+use super::{Inner, Replica, Segments, heap_buffer, timeout_error};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::SegmentId;
 use crate::signal::Signal;
@@ -95,41 +95,41 @@ impl<C: Chunks> Segments<C> {
         let len = buf.len();
         loop {
             let read = replica.chunk.read(offset, buf);
-            if let Some(read) = self.in_time(segment, &replica.chunk, read).await {
+            if let Some(read) = self.watch_read(segment, &replica.chunk, read).await {
                 return read;
             }
             // The unresponsive device may still write to the old buffer.
-            buf = own_memory(len).await;
+            buf = heap_buffer(len).await;
             replica = self.inner.nth(segment, nth).ok_or(StoreError::NotFound)?;
         }
     }
 
-    /// Reads like [`Self::read_shard`], but fails if the device is unresponsive and another device has the
+    /// Reads like [`Self::read_replica`], but fails if the device is unresponsive and another device has the
     /// segment.
-    pub(crate) async fn read_shard_in_time(
+    pub(crate) async fn read_replica_with_timeout(
         &self,
         segment: SegmentId,
-        shard: u8,
+        replica_index: u8,
         offset: u32,
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
-        let Some(chunk) = self.chunk_on(segment, shard) else { return Err(StoreError::NotFound) };
+        let Some(chunk) = self.chunk_on(segment, replica_index) else { return Err(StoreError::NotFound) };
         let late = chunk.device().filter(|device| self.inner.late.is_late(Some(*device)));
         if late.is_some_and(|device| self.inner.has_other(segment, device)) {
-            return Err(no_answer());
+            return Err(timeout_error());
         }
-        let read = self.in_time(segment, &chunk, chunk.read(offset, buf)).await;
-        read.unwrap_or_else(|| Err(no_answer()))
+        let read = self.watch_read(segment, &chunk, chunk.read(offset, buf)).await;
+        read.unwrap_or_else(|| Err(timeout_error()))
     }
 
-    /// Returns true if the device that holds replica `shard` of `segment` is marked unresponsive.
-    pub(crate) fn is_late(&self, segment: SegmentId, shard: u8) -> bool {
-        self.chunk_on(segment, shard).is_some_and(|chunk| self.inner.late.is_late(chunk.device()))
+    /// Returns true if the device that holds replica `replica_index` of `segment` is marked unresponsive.
+    pub(crate) fn is_unresponsive(&self, segment: SegmentId, replica_index: u8) -> bool {
+        self.chunk_on(segment, replica_index).is_some_and(|chunk| self.inner.late.is_late(chunk.device()))
     }
 
     /// Awaits `read` from `chunk`, a replica of `segment`. Returns `None` if its device times out and another
     /// device has the segment.
-    pub(crate) async fn in_time<F: Future>(
+    pub(crate) async fn watch_read<F: Future>(
         &self,
         segment: SegmentId,
         chunk: &C::Chunk,
@@ -147,15 +147,15 @@ impl<C: Chunks> Segments<C> {
         ended
     }
 
-    /// Awaits `read` from replica `shard` of `segment`. Returns `None` on timeout, even if no other device
+    /// Awaits `read` from replica `replica_index` of `segment`. Returns `None` on timeout, even if no other device
     /// has the segment. Further calls return `None` immediately until the device responds.
-    pub(crate) async fn read_if_it_answers<F: Future>(
+    pub(crate) async fn read_unless_unresponsive<F: Future>(
         &self,
         segment: SegmentId,
-        shard: u8,
+        replica_index: u8,
         read: F,
     ) -> Option<F::Output> {
-        let chunk = self.chunk_on(segment, shard)?;
+        let chunk = self.chunk_on(segment, replica_index)?;
         if self.inner.late.is_late(chunk.device()) {
             return None;
         }
@@ -168,8 +168,8 @@ impl<C: Chunks> Segments<C> {
 
     /// Runs one watchdog tick for the pending reads, after the store timeout. Returns a chunk of each device
     /// that has become unresponsive since the last call. The caller probes it with a read and calls
-    /// [`Self::has_answered`] when that completes.
-    pub(crate) async fn silent(&self) -> Vec<C::Chunk> {
+    /// [`Self::mark_responsive`] when that completes.
+    pub(crate) async fn next_unresponsive(&self) -> Vec<C::Chunk> {
         let (late, silent) = (&self.inner.late, &self.inner.silent);
         late.begun.wait_until(|| late.any_waits() || !silent.borrow().is_empty()).await;
         self.patience().await;
@@ -178,7 +178,7 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Marks the device of `chunk` as responsive again.
-    pub(crate) fn has_answered(&self, chunk: &C::Chunk) {
+    pub(crate) fn mark_responsive(&self, chunk: &C::Chunk) {
         if let Some(device) = chunk.device() {
             self.inner.late.note(device, false);
         }

@@ -4,8 +4,8 @@
 //! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
 //! appends records.
 //!
-//! A store's index in the list is the replica index (`shard`) of its chunks. Chunks are append-only, so
-//! nothing is repaired in place. A rebuilt replica is written under an alternate ID ([`Segments::copy_id`])
+//! A store's index in the list is the replica index (`replica_index`) of its chunks. Chunks are append-only, so
+//! nothing is repaired in place. A rebuilt replica is written under an alternate ID ([`Segments::alternate_id`])
 //! and replaces the original once it is sealed, so redundancy never decreases. Log recovery rebuilds replicas
 //! this way, as does the lane's repair of missing or corrupt replicas.
 
@@ -31,7 +31,7 @@ use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::timeout::before;
 
 use failover::Lateness;
-pub use replica_set::{SHARDS_MAX, ShardSet};
+pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
@@ -39,10 +39,10 @@ const TRIES: u32 = 64;
 
 /// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("store {shard}: {error}")]
-pub struct ShardError {
+#[error("store {replica_index}: {error}")]
+pub struct ReplicaError {
     /// The store's replica index.
-    pub shard: u8,
+    pub replica_index: u8,
     /// The store's error.
     pub error: StoreError,
 }
@@ -51,7 +51,7 @@ pub struct ShardError {
 #[derive(Clone)]
 pub struct Replica<K> {
     /// The replica index, which identifies the store.
-    pub shard: u8,
+    pub replica_index: u8,
     /// Its chunk.
     pub chunk: K,
 }
@@ -84,7 +84,7 @@ impl<C: Chunks> Inner<C> {
 
 /// Allocates a read buffer outside the shared pools, whose buffers may all be held by tasks waiting for a
 /// device.
-pub(crate) async fn own_memory(len: usize) -> BufMut {
+pub(crate) async fn heap_buffer(len: usize) -> BufMut {
     BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }
 
@@ -122,10 +122,10 @@ impl<C: Chunks> Segments<C> {
     /// any store.
     ///
     /// # Panics
-    /// If there is no store, or more than [`SHARDS_MAX`].
+    /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
     pub fn new(lane: LaneId, stores: Vec<C>) -> Self {
-        assert!((1..=SHARDS_MAX).contains(&stores.len()), "{} replicas", stores.len());
+        assert!((1..=REPLICAS_MAX).contains(&stores.len()), "{} replicas", stores.len());
         let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
         let (next, known) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
@@ -143,7 +143,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Sets the store timeout. A store that has not responded when a future from `pause` completes is treated
     /// as failed, provided that another store has responded.
-    pub fn be_patient<F: Future<Output = ()> + 'static>(&self, pause: impl Fn() -> F + 'static) {
+    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, pause: impl Fn() -> F + 'static) {
         let patience: Patience = Rc::new(move || Box::pin(pause()));
         *self.inner.patience.borrow_mut() = Some(patience);
     }
@@ -158,11 +158,11 @@ impl<C: Chunks> Segments<C> {
 
     /// Awaits the store operation `change`. On timeout it returns an error, and the operation continues in
     /// the background.
-    pub(crate) async fn in_patience<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         change: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        before(self.patience(), change).await.unwrap_or_else(|| Err(no_answer()))
+        before(self.patience(), change).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
     /// Returns true if the lane is configured with more than one replica.
@@ -174,11 +174,11 @@ impl<C: Chunks> Segments<C> {
     /// Returns the stores that have a device for a new segment, preferring those in `first`. Ignores free
     /// space.
     #[must_use]
-    pub fn placeable(&self, first: ShardSet) -> ShardSet {
-        let mut found = ShardSet::EMPTY;
-        for shard in first.iter().chain(self.all().without(first).iter()) {
-            if self.store(shard).can_hold(found.len()) {
-                found = found.with(ShardSet::of(shard));
+    pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
+        let mut found = ReplicaSet::EMPTY;
+        for replica_index in first.iter().chain(self.all().without(first).iter()) {
+            if self.store(replica_index).can_hold(found.len()) {
+                found = found.with(ReplicaSet::of(replica_index));
             }
         }
         found
@@ -198,8 +198,8 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the set of all stores.
     #[must_use]
-    pub fn all(&self) -> ShardSet {
-        ShardSet::first(self.inner.stores.len())
+    pub fn all(&self) -> ReplicaSet {
+        ReplicaSet::first(self.inner.stores.len())
     }
 
     /// Returns the capacity of a segment that fits on every store, in bytes.
@@ -236,30 +236,31 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the primary chunk ID of a replica.
     #[must_use]
-    pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
-        ChunkId { lane: self.inner.lane, segment, kind, shard }
+    pub fn chunk_id(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
+        ChunkId { lane: self.inner.lane, segment, kind, replica_index }
     }
 
     /// Returns the alternate chunk ID of a replica, used for rebuilding it. Once that chunk is sealed, it
     /// supersedes the one with the primary ID.
     #[must_use]
-    pub fn copy_id(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
-        self.chunk_id(segment, kind, shard + SHARDS_MAX as u8)
+    pub fn alternate_id(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
+        self.chunk_id(segment, kind, replica_index + REPLICAS_MAX as u8)
     }
 
-    /// Returns the chunk ID under which store `shard` holds its replica, if it has one. If both IDs are
+    /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs are
     /// sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
     #[must_use]
-    pub fn find(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> ChunkId {
-        let (first, copy) = (self.chunk_id(segment, kind, shard), self.copy_id(segment, kind, shard));
-        let store = self.store(shard);
+    pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
+        let (first, copy) =
+            (self.chunk_id(segment, kind, replica_index), self.alternate_id(segment, kind, replica_index));
+        let store = self.store(replica_index);
         let is_complete = |id| store.stat(id).is_some_and(|stat| stat.sealed.is_some());
         let fails = |id| store.open(id).is_none_or(|chunk| chunk.is_failing());
         let is_copied = is_complete(copy) && !(fails(copy) && is_complete(first) && !fails(first));
         if is_copied { copy } else { first }
     }
 
-    /// Durably creates a segment with a chunk on each store in `shards`, and registers it.
+    /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
     ///
     /// # Errors
     /// The first store error. Chunks created on the other stores are deleted, or left to the next recovery.
@@ -267,10 +268,10 @@ impl<C: Chunks> Segments<C> {
         &self,
         kind: SegmentKind,
         epoch: Epoch,
-        shards: ShardSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
+        replica_set: ReplicaSet,
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         // Checkpoints and compaction free space, so they may always use the reserve.
-        self.create_until(std::future::pending(), kind != SegmentKind::Log, kind, epoch, shards).await
+        self.create_until(std::future::pending(), kind != SegmentKind::Log, kind, epoch, replica_set).await
     }
 
     /// Creates a segment like [`Self::create`], but may use the stores' reserve for any kind. Needed to
@@ -282,12 +283,12 @@ impl<C: Chunks> Segments<C> {
         &self,
         kind: SegmentKind,
         epoch: Epoch,
-        shards: ShardSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
-        self.create_until(std::future::pending(), true, kind, epoch, shards).await
+        replica_set: ReplicaSet,
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
+        self.create_until(std::future::pending(), true, kind, epoch, replica_set).await
     }
 
-    /// Creates a segment on as many stores in `shards` as have a device, and on at least one. Skips a failed
+    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least one. Skips a failed
     /// device, but fails if a device is full.
     ///
     /// # Errors
@@ -297,14 +298,14 @@ impl<C: Chunks> Segments<C> {
         reserved: bool,
         kind: SegmentKind,
         epoch: Epoch,
-        shards: ShardSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
-        let placeable = self.placeable(ShardSet::EMPTY).and(shards);
-        let mut left = if placeable.is_empty() { shards } else { placeable };
+        replica_set: ReplicaSet,
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
+        let placeable = self.placeable(ReplicaSet::EMPTY).and(replica_set);
+        let mut left = if placeable.is_empty() { replica_set } else { placeable };
         loop {
             match self.create_until(self.patience(), reserved, kind, epoch, left).await {
-                Err(failed) if failed.error.is_of_device() && left.len() > 1 => {
-                    left = left.without(ShardSet::of(failed.shard));
+                Err(failed) if failed.error.is_device_error() && left.len() > 1 => {
+                    left = left.without(ReplicaSet::of(failed.replica_index));
                 }
                 made => return made,
             }
@@ -322,20 +323,20 @@ impl<C: Chunks> Segments<C> {
         reserved: bool,
         kind: SegmentKind,
         epoch: Epoch,
-        shards: ShardSet,
-    ) -> Result<(SegmentId, Replicas<C::Chunk>), ShardError> {
+        replica_set: ReplicaSet,
+    ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let (mut over, mut is_over) = (pin!(over), false);
         let mut last = None;
         for _ in 0..TRIES {
             let Some(segment) = self.take_number() else {
-                return Err(ShardError { shard: 0, error: StoreError::Full });
+                return Err(ReplicaError { replica_index: 0, error: StoreError::Full });
             };
             let over = std::future::poll_fn(|cx| {
                 is_over = is_over || over.as_mut().poll(cx).is_ready();
                 if is_over { Poll::Ready(()) } else { Poll::Pending }
             });
-            match self.create_as(over, reserved, segment, kind, epoch, shards).await {
-                Err(exists @ ShardError { error: StoreError::Exists, .. }) => last = Some(exists),
+            match self.create_as(over, reserved, segment, kind, epoch, replica_set).await {
+                Err(exists @ ReplicaError { error: StoreError::Exists, .. }) => last = Some(exists),
                 Err(error) => return Err(error),
                 Ok(replicas) => {
                     self.insert(segment, kind, replicas.clone());
@@ -353,40 +354,43 @@ impl<C: Chunks> Segments<C> {
         segment: SegmentId,
         kind: SegmentKind,
         epoch: Epoch,
-        shards: ShardSet,
-    ) -> Result<Replicas<C::Chunk>, ShardError> {
-        let create = |shard: u8| {
-            let (store, id) = (self.store(shard), self.chunk_id(segment, kind, shard));
+        replica_set: ReplicaSet,
+    ) -> Result<Replicas<C::Chunk>, ReplicaError> {
+        let create = |replica_index: u8| {
+            let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
             async move {
                 if reserved { store.create_reserved(id, epoch).await } else { store.create(id, epoch).await }
             }
         };
         let mut replicas = Replicas::new();
         let mut failed = None;
-        for (shard, made) in shards.iter().zip(join_until(over, shards.iter().map(create)).await) {
-            match made.unwrap_or_else(|| Err(no_answer())) {
-                Ok(chunk) => replicas.push(Replica { shard, chunk }),
+        for (replica_index, made) in
+            replica_set.iter().zip(join_until(over, replica_set.iter().map(create)).await)
+        {
+            match made.unwrap_or_else(|| Err(timeout_error())) {
+                Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
                 Err(error) => {
-                    failed.get_or_insert(ShardError { shard, error });
+                    failed.get_or_insert(ReplicaError { replica_index, error });
                 }
             }
         }
         let Some(failed) = failed else { return Ok(replicas) };
         let delete = |replica: &Replica<C::Chunk>| {
-            self.store(replica.shard).delete(self.chunk_id(segment, kind, replica.shard), epoch)
+            self.store(replica.replica_index)
+                .delete(self.chunk_id(segment, kind, replica.replica_index), epoch)
         };
         // If a delete fails, the next recovery finds the unreferenced chunk.
         drop(join(replicas.iter().map(delete)).await);
         Err(failed)
     }
 
-    /// Returns the store with replica index `shard`.
+    /// Returns the store with replica index `replica_index`.
     ///
     /// # Panics
     /// If there is no such store.
     #[must_use]
-    pub fn store(&self, shard: u8) -> &C {
-        &self.inner.stores[usize::from(shard)]
+    pub fn store(&self, replica_index: u8) -> &C {
+        &self.inner.stores[usize::from(replica_index)]
     }
 
     /// Registers an existing segment.
@@ -395,12 +399,12 @@ impl<C: Chunks> Segments<C> {
         self.inner.known.borrow_mut().insert(segment, Known { kind, replicas });
     }
 
-    /// Opens the existing replicas of a segment on `shards` and registers them. Returns their number.
-    pub fn open(&self, segment: SegmentId, kind: SegmentKind, shards: ShardSet) -> usize {
+    /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.
+    pub fn open(&self, segment: SegmentId, kind: SegmentKind, replica_set: ReplicaSet) -> usize {
         let mut replicas = Replicas::new();
-        for shard in shards.iter() {
-            if let Some(chunk) = self.store(shard).open(self.find(segment, kind, shard)) {
-                replicas.push(Replica { shard, chunk });
+        for replica_index in replica_set.iter() {
+            if let Some(chunk) = self.store(replica_index).open(self.find(segment, kind, replica_index)) {
+                replicas.push(Replica { replica_index, chunk });
             }
         }
         let count = replicas.len();
@@ -424,11 +428,11 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the stores that have a replica of the segment.
     #[must_use]
-    pub fn shards(&self, segment: SegmentId) -> ShardSet {
+    pub fn replica_set(&self, segment: SegmentId) -> ReplicaSet {
         let known = self.inner.known.borrow();
-        known
-            .get(&segment)
-            .map_or(ShardSet::EMPTY, |known| known.replicas.iter().map(|replica| replica.shard).collect())
+        known.get(&segment).map_or(ReplicaSet::EMPTY, |known| {
+            known.replicas.iter().map(|replica| replica.replica_index).collect()
+        })
     }
 
     /// Returns the replicas of the segment; none if it is not registered.
@@ -438,9 +442,9 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Unregisters the segment's replicas on the stores in `without`.
-    pub fn leave(&self, segment: SegmentId, without: ShardSet) {
+    pub fn drop_replicas(&self, segment: SegmentId, without: ReplicaSet) {
         if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
-            known.replicas.retain(|replica| !without.contains(replica.shard));
+            known.replicas.retain(|replica| !without.contains(replica.replica_index));
         }
     }
 
@@ -448,9 +452,9 @@ impl<C: Chunks> Segments<C> {
     pub fn list(&self) -> Vec<(u8, ChunkStat)> {
         let lane = self.inner.lane;
         let mut all = Vec::new();
-        for (shard, store) in self.inner.stores.iter().enumerate() {
+        for (replica_index, store) in self.inner.stores.iter().enumerate() {
             let chunks = store.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-            all.extend(chunks.map(|stat| (shard as u8, stat)));
+            all.extend(chunks.map(|stat| (replica_index as u8, stat)));
         }
         all
     }
@@ -463,11 +467,11 @@ impl<C: Chunks> Segments<C> {
     pub async fn read(&self, segment: SegmentId, offset: u32, buf: BufMut) -> Result<BufMut, StoreError> {
         let len = buf.len();
         let mut read = self.read_from(segment, 0, offset, buf).await;
-        for nth in 1..self.shards(segment).len() {
+        for nth in 1..self.replica_set(segment).len() {
             if read.is_ok() {
                 break;
             }
-            let again = own_memory(len).await;
+            let again = heap_buffer(len).await;
             read = self.read_from(segment, nth, offset, again).await;
         }
         read
@@ -514,27 +518,27 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the replica index that [`Self::read_from`] uses for `nth`.
     #[must_use]
-    pub fn shard_of(&self, segment: SegmentId, nth: usize) -> Option<u8> {
-        self.inner.nth(segment, nth).map(|replica| replica.shard)
+    pub fn replica_index_of(&self, segment: SegmentId, nth: usize) -> Option<u8> {
+        self.inner.nth(segment, nth).map(|replica| replica.replica_index)
     }
 
     /// Returns the replica indexes of a segment, in read order.
     #[must_use]
-    pub fn shards_in_order(&self, segment: SegmentId) -> SmallVec<[u8; SHARDS_MAX]> {
-        (0..self.shards(segment).len()).filter_map(|nth| self.shard_of(segment, nth)).collect()
+    pub fn read_order(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+        (0..self.replica_set(segment).len()).filter_map(|nth| self.replica_index_of(segment, nth)).collect()
     }
 
-    /// Fills `buf` from byte `offset` of the segment's replica on store `shard`.
+    /// Fills `buf` from byte `offset` of the segment's replica on store `replica_index`.
     ///
     /// Fails with [`StoreError::NotFound`] if there is no such replica.
-    pub fn read_shard(
+    pub fn read_replica(
         &self,
         segment: SegmentId,
-        shard: u8,
+        replica_index: u8,
         offset: u32,
         buf: BufMut,
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
-        let chunk = self.chunk_on(segment, shard);
+        let chunk = self.chunk_on(segment, replica_index);
         async move {
             match chunk {
                 Some(chunk) => chunk.read(offset, buf).await,
@@ -543,25 +547,27 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Returns the segment's chunk on store `shard`, if there is one.
-    fn chunk_on(&self, segment: SegmentId, shard: u8) -> Option<C::Chunk> {
-        let replica = self.replicas(segment).into_iter().find(|replica| replica.shard == shard);
+    /// Returns the segment's chunk on store `replica_index`, if there is one.
+    fn chunk_on(&self, segment: SegmentId, replica_index: u8) -> Option<C::Chunk> {
+        let replica =
+            self.replicas(segment).into_iter().find(|replica| replica.replica_index == replica_index);
         replica.map(|replica| replica.chunk)
     }
 
     /// Registers `replica`, replacing any previous replica with the same index.
     pub fn replace(&self, segment: SegmentId, replica: Replica<C::Chunk>) {
         if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
-            known.replicas.retain(|other| other.shard != replica.shard);
+            known.replicas.retain(|other| other.replica_index != replica.replica_index);
             known.replicas.push(replica);
-            known.replicas.sort_by_key(|replica| replica.shard);
+            known.replicas.sort_by_key(|replica| replica.replica_index);
         }
     }
 
-    /// Returns true if chunk `id` is the registered replica `shard` of its segment.
+    /// Returns true if chunk `id` is the registered replica `replica_index` of its segment.
     #[must_use]
-    pub fn is_replica(&self, shard: u8, id: ChunkId) -> bool {
-        self.shards(id.segment).contains(shard) && self.find(id.segment, id.kind, shard) == id
+    pub fn is_replica(&self, replica_index: u8, id: ChunkId) -> bool {
+        self.replica_set(id.segment).contains(replica_index)
+            && self.find(id.segment, id.kind, replica_index) == id
     }
 
     /// Unregisters a segment and deletes its replicas. Later reads fail. Completes when the deletion is
@@ -569,7 +575,7 @@ impl<C: Chunks> Segments<C> {
     ///
     /// # Errors
     /// The first store error. The next recovery finds the chunks that remain.
-    pub async fn delete(&self, segment: SegmentId, epoch: Epoch) -> Result<(), ShardError> {
+    pub async fn delete(&self, segment: SegmentId, epoch: Epoch) -> Result<(), ReplicaError> {
         self.delete_all([segment], epoch).await
     }
 
@@ -581,7 +587,7 @@ impl<C: Chunks> Segments<C> {
         &self,
         segments: impl IntoIterator<Item = SegmentId>,
         epoch: Epoch,
-    ) -> Result<(), ShardError> {
+    ) -> Result<(), ReplicaError> {
         let mut is_late = false;
         for segment in segments {
             let over: Pin<Box<dyn Future<Output = ()>>> =
@@ -598,31 +604,35 @@ impl<C: Chunks> Segments<C> {
         over: impl Future<Output = ()>,
         segment: SegmentId,
         epoch: Epoch,
-    ) -> Result<bool, ShardError> {
+    ) -> Result<bool, ReplicaError> {
         let Some(known) = self.inner.known.borrow_mut().remove(&segment) else { return Ok(true) };
         // In a replicated lane, any store may still hold an excluded replica.
-        let shards: Vec<u8> = match self.is_replicated() {
+        let replica_set: Vec<u8> = match self.is_replicated() {
             true => self.all().iter().collect(),
-            false => known.replicas.iter().map(|replica| replica.shard).collect(),
+            false => known.replicas.iter().map(|replica| replica.replica_index).collect(),
         };
-        let names: Vec<(u8, ChunkId)> = shards
+        let names: Vec<(u8, ChunkId)> = replica_set
             .into_iter()
-            .flat_map(|shard| {
-                let (first, copy) =
-                    (self.chunk_id(segment, known.kind, shard), self.copy_id(segment, known.kind, shard));
-                [(shard, first), (shard, copy)]
+            .flat_map(|replica_index| {
+                let (first, copy) = (
+                    self.chunk_id(segment, known.kind, replica_index),
+                    self.alternate_id(segment, known.kind, replica_index),
+                );
+                [(replica_index, first), (replica_index, copy)]
             })
-            .filter(|(shard, id)| !self.is_replicated() || self.store(*shard).stat(*id).is_some())
+            .filter(|(replica_index, id)| {
+                !self.is_replicated() || self.store(*replica_index).stat(*id).is_some()
+            })
             .collect();
-        let gone = names.iter().map(|(shard, id)| self.store(*shard).delete(*id, epoch));
+        let gone = names.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
         let gone = join_until(over, gone).await;
         let mut result = Ok(gone.iter().all(Option::is_some));
-        for ((shard, _), gone) in names.iter().zip(gone) {
-            match gone.unwrap_or_else(|| Err(no_answer())) {
+        for ((replica_index, _), gone) in names.iter().zip(gone) {
+            match gone.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 // The leftover chunk is found when the device returns.
-                Err(error) if self.is_replicated() && error.is_of_device() => {}
-                Err(error) => result = result.and(Err(ShardError { shard: *shard, error })),
+                Err(error) if self.is_replicated() && error.is_device_error() => {}
+                Err(error) => result = result.and(Err(ReplicaError { replica_index: *replica_index, error })),
             }
         }
         result
@@ -630,6 +640,6 @@ impl<C: Chunks> Segments<C> {
 }
 
 /// Returns the error for a store that has timed out.
-pub(crate) fn no_answer() -> StoreError {
+pub(crate) fn timeout_error() -> StoreError {
     StoreError::Disk(DiskError::Medium("no answer in time".into()))
 }

@@ -1,34 +1,34 @@
 //! Sets of replica indexes.
 
 /// Maximum number of replicas of a segment.
-pub const SHARDS_MAX: usize = 4;
+pub const REPLICAS_MAX: usize = 4;
 
-/// A set of replica indexes below [`SHARDS_MAX`].
+/// A set of replica indexes below [`REPLICAS_MAX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ShardSet(pub u8);
+pub struct ReplicaSet(pub u8);
 
-impl ShardSet {
+impl ReplicaSet {
     /// The empty set.
     pub const EMPTY: Self = Self(0);
 
     /// Returns the set `0..count`.
     #[must_use]
     pub const fn first(count: usize) -> Self {
-        assert!(count <= SHARDS_MAX);
+        assert!(count <= REPLICAS_MAX);
         Self(((1u16 << count) - 1) as u8)
     }
 
-    /// Returns the set that contains only `shard`.
+    /// Returns the set that contains only `replica_index`.
     #[must_use]
-    pub const fn of(shard: u8) -> Self {
-        assert!((shard as usize) < SHARDS_MAX);
-        Self(1 << shard)
+    pub const fn of(replica_index: u8) -> Self {
+        assert!((replica_index as usize) < REPLICAS_MAX);
+        Self(1 << replica_index)
     }
 
-    /// Returns true if the set contains `shard`.
+    /// Returns true if the set contains `replica_index`.
     #[must_use]
-    pub const fn contains(self, shard: u8) -> bool {
-        self.0 >> shard & 1 == 1
+    pub const fn contains(self, replica_index: u8) -> bool {
+        self.0 >> replica_index & 1 == 1
     }
 
     /// Returns true if the set is empty.
@@ -63,12 +63,12 @@ impl ShardSet {
 
     /// Iterates over the elements in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u8> {
-        (0..SHARDS_MAX as u8).filter(move |&shard| self.contains(shard))
+        (0..REPLICAS_MAX as u8).filter(move |&replica_index| self.contains(replica_index))
     }
 }
 
-impl FromIterator<u8> for ShardSet {
-    fn from_iter<I: IntoIterator<Item = u8>>(shards: I) -> Self {
-        shards.into_iter().fold(Self::EMPTY, |set, shard| set.with(Self::of(shard)))
+impl FromIterator<u8> for ReplicaSet {
+    fn from_iter<I: IntoIterator<Item = u8>>(replica_set: I) -> Self {
+        replica_set.into_iter().fold(Self::EMPTY, |set, replica_index| set.with(Self::of(replica_index)))
     }
 }

@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 
-use super::{Replica, Replicas, Segments, ShardError, ShardSet, no_answer};
+use super::{Replica, ReplicaError, ReplicaSet, Replicas, Segments, timeout_error};
 
 /// Writes one segment from creation to seal.
 ///
@@ -28,7 +28,7 @@ pub struct SegmentWriter<C: Chunks> {
     epoch: Epoch,
     replicas: Replicas<C::Chunk>,
     /// The replicas that have been dropped.
-    left: Rc<Cell<ShardSet>>,
+    left: Rc<Cell<ReplicaSet>>,
     end: u32,
     bytes_max: u32,
     align_bytes: u32,
@@ -39,30 +39,30 @@ pub struct SegmentWriter<C: Chunks> {
 fn settle<C: Chunks>(
     segments: &Segments<C>,
     segment: SegmentId,
-    left: &Cell<ShardSet>,
-    all: ShardSet,
+    left: &Cell<ReplicaSet>,
+    all: ReplicaSet,
     done: impl Iterator<Item = (u8, Option<Result<(), StoreError>>)>,
-) -> Result<(), ShardError> {
+) -> Result<(), ReplicaError> {
     let mut first = None;
-    let mut failed = ShardSet::EMPTY;
-    for (shard, result) in done {
-        match result.unwrap_or_else(|| Err(no_answer())) {
+    let mut failed = ReplicaSet::EMPTY;
+    for (replica_index, result) in done {
+        match result.unwrap_or_else(|| Err(timeout_error())) {
             Ok(()) => {}
             // A chunk that is being written disappears only when its device leaves the pool.
-            Err(error) if error.is_of_device() || error == StoreError::NotFound => {
-                failed = failed.with(ShardSet::of(shard));
-                first.get_or_insert(ShardError { shard, error });
+            Err(error) if error.is_device_error() || error == StoreError::NotFound => {
+                failed = failed.with(ReplicaSet::of(replica_index));
+                first.get_or_insert(ReplicaError { replica_index, error });
             }
-            Err(error) => return Err(ShardError { shard, error }),
+            Err(error) => return Err(ReplicaError { replica_index, error }),
         }
     }
     left.set(left.get().with(failed));
     if all.without(left.get()).is_empty() {
         // Every replica has missed some write, though not necessarily this one.
         let lost = StoreError::Disk(ashlar_env::DiskError::Medium("every replica has failed".into()));
-        return Err(first.unwrap_or(ShardError { shard: 0, error: lost }));
+        return Err(first.unwrap_or(ReplicaError { replica_index: 0, error: lost }));
     }
-    segments.leave(segment, failed);
+    segments.drop_replicas(segment, failed);
     Ok(())
 }
 
@@ -71,7 +71,11 @@ impl<C: Chunks> SegmentWriter<C> {
     ///
     /// # Errors
     /// As [`Segments::create`]; [`StoreError::Full`] if a store has no free slot.
-    pub async fn create(segments: &Segments<C>, kind: SegmentKind, epoch: Epoch) -> Result<Self, ShardError> {
+    pub async fn create(
+        segments: &Segments<C>,
+        kind: SegmentKind,
+        epoch: Epoch,
+    ) -> Result<Self, ReplicaError> {
         let made = segments.create_some(kind != SegmentKind::Log, kind, epoch, segments.all()).await;
         let (segment, replicas) = made?;
         let (bytes_max, align_bytes) = (segments.segment_bytes(), segments.align_bytes());
@@ -99,18 +103,18 @@ impl<C: Chunks> SegmentWriter<C> {
 
     /// Returns the remaining capacity, in bytes.
     #[must_use]
-    pub fn room(&self) -> u32 {
+    pub fn remaining_bytes(&self) -> u32 {
         self.bytes_max - self.end
     }
 
     /// Returns the replicas that have not been dropped.
     #[must_use]
-    pub fn shards(&self) -> ShardSet {
+    pub fn replica_set(&self) -> ReplicaSet {
         self.all().without(self.left.get())
     }
 
-    fn all(&self) -> ShardSet {
-        self.replicas.iter().map(|replica| replica.shard).collect()
+    fn all(&self) -> ReplicaSet {
+        self.replicas.iter().map(|replica| replica.replica_index).collect()
     }
 
     /// Appends the buffers in `data`, each a multiple of the stores' alignment, and returns the offset of the
@@ -121,19 +125,19 @@ impl<C: Chunks> SegmentWriter<C> {
     ///
     /// # Errors
     /// [`StoreError::OutOfRange`] if the data does not fit or is misaligned; otherwise the first store error.
-    pub fn append(&mut self, data: &[Buf]) -> impl Future<Output = Result<u32, ShardError>> + use<C> {
+    pub fn append(&mut self, data: &[Buf]) -> impl Future<Output = Result<u32, ReplicaError>> + use<C> {
         let bytes: usize = data.iter().map(|piece| piece.len()).sum();
         let aligned = data.iter().all(|piece| piece.len().is_multiple_of(self.align_bytes as usize));
-        let fits = aligned && bytes <= self.room() as usize;
+        let fits = aligned && bytes <= self.remaining_bytes() as usize;
         let offset = self.end;
-        let (mut appends, mut shards) = (Vec::new(), Vec::new());
+        let (mut appends, mut replica_set) = (Vec::new(), Vec::new());
         if fits {
             self.end += bytes as u32;
             let left = self.left.get();
-            let goes_on = |replica: &&Replica<C::Chunk>| !left.contains(replica.shard);
-            for Replica { shard, chunk } in self.replicas.iter().filter(goes_on).cloned() {
+            let goes_on = |replica: &&Replica<C::Chunk>| !left.contains(replica.replica_index);
+            for Replica { replica_index, chunk } in self.replicas.iter().filter(goes_on).cloned() {
                 let (epoch, data) = (self.epoch, SmallVec::<[Buf; 4]>::from(data));
-                shards.push(shard);
+                replica_set.push(replica_index);
                 appends.push(async move { chunk.append(epoch, offset, &data).await });
             }
         }
@@ -141,10 +145,10 @@ impl<C: Chunks> SegmentWriter<C> {
         let all = self.all();
         async move {
             if !fits {
-                return Err(ShardError { shard: 0, error: StoreError::OutOfRange });
+                return Err(ReplicaError { replica_index: 0, error: StoreError::OutOfRange });
             }
             let done = join_until(segments.patience(), appends).await;
-            settle(&segments, segment, &left, all, shards.into_iter().zip(done))?;
+            settle(&segments, segment, &left, all, replica_set.into_iter().zip(done))?;
             Ok(offset)
         }
     }
@@ -153,13 +157,13 @@ impl<C: Chunks> SegmentWriter<C> {
     ///
     /// # Errors
     /// The first store error.
-    pub async fn seal(self) -> Result<(SegmentId, u32), ShardError> {
+    pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
         let seal = Seal { length: self.end, next: None };
-        let shards: Vec<u8> = self.shards().iter().collect();
-        let sealed = self.replicas.iter().filter(|replica| shards.contains(&replica.shard));
+        let replica_set: Vec<u8> = self.replica_set().iter().collect();
+        let sealed = self.replicas.iter().filter(|replica| replica_set.contains(&replica.replica_index));
         let sealed: Vec<_> = sealed.map(|replica| replica.chunk.seal(self.epoch, seal)).collect();
         let done = join_until(self.segments.patience(), sealed).await;
-        settle(&self.segments, self.segment, &self.left, self.all(), shards.into_iter().zip(done))?;
+        settle(&self.segments, self.segment, &self.left, self.all(), replica_set.into_iter().zip(done))?;
         Ok((self.segment, self.end))
     }
 }

@@ -77,7 +77,7 @@ pub struct BackingReport {
     /// True while host data is refused for lack of space below the device.
     pub is_full: bool,
     /// Bytes of host data that the file system can still take, if that is less than the free slots hold.
-    pub room_bytes: Option<u64>,
+    pub available_bytes: Option<u64>,
     /// The space of the file and its file system; `None` for a block device.
     pub file: Option<FileSpace>,
     /// How often space has returned since the store was opened.
@@ -89,8 +89,13 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     #[must_use]
     pub fn backing(&self) -> BackingReport {
         let (inner, backing) = (&self.inner, &self.inner.backing);
-        let (is_full, room_bytes) = (inner.is_backing_full(), inner.room_bytes(Priority::Data));
-        BackingReport { is_full, room_bytes, file: backing.file.get(), recoveries: backing.recoveries.get() }
+        let (is_full, available_bytes) = (inner.is_backing_full(), inner.available_bytes(Priority::Data));
+        BackingReport {
+            is_full,
+            available_bytes,
+            file: backing.file.get(),
+            recoveries: backing.recoveries.get(),
+        }
     }
 }
 
@@ -107,13 +112,13 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let is_running = || self.table.borrow().of(Some(id.lane.key)).any(|held| is_writing(held.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
-            SegmentKind::Log | SegmentKind::Moved => Priority::Reclaim,
+            SegmentKind::Log | SegmentKind::Relocated => Priority::Reclaim,
             SegmentKind::Map | SegmentKind::Checkpoint => Priority::Checkpoint,
         }
     }
 
     /// Returns the bytes that the file system has for chunks of `priority`; `None` if it is not the limit.
-    fn room_bytes(&self, priority: Priority) -> Option<u64> {
+    fn available_bytes(&self, priority: Priority) -> Option<u64> {
         let file = self.backing.file.get()?;
         let geometry = self.superblock.get().geometry;
         let (chunk_bytes, used) = (u64::from(geometry.chunk_bytes()), u64::from(self.used_slots()));
@@ -134,7 +139,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     fn has_room(&self, priority: Priority) -> bool {
         let chunk_bytes = u64::from(self.superblock.get().geometry.chunk_bytes());
-        self.room_bytes(priority).is_none_or(|bytes| bytes >= chunk_bytes)
+        self.available_bytes(priority).is_none_or(|bytes| bytes >= chunk_bytes)
     }
 
     /// Returns true while host data is refused for lack of space below the device.

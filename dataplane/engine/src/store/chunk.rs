@@ -408,7 +408,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
         Some(self.at().0)
     }
 
-    fn place(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
+    fn device_slot(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
         std::future::ready(Some((self.store.superblock.get().device, self.held.slot)))
     }
 

@@ -49,7 +49,7 @@ pub enum FormatError {
         "the device does not answer: it has taken a command and neither done nor refused it. It is not in use; the kernel's log may say what \
          is wrong with it"
     )]
-    Silent,
+    Unresponsive,
     /// The store could not be opened after formatting.
     #[error("the device was formatted and does not give back what was written: {0}. Replace it")]
     Reopen(OpenError),
@@ -131,13 +131,13 @@ pub enum OpenError {
         "the device does not answer: it has taken a command and neither done nor refused it. Nothing was changed; the kernel's log may say \
          what is wrong with it"
     )]
-    Silent,
+    Unresponsive,
     /// Both superblocks are corrupt.
     #[error(
         "both superblocks of the device are damaged ({first}; {second}). It was left as it is. Check its \
          connection and the kernel's log, and copy the disk before anything else: the data on it may be intact"
     )]
-    Damaged {
+    Corrupt {
         /// The defect of the first superblock.
         first: String,
         /// The defect of the second superblock.

@@ -234,9 +234,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             writer.blank(&superblock).await.map_err(FormatError::Disk)
         };
         let begun = while_answered(env.clone(), ANSWER_MAX, answers, begun).await;
-        begun.unwrap_or(Err(FormatError::Silent))?;
+        begun.unwrap_or(Err(FormatError::Unresponsive))?;
         let filled = while_answered(env.clone(), FLUSH_MAX, answers, writer.fill(&superblock, 0)).await;
-        filled.ok_or(FormatError::Silent)??;
+        filled.ok_or(FormatError::Unresponsive)??;
         Self::open(env, disk).await.map_err(FormatError::Reopen)
     }
 }

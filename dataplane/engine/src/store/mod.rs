@@ -71,7 +71,7 @@ use uuid::Uuid;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
-use crate::timeout::{awake, before};
+use crate::timeout::{before, pause_tolerant_sleep};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 use carry::{Carried, Carrier};
@@ -369,7 +369,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 /// Awaits `creation`. If it exceeds `CREATION_MAX`, marks the store unresponsive until it completes.
 async fn watched<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output = T>) -> T {
     let mut creation = pin!(creation);
-    if let Some(created) = before(awake(inner.env.clone(), CREATION_MAX), creation.as_mut()).await {
+    if let Some(created) =
+        before(pause_tolerant_sleep(inner.env.clone(), CREATION_MAX), creation.as_mut()).await
+    {
         return created;
     }
     inner.late_creations.set(inner.late_creations.get() + 1);

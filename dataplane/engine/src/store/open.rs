@@ -25,7 +25,8 @@ use super::wait::Waiters;
 use super::{ChunkStore, Inner};
 use crate::chunks::Seal;
 use crate::format::store::{
-    Content, Damage, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+    Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
+    Superblock,
 };
 use crate::timeout::while_answered;
 
@@ -54,7 +55,7 @@ pub struct OpenOptions {
     /// Slots that only [`Chunks::create_reserved`](crate::chunks::Chunks::create_reserved) may take.
     pub reserve_slots: u32,
     /// Overrides the default response timeout of 30 s.
-    pub answer_max: Option<Duration>,
+    pub response_timeout: Option<Duration>,
 }
 
 /// The defects found when a store was opened. Each is either repaired by the next update of the affected
@@ -131,7 +132,7 @@ impl<D: Disk> Reader<'_, D> {
     }
 
     /// Reads both copies of a structure with one I/O, falling back to one I/O per copy.
-    async fn pair<T>(&self, start: u64, decode: impl Fn(&[u8]) -> Result<T, Damage>) -> [Read<T>; 2] {
+    async fn pair<T>(&self, start: u64, decode: impl Fn(&[u8]) -> Result<T, DecodeError>) -> [Read<T>; 2] {
         let buf = self.pool.alloc(PAIR).await;
         if let Ok(pages) = self.read(start, buf).await {
             let (a, b) = pages.split_at(PAGE);
@@ -144,14 +145,14 @@ impl<D: Disk> Reader<'_, D> {
         [self.page(start, &decode).await, self.page(start + PAGE as u64, &decode).await]
     }
 
-    async fn page<T>(&self, at: u64, decode: impl Fn(&[u8]) -> Result<T, Damage>) -> Read<T> {
+    async fn page<T>(&self, at: u64, decode: impl Fn(&[u8]) -> Result<T, DecodeError>) -> Read<T> {
         let buf = self.pool.alloc(PAGE).await;
         let page = self.read(at, buf).await.map_err(|error| error.to_string())?;
         decode(&page).map_err(|damage| damage.to_string())
     }
 
     async fn superblock(&self, at: Option<u64>) -> Found {
-        let Some(at) = at else { return Found::Damage(Damage::Blank) };
+        let Some(at) = at else { return Found::Invalid(DecodeError::Blank) };
         let buf = self.pool.alloc(PAGE).await;
         let page = match self.read(at, buf).await {
             Ok(page) => page,
@@ -160,8 +161,10 @@ impl<D: Disk> Reader<'_, D> {
         let bytes = page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger than a superblock");
         match Superblock::decode(bytes) {
             Ok(superblock) => Found::Superblock(superblock),
-            Err(Damage::Blank) if page.iter().any(|&byte| byte != 0) => Found::Damage(Damage::Magic),
-            Err(damage) => Found::Damage(damage),
+            Err(DecodeError::Blank) if page.iter().any(|&byte| byte != 0) => {
+                Found::Invalid(DecodeError::Magic)
+            }
+            Err(damage) => Found::Invalid(damage),
         }
     }
 }
@@ -170,7 +173,7 @@ impl<D: Disk> Reader<'_, D> {
 #[derive(PartialEq, Eq)]
 enum Found {
     Superblock(Superblock),
-    Damage(Damage),
+    Invalid(DecodeError),
     Unreadable(String),
 }
 
@@ -178,7 +181,7 @@ impl Found {
     fn text(&self) -> String {
         match self {
             Self::Superblock(_) => "it is of another formatting".into(),
-            Self::Damage(damage) => damage.to_string(),
+            Self::Invalid(damage) => damage.to_string(),
             Self::Unreadable(error) => error.clone(),
         }
     }
@@ -200,17 +203,21 @@ pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<
 }
 
 fn choose(first: Found, second: Found) -> Result<(Superblock, Option<String>), OpenError> {
-    use Found::{Damage as Bad, Superblock as Good, Unreadable};
+    use Found::{Invalid as Bad, Superblock as Good, Unreadable};
     match (&first, &second) {
         (Good(it), other) => Ok((*it, (*other != first).then(|| other.text()))),
         (other, Good(it)) => Ok((*it, Some(other.text()))),
-        (&Bad(Damage::Newer(found)), _) | (_, &Bad(Damage::Newer(found))) => Err(OpenError::Newer { found }),
-        (&Bad(Damage::Features(bits)), _) | (_, &Bad(Damage::Features(bits))) => {
+        (&Bad(DecodeError::Newer(found)), _) | (_, &Bad(DecodeError::Newer(found))) => {
+            Err(OpenError::Newer { found })
+        }
+        (&Bad(DecodeError::Features(bits)), _) | (_, &Bad(DecodeError::Features(bits))) => {
             Err(OpenError::UnknownFeatures { bits })
         }
-        (Bad(Damage::Blank), Bad(Damage::Blank)) => Err(OpenError::NotFormatted),
-        (Bad(Damage::Blank | Damage::Magic), Bad(Damage::Blank | Damage::Magic)) => Err(OpenError::Foreign),
-        (Bad(_) | Unreadable(_), _) => Err(OpenError::Damaged { first: first.text(), second: second.text() }),
+        (Bad(DecodeError::Blank), Bad(DecodeError::Blank)) => Err(OpenError::NotFormatted),
+        (Bad(DecodeError::Blank | DecodeError::Magic), Bad(DecodeError::Blank | DecodeError::Magic)) => {
+            Err(OpenError::Foreign)
+        }
+        (Bad(_) | Unreadable(_), _) => Err(OpenError::Corrupt { first: first.text(), second: second.text() }),
     }
 }
 
@@ -246,9 +253,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// # Errors
     /// [`OpenError`]; nothing was written.
     pub async fn open_with(env: E, disk: D, options: OpenOptions) -> Result<Self, OpenError> {
-        let (answers, answer_max) = (Cell::new(0), options.answer_max.unwrap_or(ANSWER_MAX));
+        let (answers, response_timeout) = (Cell::new(0), options.response_timeout.unwrap_or(ANSWER_MAX));
         let opened = Self::read_all(env.clone(), disk, options, &answers);
-        while_answered(env, answer_max, &answers, opened).await.unwrap_or(Err(OpenError::Silent))
+        while_answered(env, response_timeout, &answers, opened).await.unwrap_or(Err(OpenError::Unresponsive))
     }
 
     async fn read_all(env: E, disk: D, options: OpenOptions, answers: &Cell<u64>) -> Result<Self, OpenError> {
@@ -328,7 +335,7 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
             ours(header.device == it.device && header.slot == slot)?;
             match header.content {
                 Content::Sealed(_, seal) if seal.length > it.geometry.chunk_bytes() => {
-                    Err(Damage::Field("length"))
+                    Err(DecodeError::Field("length"))
                 }
                 _ => Ok(header),
             }
@@ -351,8 +358,8 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
 }
 
 /// Rejects a structure that is misplaced or left over from an earlier format.
-fn ours(holds: bool) -> Result<(), Damage> {
-    if holds { Ok(()) } else { Err(Damage::Field("place or device")) }
+fn ours(holds: bool) -> Result<(), DecodeError> {
+    if holds { Ok(()) } else { Err(DecodeError::Field("place or device")) }
 }
 
 /// Builds the slot table. Also returns the highest sequence number seen.
@@ -447,30 +454,39 @@ mod tests {
     fn what_two_superblocks_come_to() {
         let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1).unwrap();
         let it = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
-        let bad = Found::Damage;
+        let bad = Found::Invalid;
         let good = || Found::Superblock(it);
         assert_eq!(choose(good(), good()), Ok((it, None)));
-        for other in [Damage::Blank, Damage::Magic, Damage::Checksum, Damage::Newer(9), Damage::Field("x")] {
+        for other in [
+            DecodeError::Blank,
+            DecodeError::Magic,
+            DecodeError::Checksum,
+            DecodeError::Newer(9),
+            DecodeError::Field("x"),
+        ] {
             assert_eq!(choose(good(), bad(other)), Ok((it, Some(other.to_string()))));
             assert_eq!(choose(bad(other), good()), Ok((it, Some(other.to_string()))));
         }
         let error = |a, b| choose(a, b).unwrap_err();
-        assert_eq!(error(bad(Damage::Blank), bad(Damage::Blank)), OpenError::NotFormatted);
-        assert_eq!(error(bad(Damage::Magic), bad(Damage::Blank)), OpenError::Foreign);
-        assert_eq!(error(bad(Damage::Blank), bad(Damage::Magic)), OpenError::Foreign);
-        assert_eq!(error(bad(Damage::Checksum), bad(Damage::Newer(2))), OpenError::Newer { found: 2 });
+        assert_eq!(error(bad(DecodeError::Blank), bad(DecodeError::Blank)), OpenError::NotFormatted);
+        assert_eq!(error(bad(DecodeError::Magic), bad(DecodeError::Blank)), OpenError::Foreign);
+        assert_eq!(error(bad(DecodeError::Blank), bad(DecodeError::Magic)), OpenError::Foreign);
         assert_eq!(
-            error(bad(Damage::Features(8)), bad(Damage::Magic)),
+            error(bad(DecodeError::Checksum), bad(DecodeError::Newer(2))),
+            OpenError::Newer { found: 2 }
+        );
+        assert_eq!(
+            error(bad(DecodeError::Features(8)), bad(DecodeError::Magic)),
             OpenError::UnknownFeatures { bits: 8 }
         );
         for (a, b) in [
-            (bad(Damage::Checksum), bad(Damage::Checksum)),
-            (bad(Damage::Blank), bad(Damage::Checksum)),
-            (bad(Damage::Field("size")), bad(Damage::Magic)),
-            (Found::Unreadable("medium".into()), bad(Damage::Blank)),
-            (bad(Damage::Magic), Found::Unreadable("medium".into())),
+            (bad(DecodeError::Checksum), bad(DecodeError::Checksum)),
+            (bad(DecodeError::Blank), bad(DecodeError::Checksum)),
+            (bad(DecodeError::Field("size")), bad(DecodeError::Magic)),
+            (Found::Unreadable("medium".into()), bad(DecodeError::Blank)),
+            (bad(DecodeError::Magic), Found::Unreadable("medium".into())),
         ] {
-            assert!(matches!(error(a, b), OpenError::Damaged { .. }));
+            assert!(matches!(error(a, b), OpenError::Corrupt { .. }));
         }
     }
 }

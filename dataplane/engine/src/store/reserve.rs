@@ -27,7 +27,7 @@ impl<E, D> Inner<E, D> {
         match kind {
             // Compaction and changes that free space release no slots until the next checkpoint, so there
             // must always be space for one.
-            SegmentKind::Moved | SegmentKind::Log => {
+            SegmentKind::Relocated | SegmentKind::Log => {
                 let left = CHECKPOINT_SLOTS_MIN.min(all / 3);
                 all.saturating_sub(COMPACTED_SLOTS_MIN.max(all / 3)).max(left)
             }
@@ -45,7 +45,7 @@ impl<E, D> Inner<E, D> {
         let kept = self.reserve_slots.get();
         match kind {
             SegmentKind::Log => {}
-            SegmentKind::Moved => self.lent_slots.set((self.lent_slots.get() + 1).min(kept / 2)),
+            SegmentKind::Relocated => self.lent_slots.set((self.lent_slots.get() + 1).min(kept / 2)),
             SegmentKind::Map | SegmentKind::Checkpoint => {
                 if self.free_with_lent() < kept {
                     self.reserve_slots.set(kept - 1);

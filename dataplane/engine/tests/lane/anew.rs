@@ -13,7 +13,7 @@ use ashlar_engine::format::store::{
     Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
 use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
-use ashlar_engine::segment::SHARDS_MAX;
+use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::Clock;
 use ashlar_sim::{DiskImage, Profile, Sim, SimEnv};
@@ -67,7 +67,7 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
     drop((lane, pool));
     env.sleep_until(env.now().plus(IDLE)).await;
     match world.control.task_count(world.node) {
-        0 => Ok(maps.sums),
+        0 => Ok(maps.checksums),
         left => Err(format!("{left} tasks are left over")),
     }
 }
@@ -94,7 +94,7 @@ struct Sealed {
 impl Sealed {
     /// Returns true if all checksums in the chunk are valid.
     fn is_sound(&self) -> bool {
-        scan(self.id, true, self.align_bytes, &self.bytes).flaws.is_empty()
+        scan(self.id, true, self.align_bytes, &self.bytes).corrupt.is_empty()
     }
 
     /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
@@ -139,7 +139,7 @@ fn replicas_are_alike(world: &World) -> Result<(), String> {
             {
                 return Err(format!("{id:?}: {what}"));
             }
-            if usize::from(id.shard) % SHARDS_MAX >= world.copies {
+            if usize::from(id.replica_index) % REPLICAS_MAX >= world.copies {
                 return Err(format!("{id:?} is one replica too many"));
             }
             let Some(first) = segments.get(&id.segment) else {
@@ -191,8 +191,8 @@ async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: 
         return Err(format!("{alone} bytes are held by one version alone, each {copies} times: {report:?}"));
     }
     let free: u64 = pool.stores().iter().map(|store| u64::from(store.free_with_reserve())).sum();
-    if pool.promised() > free {
-        return Err(format!("{} chunks are promised, and {free} are free", pool.promised()));
+    if pool.reserved_chunks() > free {
+        return Err(format!("{} chunks are promised, and {free} are free", pool.reserved_chunks()));
     }
     Ok(())
 }

@@ -46,7 +46,7 @@ impl Seat {
     }
 
     fn pool(&self, pool: &SimPool) -> AnyPool<SimEnv, TestDisk> {
-        if self.world.reactor == 0 { AnyPool::Here(pool.clone()) } else { self.world.remote() }
+        if self.world.reactor == 0 { AnyPool::Local(pool.clone()) } else { self.world.remote() }
     }
 
     fn lane(&self) -> &SimLane {

@@ -398,7 +398,7 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let mut config = tiny(seed);
     config.log.planted = planted;
     config.log.latency_floor = Duration::from_secs(1000);
-    config.log.answer_max = TROUBLE;
+    config.log.response_timeout = TROUBLE;
     let world = World::with_disks(&control, config, &[geometry; 3]);
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {

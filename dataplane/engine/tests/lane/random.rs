@@ -113,8 +113,8 @@ impl Story {
             Ok(maps) if !maps.miscounted.is_empty() => {
                 self.fail(format!("what volumes take is miscounted: {:?}", maps.miscounted));
             }
-            Ok(maps) if anew.as_ref().is_some_and(|anew| *anew != maps.sums) => {
-                self.fail(format!("a start would find other maps: {anew:?}, not {:?}", maps.sums));
+            Ok(maps) if anew.as_ref().is_some_and(|anew| *anew != maps.checksums) => {
+                self.fail(format!("a start would find other maps: {anew:?}, not {:?}", maps.checksums));
             }
             Ok(_) => {}
             Err(error) => self.fail(format!("count: {error}")),

@@ -161,7 +161,7 @@ pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Resul
     let patient = rng.below(2) == 0;
     if patient {
         config.log.latency_floor = Duration::from_secs(1000);
-        config.log.answer_max = Duration::from_secs(1000);
+        config.log.response_timeout = Duration::from_secs(1000);
     }
     let control = sim.control();
     let mut world = World::with_disks(&control, config, &vec![geometry; devices]);

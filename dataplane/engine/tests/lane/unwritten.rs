@@ -12,7 +12,7 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
-use ashlar_engine::log::{CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, Refused};
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::join::join;
@@ -26,7 +26,7 @@ use super::seeds::repeatable;
 use super::world::World;
 
 type SimGroups = LaneSet<SimEnv, TestDisk>;
-type Committed = Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
+type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
 const GROUP: LaneKey = LaneKey(0x21);
 const SIZE_BYTES: u64 = 64 << 20;
@@ -66,7 +66,7 @@ impl Coordinator for ControlState {
 
     fn commit_written(&self, lane: LaneId) -> Committed {
         if self.refuses.get() {
-            return Box::pin(ready(Err(Refused("its disk is full".into()))));
+            return Box::pin(ready(Err(CommitError("its disk is full".into()))));
         }
         self.is_written.set(self.is_written.get() || lane.key == GROUP);
         Box::pin(ready(Ok(())))
@@ -109,7 +109,7 @@ impl Node {
         self.state.logs.set_inventory(if is_complete { Inventory::Complete } else { Inventory::Partial });
         let groups = self.groups_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
-            groups.open_copies(GROUP, self.world.copies).await.unwrap();
+            groups.open_replicated(GROUP, self.world.copies).await.unwrap();
         } else {
             groups.open_unwritten(GROUP, self.unwritten()).await.unwrap();
         }
@@ -249,7 +249,7 @@ fn the_first_write_succeeds_while_a_device_is_missing() {
         node.world.absent.borrow_mut().clear();
         let groups = node.restart().await;
         groups.rebuild(|_, _| {}).await.unwrap();
-        assert_eq!(groups.copies()[&GROUP].segments_short, 0);
+        assert_eq!(groups.replication()[&GROUP].segments_short, 0);
         drop(groups);
         node.world.absent.borrow_mut().insert(1);
         assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);
@@ -290,7 +290,7 @@ fn first_writes_to_a_full_pool_get_no_space_and_leave_the_reserve_alone() {
             "{written:?}"
         );
         assert_eq!(written.iter().flatten().count(), free / 4);
-        assert_eq!((chunks(&groups), groups.pool().promised()), (free / 4 * 4, 0));
+        assert_eq!((chunks(&groups), groups.pool().reserved_chunks()), (free / 4 * 4, 0));
         assert!(groups.reports().values().all(|report| report.reclaimable_bytes == 0));
 
         assert_eq!(write(&groups, GROUP).await, Err(DiskError::NoSpace));

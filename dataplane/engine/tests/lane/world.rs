@@ -12,10 +12,10 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind
 use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::log::{
-    CheckpointMin, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig, Refused,
+    CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
 };
 use ashlar_engine::map::Shape;
-use ashlar_engine::remote::{AnyPool, AnyStore, Near, PoolServer, RemotePool, StoreMessage};
+use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -56,7 +56,7 @@ pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     let other = LaneId { key: LaneKey(0x99), index: 0 };
     let mut taken = Vec::new();
     for segment in (1..).map(SegmentId) {
-        let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, shard: 0 };
+        let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, replica_index: 0 };
         let created = chunks.create_reserved(id, Epoch(1)).await.map(drop);
         if created == Err(StoreError::Full) {
             break;
@@ -72,7 +72,7 @@ pub fn tiny(seed: u64) -> LaneConfig {
     let log = LogConfig {
         window: 1 + (seed % 4) as usize,
         record_bytes_max: 12 << 10,
-        own_bytes_min: 8 << 10,
+        zero_copy_bytes_min: 8 << 10,
         ..LogConfig::default()
     };
     LaneConfig {
@@ -104,7 +104,7 @@ async fn think(env: SimEnv) {
     env.sleep_until(env.now().plus(time)).await;
 }
 
-type Committed = Pin<Box<dyn Future<Output = Result<(), Refused>>>>;
+type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
 impl Coordinator for Committee {
     fn commit_seal(&self, decision: Decision) -> Committed {
@@ -214,7 +214,7 @@ impl World {
         copy.copies = self.copies;
         copy.may_be_unreadable = self.may_be_unreadable;
         let known = self.decisions.checkpoint(LANE).into_iter().collect();
-        copy.decisions = LocalCoordinator::knowing(self.decisions.decisions(), known);
+        copy.decisions = LocalCoordinator::with_commits(self.decisions.decisions(), known);
         copy.reactor = 0;
         copy
     }
@@ -262,7 +262,7 @@ impl World {
     async fn reach(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         self.remotes.borrow_mut().clear();
         if self.reactor == 0 {
-            return AnyPool::Here(pool).enter(LANE, Some(self.copies)).await;
+            return AnyPool::Local(pool).enter(LANE, Some(self.copies)).await;
         }
         self.share(pool);
         self.enter(LANE).await
@@ -276,7 +276,7 @@ impl World {
         self.disk_env().spawn(async move {
             loop {
                 let (from, message) = std::future::poll_fn(|cx| end.poll_recv(cx)).await;
-                server.take_in(from, message);
+                server.handle_message(from, message);
             }
         });
         let remote = |at: u16| {
@@ -285,7 +285,7 @@ impl World {
             let receiver = remote.clone();
             env.spawn(async move {
                 loop {
-                    receiver.take_in(std::future::poll_fn(|cx| end.poll_recv(cx)).await.1);
+                    receiver.handle_message(std::future::poll_fn(|cx| end.poll_recv(cx)).await.1);
                 }
             });
             remote
@@ -295,11 +295,11 @@ impl World {
 
     /// Returns the pool handle for lanes on a different reactor than the disks.
     pub fn remote(&self) -> AnyPool<SimEnv, TestDisk> {
-        let near = Near::default();
+        let near = ReadHandles::default();
         for at in (0..self.disks.len()).filter(|at| !self.absent.borrow().contains(at)) {
-            near.lend(self.devices.borrow()[at], self.disk_on(at, self.env()));
+            near.insert(self.devices.borrow()[at], self.disk_on(at, self.env()));
         }
-        AnyPool::There(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), near)
+        AnyPool::Remote(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), near)
     }
 
     async fn enter(&self, lane: LaneId) -> Vec<Store> {
@@ -408,7 +408,7 @@ impl World {
             match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
                 // A device failed during recovery. Retry without it, as [`ashlar_engine::groups`] does.
                 Err(LaneError::Store(error))
-                    if self.may_be_unreadable && self.copies > 1 && error.is_of_device() && tries < 3 =>
+                    if self.may_be_unreadable && self.copies > 1 && error.is_device_error() && tries < 3 =>
                 {
                     tries += 1;
                 }

@@ -91,7 +91,7 @@ impl World {
                 self.books.acknowledged.borrow_mut().insert(id);
             }
         }
-        log.settled().await.expect("the log is well");
+        log.sealed_position().await.expect("the log is well");
         over.set(true);
     }
 
@@ -132,9 +132,9 @@ fn run(seed: u64, replicas: u64) {
         config: LogConfig {
             window: 1 + (seed % 4) as usize,
             record_bytes_max: 16 << 10,
-            own_bytes_min: 8 << 10,
+            zero_copy_bytes_min: 8 << 10,
             latency_floor: Duration::from_secs(100),
-            answer_max: Duration::from_secs(100),
+            response_timeout: Duration::from_secs(100),
             ..LogConfig::default()
         },
         formatted: Rc::default(),

@@ -14,7 +14,7 @@ use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
     Event, LocalCoordinator, Log, LogConfig, LogError, Planted, Position, RecoverError, recover,
 };
-use ashlar_engine::segment::{Segments, ShardSet};
+use ashlar_engine::segment::{ReplicaSet, Segments};
 use ashlar_engine::testing::Medium;
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};
@@ -138,7 +138,7 @@ impl World {
         let order = told.inner.borrow().order.clone();
         self.books.recovered(epoch.0, &order)?;
         let telling = told.inner.borrow().clone();
-        check_data(&segments, &telling, from.segment, |shard| self.may_fail(shard)).await?;
+        check_data(&segments, &telling, from.segment, |replica_index| self.may_fail(replica_index)).await?;
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }
@@ -184,7 +184,7 @@ impl World {
                         self.books.acknowledged.borrow_mut().insert(id);
                         acknowledged += 1;
                     }
-                    Err(error @ (LogError::Fenced { .. } | LogError::Refused(_))) => {
+                    Err(error @ (LogError::Fenced { .. } | LogError::Commit(_))) => {
                         sometimes!(self.control.marks(), "fenced");
                         if self.epoch.get() == epoch {
                             self.control.fail("log", format!("{epoch} fenced by nobody: {error}"));
@@ -219,7 +219,7 @@ impl World {
             let pause = Duration::from_micros(1 + env.random_below(2000));
             env.sleep_until(env.now().plus(pause)).await;
             if env.random_below(3) == 0 {
-                let Ok(position) = log.settled().await else { break };
+                let Ok(position) = log.sealed_position().await else { break };
                 if self.epoch.get() == epoch {
                     let told = log.sink().inner.borrow().clone();
                     *self.checkpoint.borrow_mut() = Some(Checkpoint { position, told });
@@ -232,11 +232,12 @@ impl World {
         }
         if log.failure().is_none() {
             let told = log.sink().inner.borrow().clone();
-            if log.settled().await.is_ok() {
+            if log.sealed_position().await.is_ok() {
                 let first = self.checkpoint.borrow().as_ref().map_or(SegmentId(1), |c| c.position.segment);
                 expect(
                     &self.control,
-                    check_data(&segments, &told, SegmentId(1), |shard| self.may_fail(shard)).await,
+                    check_data(&segments, &told, SegmentId(1), |replica_index| self.may_fail(replica_index))
+                        .await,
                 );
                 if self.epoch.get() == epoch {
                     // No newer writer is repairing the replicas.
@@ -247,8 +248,8 @@ impl World {
         over.set(true);
     }
 
-    fn may_fail(&self, shard: usize) -> bool {
-        shard == self.victim || self.media[shard].is_gone()
+    fn may_fail(&self, replica_index: usize) -> bool {
+        replica_index == self.victim || self.media[replica_index].is_gone()
     }
 
     fn some_gone(&self) -> bool {
@@ -378,16 +379,16 @@ impl World {
 
 /// Opens the sealed segments before the recovery start position, as a lane would from its checkpoint.
 fn open_sealed(segments: &Segments<Store>) {
-    let mut shards: BTreeMap<SegmentId, ShardSet> = BTreeMap::new();
-    for (shard, stat) in segments.list() {
-        let counts = segments.find(stat.id.segment, SegmentKind::Log, shard) == stat.id;
+    let mut replica_set: BTreeMap<SegmentId, ReplicaSet> = BTreeMap::new();
+    for (replica_index, stat) in segments.list() {
+        let counts = segments.find(stat.id.segment, SegmentKind::Log, replica_index) == stat.id;
         if counts && stat.sealed.is_some() && !segments.contains(stat.id.segment) {
-            let set = shards.entry(stat.id.segment).or_default();
-            *set = set.with(ShardSet::of(shard));
+            let set = replica_set.entry(stat.id.segment).or_default();
+            *set = set.with(ReplicaSet::of(replica_index));
         }
     }
-    for (segment, shards) in shards {
-        segments.open(segment, SegmentKind::Log, shards);
+    for (segment, replica_set) in replica_set {
+        segments.open(segment, SegmentKind::Log, replica_set);
     }
 }
 
@@ -403,10 +404,10 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
     let config = LogConfig {
         window: 1 + draw(4) as usize,
         record_bytes_max: 4096 << draw(4),
-        own_bytes_min: 4096 << draw(3),
+        zero_copy_bytes_min: 4096 << draw(3),
         segment_bytes_max: SEGMENT_BYTES >> draw(2),
         latency_floor: Duration::from_millis(2),
-        answer_max: Duration::from_millis(20),
+        response_timeout: Duration::from_millis(20),
         planted,
         ..LogConfig::default()
     };

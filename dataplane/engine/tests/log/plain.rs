@@ -12,10 +12,10 @@ use ashlar_codec::crc32c;
 use ashlar_engine::format::record::decode_header;
 use ashlar_engine::ids::{Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, BlockSum, Event, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
+    Applied, AppliedOp, BlockChecksum, Event, LocalCoordinator, Log, LogConfig, LogError, Op, Planted,
     RecoverError, Sink, recover,
 };
-use ashlar_engine::segment::{SegmentWriter, Segments, ShardSet};
+use ashlar_engine::segment::{ReplicaSet, SegmentWriter, Segments};
 use ashlar_engine::testing::{Medium, MemoryStore};
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{Buf, BufMut, BufPool, Clock};
@@ -60,9 +60,9 @@ fn buf(len: usize, fill: u8) -> BufMut {
 
 fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
-    let sums: SmallVec<[BlockSum; 4]> =
-        payload.chunks(4096).map(|block| BlockSum { crc: crc32c(block), granules: 64 }).collect();
-    Op::Data { volume: 1, first, payload, sums }
+    let checksums: SmallVec<[BlockChecksum; 4]> =
+        payload.chunks(4096).map(|block| BlockChecksum { crc: crc32c(block), granules: 64 }).collect();
+    Op::Data { volume: 1, first, payload, checksums }
 }
 
 fn control(text: &str) -> Op {
@@ -114,7 +114,7 @@ async fn create_with(
 async fn leave_second(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
-    assert_eq!(log.shards(), ShardSet::of(0));
+    assert_eq!(log.replica_set(), ReplicaSet::of(0));
     media[1].set_faults(|faults| faults.failed = false);
 }
 
@@ -139,7 +139,7 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
         for one in waiting {
             one.await.unwrap();
         }
-        let end = log.settled().await.unwrap();
+        let end = log.sealed_position().await.unwrap();
         assert!(end.segment.0 > 10, "{end:?}");
         let written = seen.0.borrow().clone();
         assert_eq!(written.len(), 429);
@@ -197,7 +197,7 @@ fn an_operation_that_cannot_be_logged_is_refused_alone() {
         let media = media(1, 8);
         let segments = segments(&env, &media);
         let log = create(&env, &segments, &Seen::default()).await;
-        let torn = Op::Data { volume: 1, first: 1, payload: buf(64, 1).freeze(), sums: SmallVec::new() };
+        let torn = Op::Data { volume: 1, first: 1, payload: buf(64, 1).freeze(), checksums: SmallVec::new() };
         assert_eq!(log.append(torn).await, Err(LogError::Invalid));
         assert_eq!(log.append(data(1, 256, 1)).await, Err(LogError::Invalid), "a segment is a MiB here");
         assert_eq!(log.append(Op::Zero { volume: 0, first: 0, count: 0 }).await, Err(LogError::Invalid));
@@ -276,7 +276,7 @@ fn damage_among_acknowledged_records_is_not_taken_for_the_end() {
         let segments = Segments::new(LANE, segments.stores().to_vec());
         let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
         let found = recover(&env, &segments, &coordinator, Epoch(2), start, &config, |_| {}).await;
-        let damaged = RecoverError::Damaged { segment: SegmentId(1), at, length: at };
+        let damaged = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
         assert_eq!(found.err(), Some(damaged));
     });
 }
@@ -304,7 +304,7 @@ fn a_full_store_refuses_data_alone_and_goes_on_when_there_is_space() {
         }
         assert_eq!(log.append(data(0, 1, 1)).await, Err(LogError::Full));
         assert_eq!(log.failure(), None);
-        let position = log.settled().await.unwrap();
+        let position = log.sealed_position().await.unwrap();
         for number in 1..position.segment.0 {
             segments.delete(SegmentId(number), Epoch(1)).await.unwrap();
         }
@@ -330,7 +330,7 @@ fn a_writer_that_was_fenced_fails_for_good() {
         recover(&env, &others, &coordinator, Epoch(2), start, &config, |_| {}).await.unwrap();
         assert_eq!(log.append(control("late")).await, Err(LogError::Fenced { fence: 2 }));
         assert_eq!(log.append(control("later")).await, Err(LogError::Fenced { fence: 2 }));
-        assert_eq!(log.settled().await, Err(LogError::Fenced { fence: 2 }));
+        assert_eq!(log.sealed_position().await, Err(LogError::Fenced { fence: 2 }));
         let older = recover(&env, &segments, &coordinator, Epoch(1), start, &config, |_| {}).await;
         assert_eq!(older.err(), Some(RecoverError::Fenced { fence: 2 }));
     });
@@ -347,7 +347,7 @@ fn plain_segments_are_replicated_read_and_deleted() {
         assert_eq!(one.await.unwrap(), 0);
         assert_eq!(writer.append(&[second, first]).await.unwrap(), 4096);
         assert!(writer.append(&[buf(100, 1).freeze()]).await.is_err(), "it is not aligned");
-        assert_eq!(writer.room(), (1 << 20) - 16384);
+        assert_eq!(writer.remaining_bytes(), (1 << 20) - 16384);
         let (segment, length) = writer.seal().await.unwrap();
         assert_eq!(length, 16384);
         for replica in 0..2 {
@@ -374,7 +374,7 @@ fn what_fails_on_the_last_medium_is_not_acknowledged_while_another_comes_back() 
         let slow = log.append(control("lost"));
         env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         delay(&media[0], 10..100);
-        assert!(log.widen().await);
+        assert!(log.add_replicas().await);
         media[0].set_faults(|faults| faults.failed = true);
         assert!(slow.await.is_err(), "it is nowhere");
         drop(log);
@@ -403,7 +403,7 @@ fn numbers_of_segments_rise_though_one_on_more_media_took_long_to_make() {
         leave_second(&log, &media).await;
 
         delay(&media[1], 100_000..100_000);
-        let mut widened = pin!(log.widen());
+        let mut widened = pin!(log.add_replicas());
         assert!(poll_fn(|cx| Poll::Ready(widened.as_mut().poll(cx).is_pending())).await);
         for n in 0..20 {
             log.append(data(n, 50, 1)).await.unwrap();
@@ -414,8 +414,8 @@ fn numbers_of_segments_rise_though_one_on_more_media_took_long_to_make() {
         assert!(opened.len() > 4 && opened.is_sorted(), "{opened:?}");
 
         delay(&media[1], 10..100);
-        assert!(log.widen().await);
+        assert!(log.add_replicas().await);
         log.append(control("on both")).await.unwrap();
-        assert_eq!(log.shards().len(), 2);
+        assert_eq!(log.replica_set().len(), 2);
     });
 }

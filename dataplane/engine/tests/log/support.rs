@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
-use ashlar_engine::format::record::{BlockSum, stored_bytes};
+use ashlar_engine::format::record::{BlockChecksum, stored_bytes};
 use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::log::{
-    Applied, AppliedOp, Coordinator, Decision, LocalCoordinator, Op, Place, Refused, Sink,
+    Applied, AppliedOp, BlockLocation, CommitError, Coordinator, Decision, LocalCoordinator, Op, Sink,
 };
 use ashlar_engine::segment::Segments;
 use ashlar_engine::testing::{Medium, MemoryStore};
@@ -50,13 +50,13 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
             for (n, word) in payload.chunks_mut(8).enumerate() {
                 word.copy_from_slice(&(id ^ (n as u64) << 40).to_le_bytes());
             }
-            let (mut sums, mut at) = (SmallVec::new(), 0);
+            let (mut checksums, mut at) = (SmallVec::new(), 0);
             for granules in granules {
                 let end = at + usize::from(granules) * 64;
-                sums.push(BlockSum { crc: crc32c(&payload[at..end]), granules });
+                checksums.push(BlockChecksum { crc: crc32c(&payload[at..end]), granules });
                 at = end;
             }
-            Op::Data { volume: 1, first: id, payload: payload.freeze(), sums }
+            Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums }
         }
     }
 }
@@ -79,7 +79,7 @@ pub struct Told {
 pub struct Telling {
     pub order: Vec<u64>,
     pub sequences: Vec<u64>,
-    pub places: BTreeMap<u64, (Place, Vec<BlockSum>)>,
+    pub places: BTreeMap<u64, (BlockLocation, Vec<BlockChecksum>)>,
     pub sealed: BTreeMap<SegmentId, u32>,
 }
 
@@ -89,8 +89,8 @@ impl Told {
         let id = number(op);
         inner.order.push(id);
         inner.sequences.push(op.sequence);
-        if let Applied::Data { sums, place, .. } = op.op {
-            inner.places.insert(id, (place, sums.to_vec()));
+        if let Applied::Data { checksums, place, .. } = op.op {
+            inner.places.insert(id, (place, checksums.to_vec()));
         }
     }
 
@@ -126,7 +126,7 @@ impl SlowCoordinator {
 }
 
 impl Coordinator for SlowCoordinator {
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), Refused>>>> {
+    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
         let this = self.clone();
         Box::pin(async move {
             Self::pause(&this.env).await;
@@ -194,18 +194,18 @@ pub async fn check_data(
     since: SegmentId,
     may_fail: impl Fn(usize) -> bool,
 ) -> Result<(), String> {
-    for (id, (place, sums)) in told.places.iter().filter(|(_, (place, _))| place.segment >= since) {
-        let shards = segments.shards(place.segment);
+    for (id, (place, checksums)) in told.places.iter().filter(|(_, (place, _))| place.segment >= since) {
+        let replica_set = segments.replica_set(place.segment);
         let mut found = 0;
-        for (nth, shard) in shards.iter().enumerate() {
-            match check_one(segments, nth, place, sums).await {
+        for (nth, replica_index) in replica_set.iter().enumerate() {
+            match check_one(segments, nth, place, checksums).await {
                 Ok(()) => found += 1,
-                Err(_) if may_fail(usize::from(shard)) && shards.len() > 1 => {}
-                Err(error) => return Err(format!("operation {id} in {place:?} on {shard}: {error}")),
+                Err(_) if may_fail(usize::from(replica_index)) && replica_set.len() > 1 => {}
+                Err(error) => return Err(format!("operation {id} in {place:?} on {replica_index}: {error}")),
             }
         }
         if found == 0 {
-            return Err(format!("operation {id} in {place:?} is on no replica of {shards:?}"));
+            return Err(format!("operation {id} in {place:?} is on no replica of {replica_set:?}"));
         }
     }
     Ok(())
@@ -214,16 +214,16 @@ pub async fn check_data(
 async fn check_one(
     segments: &Segments<Store>,
     replica: usize,
-    place: &Place,
-    sums: &[BlockSum],
+    place: &BlockLocation,
+    checksums: &[BlockChecksum],
 ) -> Result<(), String> {
     // Reads must be aligned.
     let start = place.granule as usize * 64;
-    let (low, high) = (start & !4095, (start + stored_bytes(sums)).next_multiple_of(4096));
+    let (low, high) = (start & !4095, (start + stored_bytes(checksums)).next_multiple_of(4096));
     let read = segments.read_from(place.segment, replica, low as u32, buffer(high - low)).await;
     let bytes = read.map_err(|error| error.to_string())?;
     let mut at = start - low;
-    for sum in sums {
+    for sum in checksums {
         let end = at + usize::from(sum.granules) * 64;
         if crc32c(&bytes[at..end]) != sum.crc {
             return Err("other bytes".into());
@@ -245,20 +245,22 @@ pub fn check_replicas(
     let mut compared = 0;
     for segment in numbers {
         let mut first: Option<(Vec<u8>, _)> = None;
-        for shard in segments.shards(segment).iter() {
-            let id = segments.find(segment, SegmentKind::Log, shard);
-            let Some((bytes, seal)) = media[usize::from(shard)].chunk(id) else {
-                return Err(format!("{segment:?} has no replica {shard}"));
+        for replica_index in segments.replica_set(segment).iter() {
+            let id = segments.find(segment, SegmentKind::Log, replica_index);
+            let Some((bytes, seal)) = media[usize::from(replica_index)].chunk(id) else {
+                return Err(format!("{segment:?} has no replica {replica_index}"));
             };
             let Some(sealed) = seal else { continue };
             let bytes = bytes[..sealed.length as usize].to_vec();
-            check_epochs(&bytes).map_err(|what| format!("{segment:?} on {shard}: {what}"))?;
+            check_epochs(&bytes).map_err(|what| format!("{segment:?} on {replica_index}: {what}"))?;
             match &first {
                 None => first = Some((bytes, sealed)),
                 Some(other) if other.0 != bytes || other.1 != sealed => {
                     let at = other.0.iter().zip(&bytes).position(|(a, b)| a != b);
                     let seals = (other.1, sealed);
-                    return Err(format!("{segment:?} differs on {shard} at byte {at:?}, sealed {seals:?}"));
+                    return Err(format!(
+                        "{segment:?} differs on {replica_index} at byte {at:?}, sealed {seals:?}"
+                    ));
                 }
                 Some(_) => compared += 1,
             }

@@ -86,7 +86,7 @@ fn every_reason_not_to_open_has_its_error() {
     refused(|env, disk| both(env, disk, |b| resealed(b, 12, 9)), OpenError::Newer { found: 9 });
     refused(|env, disk| both(env, disk, |b| resealed(b, 17, 1)), OpenError::UnknownFeatures { bits: 0x100 });
     let what = "its checksum does not match".to_owned();
-    let damaged = OpenError::Damaged { first: what.clone(), second: what };
+    let damaged = OpenError::Corrupt { first: what.clone(), second: what };
     refused(|env, disk| both(env, disk, |b| b[70] ^= 1), damaged);
     let formatted_bytes = plan().size_bytes;
     let size_bytes = formatted_bytes - 4096;
@@ -168,7 +168,7 @@ fn a_disk_that_hangs_is_not_waited_for_without_end() {
         let tap = Tap { disk, control, node, count: Rc::clone(&count), blow: None, is_dead };
         count.hangs.set(true);
         let formatted = ChunkStore::format(env.clone(), tap, options()).await;
-        assert_eq!(formatted.err(), Some(FormatError::Silent));
+        assert_eq!(formatted.err(), Some(FormatError::Unresponsive));
         count.hangs.set(false);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));

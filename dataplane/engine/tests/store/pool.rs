@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
-use ashlar_engine::segment::{SHARDS_MAX, Segments};
-use ashlar_engine::store::pool::{CopyStore, PoolError};
+use ashlar_engine::segment::{REPLICAS_MAX, Segments};
+use ashlar_engine::store::pool::{PoolError, ReplicaStore};
 use ashlar_engine::store::{ChunkStore, FormatOptions, Pool};
 use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
@@ -24,8 +24,8 @@ fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
 }
 
-fn shard(segment: u32, shard: u8) -> ChunkId {
-    ChunkId { shard, ..id(1, segment) }
+fn replica_index(segment: u32, replica_index: u8) -> ChunkId {
+    ChunkId { replica_index, ..id(1, segment) }
 }
 
 /// A node with several disks that share one operation counter.
@@ -140,26 +140,29 @@ fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
     with(&[geometry(), larger(), geometry()], |_, pool, stores| async move {
         let slots: u32 = stores.iter().map(|store| store.info().slots).sum();
         assert_eq!((pool.info().slots, pool.info().free), (slots, slots));
-        let first = pool.create(shard(1, 0), Epoch(1)).await.unwrap();
+        let first = pool.create(replica_index(1, 0), Epoch(1)).await.unwrap();
         assert_eq!(first.device(), device(1), "the largest");
         for segment in 2..6 {
             // Request both replicas concurrently, as a writer does.
-            let (a, b) = (pool.create(shard(segment, 0), Epoch(1)), pool.create(shard(segment, 1), Epoch(1)));
+            let (a, b) = (
+                pool.create(replica_index(segment, 0), Epoch(1)),
+                pool.create(replica_index(segment, 1), Epoch(1)),
+            );
             let both = crate::join(vec![Box::pin(a) as crate::Boxed<_>, Box::pin(b)]).await;
             let devices: Vec<_> = both.into_iter().map(|chunk| chunk.unwrap().device()).collect();
             assert_ne!(devices[0], devices[1]);
         }
-        assert_eq!(pool.create(shard(2, 1), Epoch(1)).await.err(), Some(StoreError::Exists));
+        assert_eq!(pool.create(replica_index(2, 1), Epoch(1)).await.err(), Some(StoreError::Exists));
         for number in 0..pool.info().free {
-            pool.create(shard(100 + number, 0), Epoch(1)).await.unwrap();
+            pool.create(replica_index(100 + number, 0), Epoch(1)).await.unwrap();
         }
-        assert_eq!(pool.create(shard(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(pool.create(replica_index(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
         assert_eq!(pool.list(Some(LaneKey(1))).len(), slots as usize);
-        pool.delete(shard(2, 1), Epoch(1)).await.unwrap();
-        assert!(pool.open(shard(2, 1)).is_none() && pool.stat(shard(2, 1)).is_none());
+        pool.delete(replica_index(2, 1), Epoch(1)).await.unwrap();
+        assert!(pool.open(replica_index(2, 1)).is_none() && pool.stat(replica_index(2, 1)).is_none());
         // Only one device has space. It is used even if it holds the other replica, which is better than
         // failing.
-        pool.create(shard(2, 1), Epoch(1)).await.unwrap();
+        pool.create(replica_index(2, 1), Epoch(1)).await.unwrap();
     });
 }
 
@@ -169,20 +172,23 @@ fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
 fn both_replicas_of_a_segment_are_made_again_where_they_were() {
     with(&[geometry(), geometry()], |_, pool, _| async move {
         let homes = |segment| {
-            let device = |at| pool.open(shard(segment, at)).unwrap().device();
+            let device = |at| pool.open(replica_index(segment, at)).unwrap().device();
             [device(0), device(1)]
         };
         for (segment, first) in [(1, 0), (2, 1)] {
-            let stores = CopyStore::all(&pool, 2);
+            let stores = ReplicaStore::all(&pool, 2);
             for at in [first, 1 - first] {
-                stores[usize::from(at)].create(shard(segment, at), Epoch(segment.into())).await.unwrap();
+                stores[usize::from(at)]
+                    .create(replica_index(segment, at), Epoch(segment.into()))
+                    .await
+                    .unwrap();
             }
             if segment == 1 {
                 continue;
             }
             assert!(homes(1)[0] == homes(2)[1] && homes(1)[1] == homes(2)[0]);
             for at in 0..2 {
-                let other_name = shard(1, at + SHARDS_MAX as u8);
+                let other_name = replica_index(1, at + REPLICAS_MAX as u8);
                 let again = stores[usize::from(at)].create(other_name, Epoch(2)).await.unwrap();
                 assert_eq!(again.device(), homes(1)[usize::from(at)]);
             }
@@ -195,7 +201,7 @@ fn a_fence_holds_on_all_devices_those_to_come_included() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
         pool.fence(LaneKey(1), Epoch(5)).await.unwrap();
         assert!(stores.iter().all(|store| store.fence_of(LaneKey(1)) == Epoch(5)));
-        let late = pool.create(shard(1, 0), Epoch(4)).await.err();
+        let late = pool.create(replica_index(1, 0), Epoch(4)).await.err();
         assert_eq!(late, Some(StoreError::Fenced { fence: 5 }));
         // Two stores with different fences are merged into one pool.
         let one = Pool::new(&env, Uuid::nil());
@@ -218,13 +224,13 @@ fn a_fence_holds_on_all_devices_those_to_come_included() {
 fn a_device_is_drained_while_it_is_used_and_then_removed() {
     with(&[geometry(), geometry(), larger()], |env, pool, stores| async move {
         for segment in 0..6 {
-            write(&env, &pool, shard(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
+            write(&env, &pool, replica_index(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
         }
         // Put an open chunk on the device that will be removed.
         let mut open = 10;
         loop {
-            write(&env, &pool, shard(open, 0), 512, None).await.unwrap();
-            if pool.open(shard(open, 0)).unwrap().device() == device(2) {
+            write(&env, &pool, replica_index(open, 0), 512, None).await.unwrap();
+            if pool.open(replica_index(open, 0)).unwrap().device() == device(2) {
                 break;
             }
             open += 1;
@@ -239,19 +245,22 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         let drained = pool.drain(device(2), |progress| steps.push(progress.chunks_moved)).await.unwrap();
         assert!(reading.await.is_ok());
         assert_ne!(handle.device(), device(2));
-        assert_eq!(drained.open, [shard(open, 0)]);
+        assert_eq!(drained.open, [replica_index(open, 0)]);
         assert_eq!((drained.unreadable.len(), steps.len()), (0, drained.progress.chunks_total));
         assert_eq!(stores[2].list(None).len(), 1);
         for segment in 0..6 {
-            assert!(is_whole(&env, &pool, shard(segment, 0), 8192 - segment * 700).await, "{segment}");
+            assert!(
+                is_whole(&env, &pool, replica_index(segment, 0), 8192 - segment * 700).await,
+                "{segment}"
+            );
         }
         // The writer continues and seals its chunk. New chunks go to other devices.
-        let chunk = pool.open(shard(open, 0)).unwrap();
+        let chunk = pool.open(replica_index(open, 0)).unwrap();
         chunk.append(Epoch(1), 512, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 512, next: None }).await.unwrap();
-        assert_ne!(pool.create(shard(99, 0), Epoch(1)).await.unwrap().device(), device(2));
+        assert_ne!(pool.create(replica_index(99, 0), Epoch(1)).await.unwrap().device(), device(2));
         let drained = pool.drain(device(2), |_| ()).await.unwrap();
-        assert!(drained.open.is_empty() && is_whole(&env, &pool, shard(open, 0), 512).await);
+        assert!(drained.open.is_empty() && is_whole(&env, &pool, replica_index(open, 0), 512).await);
         assert_eq!(pool.remove(device(2), false), Ok(vec![]));
         assert_eq!(stores[2].info().free, stores[2].info().slots);
         assert_eq!(pool.delete(moving.id, Epoch(1)).await, Ok(()));
@@ -264,17 +273,18 @@ fn a_drain_without_room_says_so_and_loses_nothing() {
     with(&[geometry(), larger()], |env, pool, _| async move {
         let count = SLOTS as u32 + 3;
         for segment in 0..count {
-            write(&env, &pool, shard(segment, 0), 512, Some(512)).await.unwrap();
+            write(&env, &pool, replica_index(segment, 0), 512, Some(512)).await.unwrap();
         }
-        let on_it = (0..count).filter(|&n| pool.open(shard(n, 0)).unwrap().device() == device(1)).count();
+        let on_it =
+            (0..count).filter(|&n| pool.open(replica_index(n, 0)).unwrap().device() == device(1)).count();
         let error = pool.drain(device(1), |_| ()).await.unwrap_err();
-        let PoolError::NoPlace { left, .. } = error else { panic!("{error}") };
+        let PoolError::NoTarget { left, .. } = error else { panic!("{error}") };
         assert!(left > 0 && left < on_it, "{left} of {on_it}");
         for segment in 0..count {
-            assert!(is_whole(&env, &pool, shard(segment, 0), 512).await);
+            assert!(is_whole(&env, &pool, replica_index(segment, 0), 512).await);
         }
         pool.reopen(device(1)).unwrap();
-        assert!(pool.create(shard(99, 0), Epoch(1)).await.is_ok());
+        assert!(pool.create(replica_index(99, 0), Epoch(1)).await.is_ok());
     });
 }
 
@@ -283,7 +293,7 @@ fn a_drain_without_room_says_so_and_loses_nothing() {
 fn a_drain_of_a_device_that_is_taken_out_fails() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
         for segment in 0..6 {
-            write(&env, &pool, shard(segment, 0), 8192, Some(8192)).await.unwrap();
+            write(&env, &pool, replica_index(segment, 0), 8192, Some(8192)).await.unwrap();
         }
         let (held, free) = (stores[0].list(None), stores[1].info().free);
         assert!(held.len() > 1);
@@ -305,7 +315,7 @@ fn a_drain_of_a_device_that_is_taken_out_fails() {
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, held.len());
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
         for segment in 0..6 {
-            assert!(is_whole(&env, &pool, shard(segment, 0), 8192).await, "{segment}");
+            assert!(is_whole(&env, &pool, replica_index(segment, 0), 8192).await, "{segment}");
         }
     });
 }
@@ -338,16 +348,16 @@ fn devices_that_do_not_fit_are_refused() {
         // to the larger.
         let pool = Pool::new(&env, Uuid::nil());
         pool.add(stores[2].clone()).await.unwrap();
-        write(&env, &pool, shard(9, 0), 4096, None).await.unwrap();
+        write(&env, &pool, replica_index(9, 0), 4096, None).await.unwrap();
         pool.add(stores[0].clone()).await.unwrap();
         assert_eq!(pool.info().align_bytes, 4096);
-        write(&env, &pool, shard(1, 0), 8192, Some(4700)).await.unwrap();
-        assert_eq!(pool.open(shard(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, replica_index(1, 0), 8192, Some(4700)).await.unwrap();
+        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
         pool.drain(device(0), |_| ()).await.unwrap();
-        let chunk = pool.open(shard(1, 0)).unwrap();
+        let chunk = pool.open(replica_index(1, 0)).unwrap();
         let data = chunk.read(0, env.buffers().alloc(8192).await).await.unwrap();
         let mut wanted = vec![0; 4700];
-        fill(shard(1, 0), 0, 0, &mut wanted);
+        fill(replica_index(1, 0), 0, 0, &mut wanted);
         assert!(data[..4700] == wanted[..] && chunk.device() == device(2));
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -362,13 +372,13 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
         let (pool, _) = bench.pool_on_failing(&env, 8, false).await;
         // A flush, two headers, data and two headers make six operations. The seventh and eighth write the
         // headers of the next chunk on that disk.
-        write(&env, &pool, shard(1, 0), 512, Some(512)).await.unwrap();
-        assert_eq!(pool.open(shard(1, 0)).unwrap().device(), device(0));
-        write(&env, &pool, shard(2, 0), 512, Some(512)).await.unwrap();
-        let refused = write(&env, &pool, shard(3, 0), 512, Some(512)).await;
+        write(&env, &pool, replica_index(1, 0), 512, Some(512)).await.unwrap();
+        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, replica_index(2, 0), 512, Some(512)).await.unwrap();
+        let refused = write(&env, &pool, replica_index(3, 0), 512, Some(512)).await;
         assert_eq!(refused, Err(StoreError::Exists), "the failed one may have it");
         for segment in 4..7 {
-            write(&env, &pool, shard(segment, 0), 512, Some(512)).await.unwrap();
+            write(&env, &pool, replica_index(segment, 0), 512, Some(512)).await.unwrap();
         }
         assert!(pool.stores()[0].info().failed && !pool.info().failed);
         assert_eq!(pool.fence(LaneKey(1), Epoch(1)).await, Ok(()), "the failed one cannot be written anyway");
@@ -376,7 +386,7 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
         assert_eq!((drained.progress.chunks_moved, drained.open.len()), (1, 0));
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
         for segment in [1, 2, 4, 5, 6] {
-            assert!(is_whole(&env, &pool, shard(segment, 0), 512).await);
+            assert!(is_whole(&env, &pool, replica_index(segment, 0), 512).await);
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -392,10 +402,10 @@ fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
         drop(bench.format(&env).await);
         // Operation 1 is the flush on open, 2 is the first header, and 3, the second header, fails.
         let (pool, _) = bench.pool_on_failing(&env, 3, false).await;
-        let segments = Segments::new(shard(0, 0).lane, vec![pool]);
+        let segments = Segments::new(replica_index(0, 0).lane, vec![pool]);
         let made = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
         let (segment, replicas) = made.unwrap();
-        let (id, chunk) = (shard(segment.0, 0), &replicas[0].chunk);
+        let (id, chunk) = (replica_index(segment.0, 0), &replicas[0].chunk);
         assert_eq!(chunk.device(), device(1));
         let mut buf = env.buffers().alloc(512).await;
         fill(id, 0, 0, &mut buf);
@@ -417,7 +427,7 @@ fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
         drop(bench.format(&env).await);
         // The flush on open and five operations for the chunk succeed. The fence write fails.
         let (pool, _) = bench.pool_on_failing(&env, 7, false).await;
-        write(&env, &pool, shard(1, 0), 512, Some(512)).await.unwrap();
+        write(&env, &pool, replica_index(1, 0), 512, Some(512)).await.unwrap();
         pool.fence(LaneKey(1), Epoch(1)).await.unwrap();
         assert!(pool.stores()[0].info().failed);
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, 1);
@@ -427,9 +437,11 @@ fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
             deleted.extend(pool.add(Store::open(env.clone(), tap).await.unwrap()).await.unwrap().deleted);
             pool.close(device(0)).unwrap();
         }
-        assert_eq!(deleted, [(device(0), shard(1, 0))]);
-        assert_eq!(pool.open(shard(1, 0)).unwrap().device(), device(1));
-        assert!(pool.stores()[0].list(None).is_empty() && is_whole(&env, &pool, shard(1, 0), 512).await);
+        assert_eq!(deleted, [(device(0), replica_index(1, 0))]);
+        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(1));
+        assert!(
+            pool.stores()[0].list(None).is_empty() && is_whole(&env, &pool, replica_index(1, 0), 512).await
+        );
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -448,8 +460,8 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
     sim.goal_on(bench.node, 0, move |env| async move {
         drop(bench.format(&env).await);
         let pool = bench.pool(&env, None).await;
-        write(&env, &pool, shard(1, 0), 8192, Some(8192)).await.unwrap();
-        assert_eq!(pool.open(shard(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, replica_index(1, 0), 8192, Some(8192)).await.unwrap();
+        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
         let set = move |disks: &Bench, has: bool| {
             disks.control.set_disk_faults(disks.disks[0], has.then_some(faults));
         };
@@ -462,7 +474,7 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
             set(&disks, begins);
         });
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, 1);
-        assert!(is_whole(&env, &pool, shard(1, 0), 8192).await);
+        assert!(is_whole(&env, &pool, replica_index(1, 0), 8192).await);
         let used: Vec<_> = pool.stores().iter().map(|store| store.info().slots - store.info().free).collect();
         assert_eq!(used, [0, 1]);
     });
@@ -505,7 +517,7 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
         assert_eq!(pool.fence(LaneKey(1), Epoch(2)).await, Ok(()));
         let took = env.now().since(begun);
         assert!(took < Duration::from_secs(10), "{took:?}");
-        let refused = pool.create(shard(1, 0), Epoch(1)).await.err();
+        let refused = pool.create(replica_index(1, 0), Epoch(1)).await.err();
         assert_eq!(refused, Some(StoreError::Fenced { fence: 2 }));
         count.hangs.set(false);
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
@@ -524,7 +536,7 @@ fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        let again = shard(1, SHARDS_MAX as u8);
+        let again = replica_index(1, REPLICAS_MAX as u8);
         // Operation 1 is the flush on open, and 2 is the first header.
         let (pool, count) = bench.pool_on_failing(&env, 2, true).await;
         let creating = pool.create(again, Epoch(1));
@@ -557,7 +569,7 @@ fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
         drop(disks.format(&env).await);
         let pool = disks.pool(&env, None).await;
         for segment in 0..4 {
-            write(&env, &pool, shard(segment, 0), 4096, Some(3000)).await.unwrap();
+            write(&env, &pool, replica_index(segment, 0), 4096, Some(3000)).await.unwrap();
         }
         drop(pool);
         disks.count.issued.set(0);
@@ -576,7 +588,7 @@ fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
         control.spawn_on(disks.node, 0, |env| async move {
             let pool = again.pool(&env, None).await;
             for segment in 0..4 {
-                if !is_whole(&env, &pool, shard(segment, 0), 3000).await {
+                if !is_whole(&env, &pool, replica_index(segment, 0), 3000).await {
                     told.borrow_mut().push_str("a chunk is not whole; ");
                 }
             }

@@ -211,14 +211,14 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
         assert_eq!(store.info().free, 0);
         assert_eq!(store.create(of(SegmentKind::Log, 9), Epoch(2)).await.err(), Some(StoreError::Full));
         store.create_reserved(of(SegmentKind::Log, 9), Epoch(2)).await.unwrap();
-        store.create_reserved(of(SegmentKind::Moved, 10), Epoch(2)).await.unwrap();
+        store.create_reserved(of(SegmentKind::Relocated, 10), Epoch(2)).await.unwrap();
         for segment in 0..3 {
             assert_eq!(store.info().free, 0, "the reserve comes first");
             store.delete(id(1, segment), Epoch(2)).await.unwrap();
         }
         store.delete(id(1, 3), Epoch(2)).await.unwrap();
         store.delete(of(SegmentKind::Log, 9), Epoch(2)).await.unwrap();
-        store.delete(of(SegmentKind::Moved, 10), Epoch(2)).await.unwrap();
+        store.delete(of(SegmentKind::Relocated, 10), Epoch(2)).await.unwrap();
         assert_eq!(store.info().free, SLOTS as u32 - 5);
     });
 }
@@ -243,7 +243,7 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
             most
         };
         assert_eq!(create(SegmentKind::Map, 18).await, 18);
-        assert_eq!(create(SegmentKind::Moved, RESERVE).await, 9, "what one round needs");
+        assert_eq!(create(SegmentKind::Relocated, RESERVE).await, 9, "what one round needs");
         assert_eq!(create(SegmentKind::Checkpoint, RESERVE).await, 3, "which a checkpoint ends");
         for id in made {
             store.delete(id, Epoch(1)).await.unwrap();

@@ -9,13 +9,13 @@ use ashlar_engine::format::checkpoint::{
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
 use ashlar_engine::format::map_page;
-use ashlar_engine::format::record::{BlockSum, Extent, Header, encode_header};
+use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::Arrivals;
 use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
 use ashlar_engine::lane::Compression;
-use ashlar_engine::log::{Place, Position};
+use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
-use ashlar_engine::segment::ShardSet;
+use ashlar_engine::segment::ReplicaSet;
 use ashlar_engine_fuzz::{ALIGN, LANE, SEGMENT};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
@@ -24,17 +24,17 @@ const VOLUME: u32 = 4;
 
 pub fn all() {
     let save = |name: &str, kind: SegmentKind, bytes: &[u8]| {
-        let id = ChunkId { lane: LANE, segment: SEGMENT, kind, shard: 0 };
+        let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
         let found = scan(id, true, ALIGN, &padded(bytes.to_vec()));
-        assert!(found.whole > 0 && found.flaws.is_empty(), "{name}: {found:?}");
+        assert!(found.intact > 0 && found.corrupt.is_empty(), "{name}: {found:?}");
         super::structure("segment_format", name, (kind as u8 - 1, 4), bytes);
     };
     save("log-data", SegmentKind::Log, &data());
     save("log-controls", SegmentKind::Log, &record(2, &controls()));
     save("pages", SegmentKind::Map, &pages());
     let (blocks, arrivals) = moved();
-    save("moved", SegmentKind::Moved, &[&blocks[..], &arrivals].concat());
-    save("moved-arrivals", SegmentKind::Moved, &arrivals);
+    save("moved", SegmentKind::Relocated, &[&blocks[..], &arrivals].concat());
+    save("moved-arrivals", SegmentKind::Relocated, &arrivals);
     save("checkpoint", SegmentKind::Checkpoint, &padded(checkpoint().encode()).repeat(2));
     assert_eq!(delta::decode(&digest()).map(|said| said.len()), Some(5));
     let segments = checkpoint().segments;
@@ -80,11 +80,11 @@ fn record(sequence: u64, extents: &[(Extent<'_>, Vec<u8>)]) -> Vec<u8> {
 /// Encodes records with every kind of extent except control extents.
 fn data() -> Vec<u8> {
     let blocks = [stored(1), stored(3)];
-    let sums = blocks
+    let checksums = blocks
         .each_ref()
-        .map(|block| BlockSum { crc: crc32c(block), granules: (block.len() / GRANULE_BYTES) as u8 });
+        .map(|block| BlockChecksum { crc: crc32c(block), granules: (block.len() / GRANULE_BYTES) as u8 });
     let extents = [
-        (Extent::Data { volume: VOLUME, first: 7, sums: &sums }, blocks.concat()),
+        (Extent::Data { volume: VOLUME, first: 7, checksums: &checksums }, blocks.concat()),
         (Extent::Zero { volume: VOLUME, first: 9, count: 2 }, Vec::new()),
         (Extent::Unmap { volume: VOLUME, first: 11, count: 1 << 20 }, Vec::new()),
     ];
@@ -160,7 +160,7 @@ fn moved() -> (Vec<u8>, Vec<u8>) {
 
 /// Encodes a metadata delta: a segment start, data, cleared blocks, a control operation and a seal.
 fn digest() -> Vec<u8> {
-    let place = Place { segment: SegmentId(2), granule: 8 };
+    let place = BlockLocation { segment: SegmentId(2), granule: 8 };
     let control = Control::Snapshot { number: 2 }.encode();
     let mut out = vec![1, 2, 0, 0, 0, 3];
     out.extend([VOLUME, 7, 0, place.segment.0, place.granule, 1].map(u32::to_le_bytes).concat());
@@ -193,7 +193,7 @@ fn checkpoint() -> State {
             offset: 4096,
             sequence: 2,
             previous: 6,
-            shards: ShardSet(1),
+            replica_set: ReplicaSet(1),
         },
         birth: 2,
         next_segment: 8,
@@ -208,7 +208,7 @@ fn checkpoint() -> State {
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
             segment(SegmentId(2), SegmentKind::Log, None, None),
-            segment(SegmentId(6), SegmentKind::Moved, None, Some(65536)),
+            segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536)),
         ],
         shared: vec![SharedState { address: entry(64).address(), granules: 64, original: true, copies: 1 }],
         thick: vec![VOLUME],

@@ -24,7 +24,7 @@ pub const FIXED_BYTES: usize = 64;
 pub const EXTENT_BYTES: usize = 24;
 
 /// Size of a block's checksum entry, in bytes.
-pub const SUM_BYTES: usize = 8;
+pub const CHECKSUM_BYTES: usize = 8;
 
 /// Maximum size of a header with its extents, in bytes: about 1000 small writes.
 pub const HEADER_BYTES_MAX: usize = 32 << 10;
@@ -47,19 +47,19 @@ pub fn is_range(first: u64, count: u64) -> bool {
 const CRC_AT: usize = 60;
 
 // The largest data extent fits in a header, and any header fits in a 1 MiB read.
-const _: () = assert!(FIXED_BYTES + EXTENT_BYTES + DATA_BLOCKS_MAX * SUM_BYTES <= HEADER_BYTES_MAX);
+const _: () = assert!(FIXED_BYTES + EXTENT_BYTES + DATA_BLOCKS_MAX * CHECKSUM_BYTES <= HEADER_BYTES_MAX);
 const _: () = assert!(HEADER_BYTES_MAX < 1 << 20);
 
 /// The checksum and stored size of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockSum {
+pub struct BlockChecksum {
     /// The CRC32C of its stored bytes.
     pub crc: u32,
     /// Stored size in granules: 64 if uncompressed, 1 to 63 if compressed, and 0 in [`Self::HOLE`].
     pub granules: u8,
 }
 
-impl BlockSum {
+impl BlockChecksum {
     /// Marks an all-zero block within a data operation. The record stores it in a zero extent, without a
     /// checksum.
     pub const HOLE: Self = Self { crc: 0, granules: 0 };
@@ -71,10 +71,10 @@ impl BlockSum {
     }
 }
 
-/// Returns the total stored size of the blocks described by `sums`, in bytes.
+/// Returns the total stored size of the blocks described by `checksums`, in bytes.
 #[must_use]
-pub fn stored_bytes(sums: &[BlockSum]) -> usize {
-    sums.iter().map(|sum| usize::from(sum.granules) * GRANULE_BYTES).sum()
+pub fn stored_bytes(checksums: &[BlockChecksum]) -> usize {
+    checksums.iter().map(|sum| usize::from(sum.granules) * GRANULE_BYTES).sum()
 }
 
 /// A header without its extents.
@@ -108,7 +108,7 @@ pub enum Extent<'a> {
         /// the first block
         first: u64,
         /// one checksum per block
-        sums: &'a [BlockSum],
+        checksums: &'a [BlockChecksum],
     },
     /// Blocks of zeros.
     Zero {
@@ -144,7 +144,7 @@ impl Extent<'_> {
     #[must_use]
     pub fn header_bytes(&self) -> usize {
         match self {
-            Self::Data { sums, .. } => EXTENT_BYTES + sums.len() * SUM_BYTES,
+            Self::Data { checksums, .. } => EXTENT_BYTES + checksums.len() * CHECKSUM_BYTES,
             _ => EXTENT_BYTES,
         }
     }
@@ -247,19 +247,22 @@ pub fn encode_header<'a>(
 }
 
 fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
-    let (kind, volume, first, count, crc, sums): (u8, u32, u64, u32, u32, &[BlockSum]) = match *extent {
-        Extent::Data { volume, first, sums } => (1, volume, first, sums.len() as u32, 0, sums),
-        Extent::Zero { volume, first, count } => (2, volume, first, count, 0, &[]),
-        Extent::Unmap { volume, first, count } => (3, volume, first, count, 0, &[]),
-        Extent::Control { bytes, crc } => (4, 0, 0, bytes, crc, &[]),
-        Extent::Next(segment) => (5, 0, u64::from(segment.0), 0, 0, &[]),
-    };
+    let (kind, volume, first, count, crc, checksums): (u8, u32, u64, u32, u32, &[BlockChecksum]) =
+        match *extent {
+            Extent::Data { volume, first, checksums } => {
+                (1, volume, first, checksums.len() as u32, 0, checksums)
+            }
+            Extent::Zero { volume, first, count } => (2, volume, first, count, 0, &[]),
+            Extent::Unmap { volume, first, count } => (3, volume, first, count, 0, &[]),
+            Extent::Control { bytes, crc } => (4, 0, 0, bytes, crc, &[]),
+            Extent::Next(segment) => (5, 0, u64::from(segment.0), 0, 0, &[]),
+        };
     out.extend_from_slice(&[kind, 0, 0, 0]);
     out.extend_from_slice(&volume.to_le_bytes());
     out.extend_from_slice(&first.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
     out.extend_from_slice(&crc.to_le_bytes());
-    for sum in sums {
+    for sum in checksums {
         out.extend_from_slice(&sum.crc.to_le_bytes());
         out.extend_from_slice(&[sum.granules, 0, 0, 0]);
     }
@@ -364,8 +367,8 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
                 if !in_volume || blocks as usize > DATA_BLOCKS_MAX {
                     return Err(range);
                 }
-                let end = at + blocks as usize * SUM_BYTES;
-                for sum in bytes.get(at..end).ok_or(RecordError::Extents)?.chunks_exact(SUM_BYTES) {
+                let end = at + blocks as usize * CHECKSUM_BYTES;
+                for sum in bytes.get(at..end).ok_or(RecordError::Extents)?.chunks_exact(CHECKSUM_BYTES) {
                     payload += usize::from(check_sum(sum)?) * GRANULE_BYTES;
                 }
                 at = end;
@@ -427,9 +430,9 @@ impl<'a> Record<'a> {
         is_next.then(|| SegmentId(u64_at(self.extents, 8) as u32))
     }
 
-    /// Calls `each` with every extent and the byte offset of its payload in the record. `sums` is a reusable
+    /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a reusable
     /// scratch buffer.
-    pub fn for_each(&self, sums: &mut Vec<BlockSum>, mut each: impl FnMut(Extent<'_>, usize)) {
+    pub fn for_each(&self, checksums: &mut Vec<BlockChecksum>, mut each: impl FnMut(Extent<'_>, usize)) {
         let (mut at, mut place) = (0, self.payload_at());
         while at < self.extents.len() {
             let extent = &self.extents[at..at + EXTENT_BYTES];
@@ -438,16 +441,16 @@ impl<'a> Record<'a> {
             let (first, count) = (u64_at(extent, 8), u32_at(extent, 16));
             match extent[0] {
                 1 => {
-                    let end = at + count as usize * SUM_BYTES;
-                    sums.clear();
-                    sums.extend(
+                    let end = at + count as usize * CHECKSUM_BYTES;
+                    checksums.clear();
+                    checksums.extend(
                         self.extents[at..end]
-                            .chunks_exact(SUM_BYTES)
-                            .map(|sum| BlockSum { crc: u32_at(sum, 0), granules: sum[4] }),
+                            .chunks_exact(CHECKSUM_BYTES)
+                            .map(|sum| BlockChecksum { crc: u32_at(sum, 0), granules: sum[4] }),
                     );
                     at = end;
-                    each(Extent::Data { volume, first, sums }, place);
-                    place += stored_bytes(sums);
+                    each(Extent::Data { volume, first, checksums }, place);
+                    place += stored_bytes(checksums);
                 }
                 2 => each(Extent::Zero { volume, first, count }, place),
                 3 => each(Extent::Unmap { volume, first, count }, place),
@@ -480,8 +483,8 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
         at += EXTENT_BYTES;
         let count = u32_at(extent, 16) as usize;
         if extent[0] == 1 {
-            let end = at + count * SUM_BYTES;
-            for sum in record.extents[at..end].chunks_exact(SUM_BYTES) {
+            let end = at + count * CHECKSUM_BYTES;
+            for sum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
                 let block_end = place + usize::from(sum[4]) * GRANULE_BYTES;
                 if crc32c(&bytes[place..block_end]) != u32_at(sum, 0) {
                     return Err(RecordError::Payload(place));

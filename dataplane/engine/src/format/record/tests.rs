@@ -39,7 +39,7 @@ fn header() -> impl Strategy<Value = Header> {
 
 /// Encodes a record from `header` and `parts`.
 fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
-    let (mut payload, mut sums) = (Vec::new(), Vec::new());
+    let (mut payload, mut checksums) = (Vec::new(), Vec::new());
     for part in parts {
         match part {
             Part::Data(_, _, blocks) => {
@@ -48,22 +48,22 @@ fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
                     .map(|&(granules, fill)| {
                         let bytes = vec![fill; usize::from(granules) * GRANULE_BYTES];
                         payload.extend_from_slice(&bytes);
-                        BlockSum { crc: crc32c(&bytes), granules }
+                        BlockChecksum { crc: crc32c(&bytes), granules }
                     })
                     .collect();
-                sums.push(blocks);
+                checksums.push(blocks);
             }
             Part::Control(bytes) => {
                 payload.extend_from_slice(bytes);
                 payload.resize(payload.len().next_multiple_of(GRANULE_BYTES), 0);
-                sums.push(Vec::new());
+                checksums.push(Vec::new());
             }
-            Part::Zero(..) | Part::Unmap(..) => sums.push(Vec::new()),
+            Part::Zero(..) | Part::Unmap(..) => checksums.push(Vec::new()),
         }
     }
     header.payload_bytes = payload.len() as u32;
     let mut out = Vec::new();
-    let extents = parts.iter().zip(&sums).map(|(part, sums)| extent(part, sums));
+    let extents = parts.iter().zip(&checksums).map(|(part, checksums)| extent(part, checksums));
     encode_header(&header, extents, &mut out);
     let align = 1 << header.align_shift;
     out.resize(out.len().next_multiple_of(align), 0);
@@ -72,9 +72,9 @@ fn build(mut header: Header, parts: &[Part]) -> Vec<u8> {
     out
 }
 
-fn extent<'a>(part: &'a Part, sums: &'a [BlockSum]) -> Extent<'a> {
+fn extent<'a>(part: &'a Part, checksums: &'a [BlockChecksum]) -> Extent<'a> {
     match part {
-        &Part::Data(volume, first, _) => Extent::Data { volume, first, sums },
+        &Part::Data(volume, first, _) => Extent::Data { volume, first, checksums },
         &Part::Zero(volume, first, count) => Extent::Zero { volume, first, count },
         &Part::Unmap(volume, first, count) => Extent::Unmap { volume, first, count },
         Part::Control(bytes) => Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) },
@@ -155,10 +155,10 @@ proptest! {
         let (mut at, mut room) = (0, Vec::new());
         record.for_each(&mut room, |extent, place| {
             match (&parts[at], extent) {
-                (Part::Data(v, f, blocks), Extent::Data { volume, first, sums }) => {
-                    assert_eq!((volume, first, sums.len()), (*v, *f, blocks.len()));
+                (Part::Data(v, f, blocks), Extent::Data { volume, first, checksums }) => {
+                    assert_eq!((volume, first, checksums.len()), (*v, *f, blocks.len()));
                     let mut from = place;
-                    for (sum, &(granules, fill)) in sums.iter().zip(blocks) {
+                    for (sum, &(granules, fill)) in checksums.iter().zip(blocks) {
                         let end = from + usize::from(granules) * GRANULE_BYTES;
                         assert_eq!(sum.granules, granules);
                         assert!(bytes[from..end].iter().all(|&byte| byte == fill));

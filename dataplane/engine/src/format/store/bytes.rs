@@ -3,7 +3,7 @@
 use ashlar_codec::{crc32c, crc32c_append};
 use uuid::Uuid;
 
-use super::Damage;
+use super::DecodeError;
 
 /// Offset of the checksum in every structure.
 const CRC_AT: usize = 8;
@@ -49,18 +49,22 @@ pub fn seal(bytes: &mut [u8]) {
 }
 
 /// Checks magic and checksum.
-pub fn check(bytes: &[u8], magic: [u8; 8]) -> Result<(), Damage> {
+pub fn check(bytes: &[u8], magic: [u8; 8]) -> Result<(), DecodeError> {
     if bytes[..8] != magic {
-        return Err(if bytes.iter().all(|&byte| byte == 0) { Damage::Blank } else { Damage::Magic });
+        return Err(if bytes.iter().all(|&byte| byte == 0) {
+            DecodeError::Blank
+        } else {
+            DecodeError::Magic
+        });
     }
-    if u32_at(bytes, CRC_AT) != checksum(bytes) { Err(Damage::Checksum) } else { Ok(()) }
+    if u32_at(bytes, CRC_AT) != checksum(bytes) { Err(DecodeError::Checksum) } else { Ok(()) }
 }
 
 /// Checks that a reserved range is zero.
-pub fn reserved(bytes: &[u8]) -> Result<(), Damage> {
+pub fn reserved(bytes: &[u8]) -> Result<(), DecodeError> {
     valid(bytes.iter().all(|&byte| byte == 0), "reserved range")
 }
 
-pub fn valid(holds: bool, field: &'static str) -> Result<(), Damage> {
-    if holds { Ok(()) } else { Err(Damage::Field(field)) }
+pub fn valid(holds: bool, field: &'static str) -> Result<(), DecodeError> {
+    if holds { Ok(()) } else { Err(DecodeError::Field(field)) }
 }

@@ -5,7 +5,7 @@
 use uuid::Uuid;
 
 use super::bytes::{check, put, reserved, seal, u32_at, u64_at, uuid_at, valid};
-use super::{Damage, PAGE_BYTES};
+use super::{DecodeError, PAGE_BYTES};
 use crate::ids::{Epoch, LaneKey};
 
 const MAGIC: [u8; 8] = *b"ASHLFENC";
@@ -65,7 +65,7 @@ impl FencePage {
     ///
     /// # Errors
     /// The first defect found in `bytes`.
-    pub fn decode(bytes: &[u8; PAGE]) -> Result<Self, Damage> {
+    pub fn decode(bytes: &[u8; PAGE]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
         reserved(&bytes[40..ENTRIES_AT])?;
         let mut entries = Vec::with_capacity(FENCE_PAGE_ENTRIES);

@@ -54,7 +54,7 @@ pub const COMPATIBLE_KNOWN: u64 = 0;
 
 /// A defect in a structure read from a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Damage {
+pub enum DecodeError {
     /// All bytes are zero.
     #[error("it is blank")]
     Blank,

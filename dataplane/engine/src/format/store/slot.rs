@@ -6,7 +6,7 @@
 
 use uuid::Uuid;
 
-use super::Damage;
+use super::DecodeError;
 use super::bytes::{check, put, reserved, seal, u8_at, u16_at, u32_at, u64_at, uuid_at, valid};
 use crate::chunks::Seal;
 use crate::ids::{
@@ -87,7 +87,7 @@ impl SlotHeader {
     ///
     /// # Errors
     /// The first defect found in `bytes`.
-    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, Damage> {
+    pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
         reserved(&bytes[46..48])?;
         reserved(&bytes[76..])?;
@@ -104,7 +104,7 @@ impl SlotHeader {
             OPEN => Content::Open(label(bytes)?),
             COPYING => Content::Copying(label(bytes)?),
             SEALED => Content::Sealed(label(bytes)?, seal_of(bytes)?),
-            _ => return Err(Damage::Field("state")),
+            _ => return Err(DecodeError::Field("state")),
         };
         let (device, sequence, slot) = (uuid_at(bytes, 16), u64_at(bytes, 32), u32_at(bytes, 40));
         Ok(Self { device, slot, sequence, content })
@@ -114,21 +114,21 @@ impl SlotHeader {
 fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch }: Label) {
     bytes[12] = state;
     bytes[13] = id.kind as u8;
-    bytes[14] = id.shard;
+    bytes[14] = id.replica_index;
     put(bytes, 44, id.lane.index.to_le_bytes());
     put(bytes, 48, id.lane.key.0.to_le_bytes());
     put(bytes, 56, id.segment.0.to_le_bytes());
     put(bytes, 64, epoch.0.to_le_bytes());
 }
 
-fn label(bytes: &[u8]) -> Result<Label, Damage> {
-    let kind = SegmentKind::of(u8_at(bytes, 13)).ok_or(Damage::Field("kind"))?;
+fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
+    let kind = SegmentKind::of(u8_at(bytes, 13)).ok_or(DecodeError::Field("kind"))?;
     let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
-    let id = ChunkId { lane, segment: SegmentId(u32_at(bytes, 56)), kind, shard: u8_at(bytes, 14) };
+    let id = ChunkId { lane, segment: SegmentId(u32_at(bytes, 56)), kind, replica_index: u8_at(bytes, 14) };
     Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)) })
 }
 
-fn seal_of(bytes: &[u8]) -> Result<Seal, Damage> {
+fn seal_of(bytes: &[u8]) -> Result<Seal, DecodeError> {
     let (flags, next, length) = (u8_at(bytes, 15), u32_at(bytes, 60), u32_at(bytes, 72));
     valid(flags & !HAS_NEXT == 0, "flags")?;
     valid(flags & HAS_NEXT != 0 || next == 0, "next segment")?;
@@ -144,10 +144,15 @@ mod tests {
 
     fn labels() -> impl Strategy<Value = Label> {
         let kind = (1_u8..=4).prop_map(|code| SegmentKind::of(code).unwrap());
-        (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(|((key, lane, segment, shard, epoch), kind)| {
-            let lane = LaneId { key: LaneKey(key), index: lane };
-            Label { id: ChunkId { lane, segment: SegmentId(segment), kind, shard }, epoch: Epoch(epoch) }
-        })
+        (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(
+            |((key, lane, segment, replica_index, epoch), kind)| {
+                let lane = LaneId { key: LaneKey(key), index: lane };
+                Label {
+                    id: ChunkId { lane, segment: SegmentId(segment), kind, replica_index },
+                    epoch: Epoch(epoch),
+                }
+            },
+        )
     }
 
     fn headers() -> impl Strategy<Value = SlotHeader> {

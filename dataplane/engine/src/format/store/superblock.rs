@@ -7,7 +7,7 @@
 use uuid::Uuid;
 
 use super::bytes::{check, put, reserved, seal, u16_at, u32_at, u64_at, uuid_at, valid};
-use super::{COMPATIBLE_KNOWN, Damage, INCOMPATIBLE_KNOWN, PAGE_BYTES, SLOT_HEADERS_BYTES, VERSION};
+use super::{COMPATIBLE_KNOWN, DecodeError, INCOMPATIBLE_KNOWN, PAGE_BYTES, SLOT_HEADERS_BYTES, VERSION};
 use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES};
 
 /// The encoded length, in bytes: one sector of any device.
@@ -102,7 +102,7 @@ impl Geometry {
     }
 
     /// Validates the geometry. Values read from a device must not be used in arithmetic before this check.
-    fn check(&self) -> Result<(), Damage> {
+    fn check(&self) -> Result<(), DecodeError> {
         let page = u64::from(PAGE_BYTES);
         let slot = self.slot_bytes;
         valid(slot.is_power_of_two() && (SLOT_BYTES_MIN..=SLOT_BYTES_MAX).contains(&slot), "slot size")?;
@@ -161,16 +161,16 @@ impl Superblock {
     /// # Errors
     /// The first defect found in `bytes`. The version is checked before the features, and the features before
     /// the remaining fields.
-    pub fn decode(bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<Self, Damage> {
+    pub fn decode(bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<Self, DecodeError> {
         check(bytes, MAGIC)?;
         let version = u16_at(bytes, 12);
         if version > VERSION as u16 {
-            return Err(Damage::Newer(version));
+            return Err(DecodeError::Newer(version));
         }
         valid(version > 0, "version")?;
         let unknown = u64_at(bytes, 16) & !INCOMPATIBLE_KNOWN;
         if unknown != 0 {
-            return Err(Damage::Features(unknown));
+            return Err(DecodeError::Features(unknown));
         }
         let compatible = u64_at(bytes, 24);
         if compatible & !COMPATIBLE_KNOWN == 0 {
@@ -207,7 +207,7 @@ mod tests {
     }
 
     /// Decodes the example after applying `change` and recomputing the checksum.
-    fn with(change: impl FnOnce(&mut [u8; SUPERBLOCK_BYTES])) -> Result<Superblock, Damage> {
+    fn with(change: impl FnOnce(&mut [u8; SUPERBLOCK_BYTES])) -> Result<Superblock, DecodeError> {
         let mut bytes = example().encode();
         change(&mut bytes);
         seal(&mut bytes);
@@ -228,15 +228,15 @@ mod tests {
 
     #[test]
     fn what_is_newer_or_unknown_is_named() {
-        assert_eq!(with(|b| b[12] = 2), Err(Damage::Newer(2)));
-        assert_eq!(with(|b| b[16] = 4), Err(Damage::Features(4)));
-        assert_eq!(with(|b| b[200] = 1), Err(Damage::Field("reserved range")));
-        assert_eq!(with(|b| b[14] = 1), Err(Damage::Field("reserved range")));
-        assert_eq!(with(|b| b[75] = 1), Err(Damage::Field("slot size")));
-        assert_eq!(with(|b| put(b, 76, [255; 4])), Err(Damage::Field("number of slots")));
-        assert_eq!(with(|b| put(b, 96, [255; 8])), Err(Damage::Field("place of the slots")));
-        assert_eq!(Superblock::decode(&[0; SUPERBLOCK_BYTES]), Err(Damage::Blank));
-        assert_eq!(Superblock::decode(&[1; SUPERBLOCK_BYTES]), Err(Damage::Magic));
+        assert_eq!(with(|b| b[12] = 2), Err(DecodeError::Newer(2)));
+        assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
+        assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
+        assert_eq!(with(|b| b[14] = 1), Err(DecodeError::Field("reserved range")));
+        assert_eq!(with(|b| b[75] = 1), Err(DecodeError::Field("slot size")));
+        assert_eq!(with(|b| put(b, 76, [255; 4])), Err(DecodeError::Field("number of slots")));
+        assert_eq!(with(|b| put(b, 96, [255; 8])), Err(DecodeError::Field("place of the slots")));
+        assert_eq!(Superblock::decode(&[0; SUPERBLOCK_BYTES]), Err(DecodeError::Blank));
+        assert_eq!(Superblock::decode(&[1; SUPERBLOCK_BYTES]), Err(DecodeError::Magic));
     }
 
     #[test]

@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn checkpoint(&self) -> Result<(), LaneError> {
         // Recovery must be able to start in this position's segment. No await separates this from the
         // barrier.
-        let position = self.log().settled().await?;
+        let position = self.log().sealed_position().await?;
         let frozen = self.freeze(position);
         // Wake writers that wait for checkpoint headroom: further changes belong to the next checkpoint.
         self.progressed.notify();
@@ -435,7 +435,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let has_twin = !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
         let is_known = std::mem::replace(&mut state.has_twin, has_twin) == has_twin;
         let room = len * (1 + usize::from(has_twin));
-        let fits = place.writer.as_ref().is_some_and(|writer| writer.room() as usize >= room);
+        let fits = place.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= room);
         if !fits {
             let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
             state.segment = next.segment();

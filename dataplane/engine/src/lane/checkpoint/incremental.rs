@@ -28,7 +28,7 @@ use crate::lane::state::Core;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::{Changes, Entry};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 /// Limit on the segments with incremental checkpoints, excluding the open one. They occupy slots until the
 /// next full checkpoint. The limit is `KEPT_MAX` or 1 per `SLOTS_PER_KEPT` slots, whichever is greater.
@@ -107,10 +107,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !self.segments.is_replicated() {
             return false;
         }
-        let could = self.segments.placeable(ShardSet::EMPTY).len();
+        let could = self.segments.placeable(ReplicaSet::EMPTY).len();
         let place = self.checkpoints.borrow();
         let mut needed = place.iter().flat_map(CheckpointSegments::needed);
-        needed.any(|segment| self.segments.shards(segment).len() < could)
+        needed.any(|segment| self.segments.replica_set(segment).len() < could)
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.
@@ -122,7 +122,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
     /// are no longer needed. Returns once the checkpoint is durable.
     pub(crate) async fn checkpoint_log(&self) -> Result<(), LaneError> {
-        let position = self.log().settled().await?;
+        let position = self.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
         if !self.may_be_incremental() {
             return self.checkpoint().await;

@@ -67,7 +67,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !before.is_empty() {
             self.write_incremental(cut, before, Some(pages)).await?;
         }
-        let position = self.log().settled().await?;
+        let position = self.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
         let logged = self.shared.logged_bytes.get();
         let digest = self.shared.digest.borrow_mut().take();

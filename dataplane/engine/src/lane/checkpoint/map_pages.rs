@@ -84,7 +84,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await?;
         self.core().volatile_from = Some(stream.end());
         for some in saved.chunks(EVICTED_PER_YIELD) {
-            some.iter().for_each(|block| tree.let_go_of_leaf(*block));
+            some.iter().for_each(|block| tree.release_leaf(*block));
             self.core().shrink(self.leaves_max.get(), 2 * some.len());
             yield_now().await;
         }

@@ -119,7 +119,7 @@ impl Core {
 
     /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
     fn present(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
-        if entry.is_empty() || entry.is_copy() {
+        if entry.is_empty() || entry.is_reflink() {
             return None;
         }
         let address = self.table.resolve(entry.address()).filter(|address| *address != entry.address())?;

@@ -232,7 +232,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let stored = &bytes[start..start + usize::from(item.granules) * GRANULE_BYTES];
             let stream = &mut streams[self.stream_for(item)];
             if stream.is_none() {
-                *stream = Some(self.stream(SegmentKind::Moved).await?);
+                *stream = Some(self.stream(SegmentKind::Relocated).await?);
             }
             let to = self.push(stream.as_mut().expect("the stream is open"), *item, stored).await?;
             let (from, granules) = (item.address.position, u32::from(item.granules));

@@ -1,4 +1,4 @@
-//! Cross-lane GC requests between lanes that share stores: see [`Chunks::ask_others`].
+//! Cross-lane GC requests between lanes that share stores: see [`Chunks::request_gc`].
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -7,7 +7,7 @@ use std::task::Poll;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunks, Help};
+use crate::chunks::{Chunks, GcResponse};
 use crate::lane::Inner;
 use crate::lane::background::Request;
 use crate::log::Position;
@@ -16,17 +16,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reclaims space at the request of other lanes, until this lane is closed or has failed.
     pub(crate) async fn serve_gc_requests(self: Rc<Self>) {
         let store = self.segments.store(0);
-        let mut help = Help::None;
+        let mut help = GcResponse::NoProgress;
         // The log position at which GC last made no progress. There is no new garbage until the log advances.
         let mut no_progress_position: Option<Position> = None;
-        while self.unless_ended(store.asked(self.id, help)).await {
+        while self.unless_ended(store.next_gc_request(self.id, help)).await {
             let position = self.log().position();
             if no_progress_position != Some(position) {
-                help = if self.try_reclaim_space().await { Help::Gained } else { Help::None };
-                no_progress_position = (help == Help::None).then_some(position);
+                help = if self.try_reclaim_space().await {
+                    GcResponse::Reclaimed
+                } else {
+                    GcResponse::NoProgress
+                };
+                no_progress_position = (help == GcResponse::NoProgress).then_some(position);
             }
         }
-        store.asked(self.id, Help::Over).await;
+        store.next_gc_request(self.id, GcResponse::Closed).await;
     }
 
     /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.

@@ -66,16 +66,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
     fn log_items(&self, segment: SegmentId, mut birth: u32, bytes: &[u8]) -> (Vec<Item>, usize) {
-        let (mut items, mut sums, mut at) = (Vec::new(), Vec::new(), 0);
+        let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
         while let Ok(record) = decode_header(&bytes[at..]) {
             let (total, own) = (record.total_bytes(), record.header.segment == segment);
             if record.header.lane != self.id || !own || total > bytes.len() - at {
                 break;
             }
-            record.for_each(&mut sums, |extent, place| match extent {
-                Extent::Data { volume, first, sums } => {
+            record.for_each(&mut checksums, |extent, place| match extent {
+                Extent::Data { volume, first, checksums } => {
                     let mut position = granules(at + place);
-                    for (block, sum) in (first..).zip(sums) {
+                    for (block, sum) in (first..).zip(checksums) {
                         items.push(Item {
                             kind: ItemKind::Block,
                             volume,

@@ -72,7 +72,7 @@ pub struct Maps {
     /// Versions with wrong space usage counters: (name, recorded, found).
     pub miscounted: Vec<(String, Amount, Amount)>,
     /// The name and content hash of each version. The hash ignores block locations, so only writes change it.
-    pub sums: Vec<(String, u64)>,
+    pub checksums: Vec<(String, u64)>,
 }
 
 /// A version and its predecessor. Blocks that they share are verified with the predecessor.
@@ -95,9 +95,9 @@ struct Found {
 
 impl Found {
     fn add(&mut self, entry: Entry, core: &Core) {
-        if entry.is_copy() || core.table.shared.contains(entry.address()) {
+        if entry.is_reflink() || core.table.shared.contains(entry.address()) {
             let (original, copies) = self.shared.entry(entry.address()).or_default();
-            *(if entry.is_copy() { &mut *copies } else { &mut *original }) += 1;
+            *(if entry.is_reflink() { &mut *copies } else { &mut *original }) += 1;
             if *original + *copies > 1 {
                 return;
             }
@@ -181,7 +181,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             if told.is_some_and(|told| told != found) {
                 maps.miscounted.push((version.name.clone(), told.unwrap_or_default(), found));
             }
-            maps.sums.push((version.name, sum.finish()));
+            maps.checksums.push((version.name, sum.finish()));
         }
         Ok(maps)
     }

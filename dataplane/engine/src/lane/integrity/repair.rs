@@ -24,7 +24,7 @@ use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::log::CheckpointMin;
-use crate::segment::{Replica, SegmentWriter, ShardSet, no_answer};
+use crate::segment::{Replica, ReplicaSet, SegmentWriter, timeout_error};
 use crate::signal::Signal;
 
 /// Size of each read and write during a rebuild, in bytes.
@@ -63,7 +63,7 @@ struct MissingReplica {
     segment: SegmentId,
     kind: SegmentKind,
     len: u32,
-    shard: u8,
+    replica_index: u8,
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
@@ -98,7 +98,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = &*self.0;
         for segment in inner.segments.ids().into_iter().filter(|segment| inner.healthy(*segment).is_empty()) {
             for replica in inner.segments.replicas(segment) {
-                if replica.chunk.place().await.is_none() && inner.segments.contains(segment) {
+                if replica.chunk.device_slot().await.is_none() && inner.segments.contains(segment) {
                     return true;
                 }
             }
@@ -111,11 +111,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub fn lost_segments(&self) -> usize {
         let (core, segments) = (self.0.core(), &self.0.segments);
         let is_lost = |(id, segment): &(SegmentId, &crate::lane::state::segment_table::Segment)| {
-            let is_present =
-                |shard| segments.store(shard).stat(segments.find(*id, segment.kind, shard)).is_some();
+            let is_present = |replica_index| {
+                segments.store(replica_index).stat(segments.find(*id, segment.kind, replica_index)).is_some()
+            };
             core.table.is_here(*id)
                 && self.0.healthy(*id).is_empty()
-                && !segments.shards(*id).iter().any(is_present)
+                && !segments.replica_set(*id).iter().any(is_present)
                 && !core.table.is_empty(*id)
         };
         core.table.all().filter(is_lost).count()
@@ -138,14 +139,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let (mut done, mut made, mut failed) = (0, 0, Ok(()));
         for one in wanting {
             // Check again: the intended device may have become unresponsive.
-            let rebuilt = match inner.missing(one.segment).contains(one.shard) {
+            let rebuilt = match inner.missing(one.segment).contains(one.replica_index) {
                 true => inner.rebuild_replica(one).await,
                 false => Ok(false),
             };
             match rebuilt {
                 Ok(is_made) => made += u64::from(is_made),
                 // Continue: the remaining replicas may go to other devices.
-                Err(LaneError::Store(error)) if error.is_of_device() => failed = failed.and(Err(error)),
+                Err(LaneError::Store(error)) if error.is_device_error() => failed = failed.and(Err(error)),
                 Err(error) => return Err(error),
             }
             done += u64::from(one.len);
@@ -180,9 +181,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// `nth`, after a failed or corrupt read.
     pub(crate) fn suspect(&self, segment: SegmentId, nth: usize) {
         if self.segments.is_replicated()
-            && let Some(shard) = self.segments.shard_of(segment, nth)
+            && let Some(replica_index) = self.segments.replica_index_of(segment, nth)
         {
-            self.repair.suspects.borrow_mut().insert((segment, shard));
+            self.repair.suspects.borrow_mut().insert((segment, replica_index));
             self.repair.wanted.notify();
         }
     }
@@ -196,8 +197,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return;
             }
             let next = self.repair.suspects.borrow_mut().pop_first();
-            if let Some((segment, shard)) = next {
-                self.verify_and_repair(segment, shard).await;
+            if let Some((segment, replica_index)) = next {
+                self.verify_and_repair(segment, replica_index).await;
             }
             yield_now().await;
         }
@@ -205,26 +206,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Verifies a replica and rebuilds it if it is corrupt. If that fails, the next read or scrub finds it
     /// again.
-    async fn verify_and_repair(&self, segment: SegmentId, shard: u8) {
+    async fn verify_and_repair(&self, segment: SegmentId, replica_index: u8) {
         let Some((kind, len)) = self.sealed_at(segment) else { return };
-        if !self.segments.shards(segment).contains(shard)
-            || self.verified_end(segment, kind, shard, len).await == len
+        if !self.segments.replica_set(segment).contains(replica_index)
+            || self.verified_end(segment, kind, replica_index, len).await == len
             // The device is unresponsive: its contents are unknown, and it would not accept a new chunk.
-            || self.segments.is_late(segment, shard)
+            || self.segments.is_unresponsive(segment, replica_index)
         {
             return;
         }
-        let _ = self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await;
+        let _ = self.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await;
     }
 
-    /// Rebuilds the corrupt replica of `segment` on `shard`. Returns true on success.
-    pub(crate) async fn repair_replica(&self, segment: SegmentId, shard: u8) -> bool {
+    /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
+    pub(crate) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
         let healthy = self.healthy(segment);
-        let has_device = healthy.contains(shard) || self.segments.placeable(healthy).contains(shard);
+        let has_device =
+            healthy.contains(replica_index) || self.segments.placeable(healthy).contains(replica_index);
         self.segments.is_replicated()
             && has_device
-            && self.rebuild_replica(MissingReplica { segment, kind, len, shard }).await.is_ok_and(|made| made)
+            && self
+                .rebuild_replica(MissingReplica { segment, kind, len, replica_index })
+                .await
+                .is_ok_and(|made| made)
     }
 
     fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
@@ -253,9 +258,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the stores that have a replica of `segment` on a healthy device.
-    fn healthy(&self, segment: SegmentId) -> ShardSet {
+    fn healthy(&self, segment: SegmentId) -> ReplicaSet {
         let replicas = self.segments.replicas(segment);
-        replicas.iter().filter(|replica| !replica.chunk.is_failing()).map(|replica| replica.shard).collect()
+        replicas
+            .iter()
+            .filter(|replica| !replica.chunk.is_failing())
+            .map(|replica| replica.replica_index)
+            .collect()
     }
 
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
@@ -288,12 +297,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn widen_log(&self) {
         let log = self.log();
         let healthy = self.healthy(log.segment());
-        if !healthy.is_empty() && !log.shards().without(healthy).is_empty() {
+        if !healthy.is_empty() && !log.replica_set().without(healthy).is_empty() {
             // A device failed while the log was idle, which the log only notices when it writes. The next
             // call retries a failure here.
             let _ = log.roll().await;
         }
-        if log.widen().await {
+        if log.add_replicas().await {
             // Once this completes, the log has left the degraded segment.
             let _ = log.roll().await;
         }
@@ -320,7 +329,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     fn has_under_replicated_stream(&self) -> bool {
-        let could = self.segments.placeable(ShardSet::EMPTY).len();
+        let could = self.segments.placeable(ReplicaSet::EMPTY).len();
         self.unfinished().into_iter().any(|segment| self.healthy(segment).len() < could)
     }
 
@@ -329,15 +338,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut wanting = Vec::new();
         for (segment, kind, len) in self.sealed_here() {
             let missing = self.missing(segment);
-            wanting.extend(missing.iter().map(|shard| MissingReplica { segment, kind, len, shard }));
+            wanting.extend(missing.iter().map(|replica_index| MissingReplica {
+                segment,
+                kind,
+                len,
+                replica_index,
+            }));
         }
         wanting
     }
 
     /// Returns the stores on which a missing or failed replica of `segment` could be rebuilt.
-    fn missing(&self, segment: SegmentId) -> ShardSet {
-        if self.segments.shards(segment).is_empty() {
-            return ShardSet::EMPTY;
+    fn missing(&self, segment: SegmentId) -> ReplicaSet {
+        if self.segments.replica_set(segment).is_empty() {
+            return ReplicaSet::EMPTY;
         }
         let healthy = self.healthy(segment);
         self.segments.placeable(healthy).without(healthy)
@@ -345,11 +359,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
     async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
-        let MissingReplica { segment, kind, len, shard } = what;
+        let MissingReplica { segment, kind, len, replica_index } = what;
         let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
         let Some(bytes) = self.whole(segment, kind, len, false).await else {
-            if self.segments.shards(segment).iter().any(|shard| self.segments.is_late(segment, shard)) {
-                return Err(no_answer().into());
+            if self
+                .segments
+                .replica_set(segment)
+                .iter()
+                .any(|replica_index| self.segments.is_unresponsive(segment, replica_index))
+            {
+                return Err(timeout_error().into());
             }
             if self.sealed_at(segment).is_some() {
                 count(&self.repair.unrepaired);
@@ -357,12 +376,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(false);
         };
         let Some(seal) = self.seal_of(segment, kind) else { return Ok(false) };
-        let (first, copy) =
-            (self.segments.chunk_id(segment, kind, shard), self.segments.copy_id(segment, kind, shard));
-        let store = self.segments.store(shard);
-        let old = self.segments.find(segment, kind, shard);
+        let (first, copy) = (
+            self.segments.chunk_id(segment, kind, replica_index),
+            self.segments.alternate_id(segment, kind, replica_index),
+        );
+        let store = self.segments.store(replica_index);
+        let old = self.segments.find(segment, kind, replica_index);
         let name = if store.stat(old).is_none() || old == copy { first } else { copy };
-        let chunk = match self.write_replica(shard, name, &bytes, seal).await {
+        let chunk = match self.write_replica(replica_index, name, &bytes, seal).await {
             Ok(chunk) => chunk,
             // Another task is rebuilding the replica, or it was deleted concurrently.
             Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
@@ -371,56 +392,56 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Err(error) => return Err(error.into()),
         };
         if self.sealed_at(segment).is_none() || !self.segments.contains(segment) {
-            let _ = self.segments.in_patience(store.delete(name, self.epoch)).await;
+            let _ = self.segments.with_timeout(store.delete(name, self.epoch)).await;
             return Ok(false);
         }
-        self.segments.replace(segment, Replica { shard, chunk });
+        self.segments.replace(segment, Replica { replica_index, chunk });
         self.immovable.borrow_mut().remove(&segment);
         count(&self.repair.repaired);
         if old != name {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.
-            let _ = self.segments.in_patience(store.delete(old, self.epoch)).await;
+            let _ = self.segments.with_timeout(store.delete(old, self.epoch)).await;
         }
         Ok(true)
     }
 
     /// Returns the seal of the segment's valid replicas.
     fn seal_of(&self, segment: SegmentId, kind: SegmentKind) -> Option<Seal> {
-        let shards = self.segments.shards(segment);
-        shards.iter().find_map(|shard| {
-            let store = self.segments.store(shard);
-            store.stat(self.segments.find(segment, kind, shard))?.sealed
+        let replica_set = self.segments.replica_set(segment);
+        replica_set.iter().find_map(|replica_index| {
+            let store = self.segments.store(replica_index);
+            store.stat(self.segments.find(segment, kind, replica_index))?.sealed
         })
     }
 
     async fn write_replica(
         &self,
-        shard: u8,
+        replica_index: u8,
         name: ChunkId,
         bytes: &[u8],
         seal: Seal,
     ) -> Result<C::Chunk, StoreError> {
-        let store = self.segments.store(shard);
-        if store.stat(name).is_some() && !self.segments.is_replica(shard, name) {
+        let store = self.segments.store(replica_index);
+        if store.stat(name).is_some() && !self.segments.is_replica(replica_index, name) {
             // Left by an earlier attempt, or on a failed device, where it can remain without causing a
             // conflict.
-            match self.segments.in_patience(store.delete(name, self.epoch)).await {
-                Err(error) if error.is_of_device() => {}
+            match self.segments.with_timeout(store.delete(name, self.epoch)).await {
+                Err(error) if error.is_device_error() => {}
                 deleted => deleted?,
             }
         }
-        let chunk = self.segments.in_patience(store.create(name, self.epoch)).await?;
+        let chunk = self.segments.with_timeout(store.create(name, self.epoch)).await?;
         let align = self.segments.align_bytes() as usize;
         let mut offset = 0;
         for part in bytes.chunks(PIECE_BYTES) {
             let mut buf = self.buffers.device.alloc(part.len().next_multiple_of(align)).await;
             buf[..part.len()].copy_from_slice(part);
             buf[part.len()..].fill(0);
-            self.segments.in_patience(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
+            self.segments.with_timeout(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
             offset += part.len() as u32;
             yield_now().await;
         }
-        self.segments.in_patience(chunk.seal(self.epoch, seal)).await?;
+        self.segments.with_timeout(chunk.seal(self.epoch, seal)).await?;
         Ok(chunk)
     }
 
@@ -447,11 +468,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut bytes = Vec::with_capacity(len as usize);
         while bytes.len() < len as usize {
             let mut found = None;
-            for (nth, shard) in self.segments.shards_in_order(segment).into_iter().enumerate() {
-                let unit = self.unit(segment, kind, shard, bytes.len() as u32, len);
+            for (nth, replica_index) in self.segments.read_order(segment).into_iter().enumerate() {
+                let unit = self.unit(segment, kind, replica_index, bytes.len() as u32, len);
                 found = match suspects {
                     true => unit.await,
-                    false => self.segments.read_if_it_answers(segment, shard, unit).await.flatten(),
+                    false => {
+                        self.segments.read_unless_unresponsive(segment, replica_index, unit).await.flatten()
+                    }
                 };
                 if found.is_some() {
                     break;
@@ -471,12 +494,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         &self,
         segment: SegmentId,
         kind: SegmentKind,
-        shard: u8,
+        replica_index: u8,
         limit: u32,
     ) -> u32 {
         let mut at = 0;
         while at < limit {
-            let Some(unit) = self.unit(segment, kind, shard, at, limit).await else { break };
+            let Some(unit) = self.unit(segment, kind, replica_index, at, limit).await else { break };
             at += unit.len() as u32;
         }
         at
@@ -488,7 +511,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         &self,
         segment: SegmentId,
         kind: SegmentKind,
-        shard: u8,
+        replica_index: u8,
         at: u32,
         limit: u32,
     ) -> Option<Vec<u8>> {
@@ -499,7 +522,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if need > (limit - at) as usize {
                 return None;
             }
-            self.fill(segment, shard, at, need, limit, &mut bytes).await?;
+            self.fill(segment, replica_index, at, need, limit, &mut bytes).await?;
             let total = match kind {
                 SegmentKind::Log => match decode_header(&bytes) {
                     Ok(record) => record.total_bytes(),
@@ -545,7 +568,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn fill(
         &self,
         segment: SegmentId,
-        shard: u8,
+        replica_index: u8,
         at: u32,
         need: usize,
         limit: u32,
@@ -557,7 +580,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let left = (limit as usize - from).next_multiple_of(align);
             let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
             let buf = self.buffers.device.alloc(len).await;
-            let read = self.segments.read_shard_in_time(segment, shard, from as u32, buf).await;
+            let read =
+                self.segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await;
             bytes.extend_from_slice(&read.ok()?);
             yield_now().await;
         }

@@ -23,7 +23,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, StoreError};
-use crate::debug::scan::{Flaw, scan};
+use crate::debug::scan::{CorruptRange, scan};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
@@ -31,7 +31,7 @@ use crate::lane::background::Request;
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane};
-use crate::segment::no_answer;
+use crate::segment::timeout_error;
 
 /// Maximum size of one read, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
@@ -135,8 +135,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             scrub.progress = ScrubProgress { running: true, total_bytes, ended, ..ScrubProgress::default() };
         }
         for (segment, kind, len, bytes) in segments {
-            for shard in inner.segments.shards(segment).iter() {
-                let pass = Pass { inner, segment, kind, len, shard, bytes_per_second };
+            for replica_index in inner.segments.replica_set(segment).iter() {
+                let pass = Pass { inner, segment, kind, len, replica_index, bytes_per_second };
                 pass.run().await;
             }
             if inner.check().is_err() {
@@ -178,7 +178,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let core = self.core();
         let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
             let len = segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| core.table.is_here(id))?;
-            let copies = self.segments.shards(id).len() as u64;
+            let copies = self.segments.replica_set(id).len() as u64;
             Some((id, segment.kind, len as usize, copies * u64::from(len)))
         };
         core.table.sorted().into_iter().filter_map(durable).collect()
@@ -230,7 +230,7 @@ struct Pass<'a, E: Env, C: Chunks> {
     segment: SegmentId,
     kind: SegmentKind,
     len: usize,
-    shard: u8,
+    replica_index: u8,
     bytes_per_second: u64,
 }
 
@@ -238,7 +238,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     async fn run(&self) {
         let sound = match self.kind {
             SegmentKind::Log => self.records().await,
-            SegmentKind::Map | SegmentKind::Moved => self.batches().await,
+            SegmentKind::Map | SegmentKind::Relocated => self.batches().await,
             // Checkpoint segments are not in the segment table.
             SegmentKind::Checkpoint => Ok(()),
         };
@@ -254,7 +254,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mended = !flaws.is_empty() && self.repair_replica().await;
         let flaws = if mended { Vec::new() } else { flaws };
         let mut scrub = self.inner.scrub.borrow_mut();
-        let replica = self.shard;
+        let replica = self.replica_index;
         scrub.damages.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
         for damage in flaws {
             if scrub.damages.len() < DAMAGES_MAX {
@@ -270,7 +270,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if inner.segments.is_replicated() && is_open() && inner.roll().await.is_err() {
             return false;
         }
-        inner.repair_replica(self.segment, self.shard).await
+        inner.repair_replica(self.segment, self.replica_index).await
     }
 
     fn align(&self) -> usize {
@@ -347,7 +347,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let inner = self.inner;
         let began = inner.env.now();
         let buf = inner.buffers.device.alloc(len).await;
-        let read = inner.segments.read_shard_in_time(self.segment, self.shard, from as u32, buf).await;
+        let read = inner
+            .segments
+            .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
+            .await;
         inner.scrub.borrow_mut().bytes += len as u64;
         let nanos = (len as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1))) as u64;
         inner.env.sleep_until(began.plus(Duration::from_nanos(nanos))).await;
@@ -358,7 +361,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             Ok(piece) => bytes.extend_from_slice(&piece),
             Err(StoreError::NotFound) => return Err(Stop::Gone),
             // The next pass verifies the unresponsive device.
-            Err(error) if error == no_answer() => return Err(Stop::Gone),
+            Err(error) if error == timeout_error() => return Err(Stop::Gone),
             Err(_) => return Ok(false),
         }
         Ok(true)
@@ -386,7 +389,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let items = self.inner.items(self.segment, &bytes).unwrap_or_default();
         let mut versions = BTreeMap::new();
         let mut damages = Vec::new();
-        for flaw in found.flaws {
+        for flaw in found.corrupt {
             let item = items.iter().find(|item| item.position as usize * GRANULE_BYTES == flaw.byte as usize);
             if let Some(item) = item
                 && let Ok(None) = self.inner.live_item(self.segment, item, &mut versions).await
@@ -398,7 +401,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if self.inner.core().table.is_here(self.segment) { Ok(damages) } else { Err(Stop::Gone) }
     }
 
-    fn damage(&self, flaw: Flaw) -> ScrubDamage {
+    fn damage(&self, flaw: CorruptRange) -> ScrubDamage {
         let core = self.inner.core();
         let volume = flaw.volume.and_then(|number| core.volumes.get(&number)).map(|volume| volume.id);
         ScrubDamage {
@@ -406,7 +409,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             number: flaw.volume,
             block: flaw.block,
             segment: self.segment,
-            replica: self.shard,
+            replica: self.replica_index,
             byte: flaw.byte,
             what: flaw.what,
         }

@@ -14,10 +14,10 @@ use crate::format::translation::granules;
 use crate::ids::SegmentKind;
 use crate::lane::{Inner, LaneError};
 use crate::map::Address;
-use crate::segment::{SegmentWriter, ShardError, own_memory};
+use crate::segment::{ReplicaError, SegmentWriter, heap_buffer};
 
 /// An append in flight.
-type Append = Pin<Box<dyn Future<Output = Result<u32, ShardError>>>>;
+type Append = Pin<Box<dyn Future<Output = Result<u32, ReplicaError>>>>;
 
 /// An open segment to which batches are appended sequentially.
 pub struct Stream<C: Chunks> {
@@ -53,11 +53,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         core.table.add(writer.segment(), kind, birth);
         let lead = match kind {
             // Align the payload, so that blocks can be read directly into host buffers.
-            SegmentKind::Moved => self.segments.align_bytes() as usize,
+            SegmentKind::Relocated => self.segments.align_bytes() as usize,
             _ => batch::HEADER_BYTES,
         };
         let index_reserve_bytes = match kind {
-            SegmentKind::Moved => self.index_bytes_max(),
+            SegmentKind::Relocated => self.index_bytes_max(),
             _ => 0,
         };
         Ok(Stream {
@@ -77,7 +77,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn batch_memory(&self) -> BufMut {
         match self.batches.try_alloc(self.config.batch_bytes) {
             Some(batch) => batch,
-            None => own_memory(self.config.batch_bytes).await,
+            None => heap_buffer(self.config.batch_bytes).await,
         }
     }
 
@@ -94,7 +94,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.close_batch(stream).await?;
         }
         if stream.bytes_with(bytes.len(), self.align_bytes) + stream.index_reserve_bytes
-            > stream.writer.room() as usize
+            > stream.writer.remaining_bytes() as usize
         {
             self.roll_stream(stream).await?;
         }
@@ -151,7 +151,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await?;
         let next = self.stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
-        self.note_reclaimed(-i64::from(full.writer.room()));
+        self.note_reclaimed(-i64::from(full.writer.remaining_bytes()));
         self.seal_stream(full).await
     }
 

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
 use crate::lane::io::zstd::Zstd;
-use crate::log::BlockSum;
+use crate::log::BlockChecksum;
 
 /// Maximum size of a block that is stored compressed, in granules.
 const GRANULES_MAX: usize = BLOCK_GRANULES as usize * 7 / 8;
@@ -26,9 +26,9 @@ const IS_ZSTD: u16 = 1 << 15;
 
 /// Computes the checksum of each block of `data`, for storing it uncompressed.
 #[must_use]
-pub fn sums_of(data: &[u8]) -> SmallVec<[BlockSum; 4]> {
+pub fn sums_of(data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
     data.chunks_exact(BLOCK_BYTES)
-        .map(|block| BlockSum { crc: crc32c(block), granules: BLOCK_GRANULES })
+        .map(|block| BlockChecksum { crc: crc32c(block), granules: BLOCK_GRANULES })
         .collect()
 }
 
@@ -56,7 +56,7 @@ pub fn zeros_in(data: &[u8]) -> (usize, usize) {
 pub struct Packing {
     out: BufMut,
     end: usize,
-    sums: SmallVec<[BlockSum; 4]>,
+    checksums: SmallVec<[BlockChecksum; 4]>,
     /// True if any block was compressed or omitted.
     is_worth_it: bool,
 }
@@ -65,14 +65,14 @@ impl Packing {
     /// Starts writing to `out`, which must be large enough for all non-zero blocks uncompressed.
     #[must_use]
     pub fn new(out: BufMut) -> Self {
-        Self { out, end: 0, sums: SmallVec::new(), is_worth_it: false }
+        Self { out, end: 0, checksums: SmallVec::new(), is_worth_it: false }
     }
 
     /// Compresses and appends the blocks of `data`.
     pub fn add(&mut self, how: Compression, data: &[u8], zstd: &mut Zstd) {
         for block in data.chunks_exact(BLOCK_BYTES) {
             if is_zero(block) {
-                self.sums.push(BlockSum::HOLE);
+                self.checksums.push(BlockChecksum::HOLE);
                 self.is_worth_it = true;
                 continue;
             }
@@ -88,7 +88,7 @@ impl Packing {
                 }
             };
             let stored = &room[..granules * GRANULE_BYTES];
-            self.sums.push(BlockSum { crc: crc32c(stored), granules: granules as u8 });
+            self.checksums.push(BlockChecksum { crc: crc32c(stored), granules: granules as u8 });
             self.end += stored.len();
         }
     }
@@ -96,10 +96,10 @@ impl Packing {
     /// Returns the used part of the buffer and the block checksums. Returns `None` if no block was zero or
     /// worth compressing; the caller should then store the original data.
     #[must_use]
-    pub fn finish(mut self) -> Option<(Buf, SmallVec<[BlockSum; 4]>)> {
+    pub fn finish(mut self) -> Option<(Buf, SmallVec<[BlockChecksum; 4]>)> {
         self.is_worth_it.then(|| {
             self.out.truncate(self.end);
-            (self.out.freeze(), self.sums)
+            (self.out.freeze(), self.checksums)
         })
     }
 }
@@ -151,7 +151,7 @@ mod tests {
         data: &[u8],
         out: BufMut,
         zstd: &mut Zstd,
-    ) -> Option<(Buf, SmallVec<[BlockSum; 4]>)> {
+    ) -> Option<(Buf, SmallVec<[BlockChecksum; 4]>)> {
         let mut packing = Packing::new(out);
         packing.add(how, data, zstd);
         packing.finish()
@@ -176,9 +176,9 @@ mod tests {
             }
             let pool = BufPool::on_heap(PoolPlan::for_bytes(1 << 20));
             let room = pool.try_alloc(data.len()).unwrap();
-            let Some((packed, sums)) = compress(how, &data, room, &mut Zstd::default()) else { return Ok(()) };
+            let Some((packed, checksums)) = compress(how, &data, room, &mut Zstd::default()) else { return Ok(()) };
             let mut at = 0;
-            for (sum, block) in sums.iter().zip(data.chunks(BLOCK_BYTES)) {
+            for (sum, block) in checksums.iter().zip(data.chunks(BLOCK_BYTES)) {
                 let stored = &packed[at..at + usize::from(sum.granules) * GRANULE_BYTES];
                 prop_assert_eq!(crc32c(stored), sum.crc);
                 let mut out = vec![0; BLOCK_BYTES];
@@ -264,8 +264,9 @@ mod tests {
         let pool = BufPool::on_heap(PoolPlan::for_bytes(1 << 20));
         for how in [Compression::Lz4, Compression::Zstd] {
             let room = pool.try_alloc(2 * BLOCK_BYTES).unwrap();
-            let (packed, sums) = compress(how, &[7; 2 * BLOCK_BYTES], room, &mut Zstd::default()).unwrap();
-            assert_eq!((packed.len(), sums.len(), sums[0].granules), (128, 2, 1), "{how:?}");
+            let (packed, checksums) =
+                compress(how, &[7; 2 * BLOCK_BYTES], room, &mut Zstd::default()).unwrap();
+            assert_eq!((packed.len(), checksums.len(), checksums[0].granules), (128, 2, 1), "{how:?}");
         }
     }
 

@@ -7,14 +7,14 @@ use ashlar_env::Env;
 
 use crate::chunks::{Chunk, Chunks};
 use crate::lane::Inner;
-use crate::segment::own_memory;
+use crate::segment::heap_buffer;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fails slow reads over to other replicas and probes their devices, until the lane is closed or has
     /// failed.
     pub(crate) async fn watch_reads(self: Rc<Self>) {
         let mut silent = Vec::new();
-        while self.unless_ended(async { silent = self.segments.silent().await }).await {
+        while self.unless_ended(async { silent = self.segments.next_unresponsive().await }).await {
             for chunk in silent.drain(..) {
                 self.env.spawn(Rc::clone(&self).probe_device(chunk));
             }
@@ -24,8 +24,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Probes an unresponsive device with a small read. Once that completes, the device is used for reads
     /// again.
     async fn probe_device(self: Rc<Self>, chunk: C::Chunk) {
-        let buf = own_memory(self.align_bytes).await;
+        let buf = heap_buffer(self.align_bytes).await;
         let _ = chunk.read(0, buf).await;
-        self.segments.has_answered(&chunk);
+        self.segments.mark_responsive(&chunk);
     }
 }

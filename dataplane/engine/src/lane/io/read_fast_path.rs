@@ -28,7 +28,7 @@ pub(crate) struct Direct<K> {
     chunk: K,
     offset: u32,
     /// The checksum of each block.
-    sums: List<u32>,
+    checksums: List<u32>,
     trusts: bool,
 }
 
@@ -36,12 +36,12 @@ impl<K: Chunk> Direct<K> {
     /// Reads and verifies the blocks. On an I/O error or a checksum mismatch, returns the buffer if it is
     /// still available.
     async fn read(&self, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
-        let read = match self.chunk.read_near(self.offset, buf) {
+        let read = match self.chunk.read_direct(self.offset, buf) {
             Ok(read) => read.await,
             Err(buf) => self.chunk.read(self.offset, buf).await,
         };
         let buf = read.map_err(|_| None)?;
-        let mut blocks = self.sums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
+        let mut blocks = self.checksums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
         let is_right = self.trusts || blocks.all(|(sum, block)| crc32c(block) == *sum);
         if is_right { Ok(buf) } else { Err(Some(buf)) }
     }
@@ -72,27 +72,33 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return None;
             }
             let place = core.table.resolve(entry.address())?;
-            if let Some((start, sums)) = &mut together {
-                let before = sums.len() as u32 * u32::from(BLOCK_GRANULES);
+            if let Some((start, checksums)) = &mut together {
+                let before = checksums.len() as u32 * u32::from(BLOCK_GRANULES);
                 if place != (Address { position: start.position + before, ..*start }) {
                     return None;
                 }
-                sums.push(entry.crc());
+                checksums.push(entry.crc());
             } else if self.segments.read_now(place.segment, offset(place), out) {
                 if !trusts && crc32c(out) != entry.crc() {
                     return None;
                 }
             } else if block == first && self.is_aligned(place) {
-                let mut sums = self.sums.take();
-                sums.push(entry.crc());
-                together = Some((place, sums));
+                let mut checksums = self.checksums.take();
+                checksums.push(entry.crc());
+                together = Some((place, checksums));
             } else {
                 return None;
             }
         }
-        let Some((start, sums)) = together else { return Some(Found::Now) };
+        let Some((start, checksums)) = together else { return Some(Found::Now) };
         let chunk = self.segments.first(start.segment)?;
-        Some(Found::Together(Direct { segment: start.segment, chunk, offset: offset(start), sums, trusts }))
+        Some(Found::Together(Direct {
+            segment: start.segment,
+            chunk,
+            offset: offset(start),
+            checksums,
+            trusts,
+        }))
     }
 
     /// Runs [`Direct::read`]. On a replicated lane it also fails on a timeout, so that another replica is
@@ -105,7 +111,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !self.segments.is_replicated() {
             return direct.read(buf).await;
         }
-        let read = self.segments.in_time(direct.segment, &direct.chunk, direct.read(buf)).await;
+        let read = self.segments.watch_read(direct.segment, &direct.chunk, direct.read(buf)).await;
         read.unwrap_or(Err(None))
     }
 

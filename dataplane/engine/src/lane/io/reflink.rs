@@ -129,7 +129,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.copy_blocks_as_data(piece, source, target, blocks).await;
         }
         self.activity.note(|activity| activity.references += 1);
-        let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.copied(0)).collect();
+        let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(0)).collect();
         self.log_control_inside(Control::Copy { volume: piece.to, first: target, entries }).await
     }
 

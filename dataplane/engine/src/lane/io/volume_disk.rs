@@ -22,7 +22,7 @@ use crate::lane::io::write::Clear;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::log::LogError;
-use crate::segment::ShardError;
+use crate::segment::ReplicaError;
 
 /// Returns the largest write, in bytes, that is guaranteed to be atomic on a volume with a logical block size
 /// of `block_bytes`. It fits in one log record even if it starts and ends inside 4 KiB blocks.
@@ -78,11 +78,12 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
         LaneError::Store(StoreError::Disk(error)) => error,
         LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
         // The device may return, with all acknowledged writes intact.
-        LaneError::Log(LogError::Failed(ShardError { error: StoreError::Disk(DiskError::Gone), .. })) => {
-            DiskError::Gone
-        }
-        LaneError::Log(LogError::Failed(ShardError {
-            error: StoreError::Disk(DiskError::NoSpace), ..
+        LaneError::Log(LogError::Failed(ReplicaError {
+            error: StoreError::Disk(DiskError::Gone), ..
+        })) => DiskError::Gone,
+        LaneError::Log(LogError::Failed(ReplicaError {
+            error: StoreError::Disk(DiskError::NoSpace),
+            ..
         })) => DiskError::NoSpace,
         LaneError::Log(error) => DiskError::Latched(error.to_string()),
         error => DiskError::Medium(error.to_string()),

@@ -73,11 +73,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             packing.finish()
         };
-        let (payload, sums) = packed.unwrap_or_else(|| {
-            let sums = sums_of(&data);
-            (data, sums)
+        let (payload, checksums) = packed.unwrap_or_else(|| {
+            let checksums = sums_of(&data);
+            (data, checksums)
         });
-        self.append_inside(|| Op::Data { volume, first, payload: payload.clone(), sums: sums.clone() }).await
+        self.append_inside(|| Op::Data {
+            volume,
+            first,
+            payload: payload.clone(),
+            checksums: checksums.clone(),
+        })
+        .await
     }
 
     /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
@@ -91,7 +97,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         loop {
             // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
-            first = self.core().volumes.get(&volume).map_or(end, |found| found.tree.behind_nothing(first));
+            first = self.core().volumes.get(&volume).map_or(end, |found| found.tree.empty_subtree_end(first));
             if first >= end {
                 return Ok(());
             }
@@ -150,11 +156,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                         if Box::pin(self.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
                     self.check()?;
                 }
-                Err(LogError::Full) if Box::pin(self.segments.store(0).ask_others(self.id)).await => {
+                Err(LogError::Full) if Box::pin(self.segments.store(0).request_gc(self.id)).await => {
                     stalled_rounds = 0
                 }
                 Err(LogError::Full) => return Err(LaneError::Full),
-                Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Refused(_))) => {
+                Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
                     return Err(self.fail(error.into()));
                 }
                 Err(error) => return Err(error.into()),

@@ -17,8 +17,8 @@ use crate::lane::checkpoint::full::targets_of_live;
 use crate::lane::state::Core;
 use crate::lane::{Inner, LaneError};
 use crate::log::CheckpointMin;
-use crate::salvage::read_around;
-use crate::segment::{Replica, Segments, ShardSet};
+use crate::salvage::read_skipping_bad_sectors;
+use crate::segment::{Replica, ReplicaSet, Segments};
 
 /// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
 /// this once per lane, after the last checkpoint.
@@ -57,7 +57,7 @@ pub(crate) struct Found {
     pub places: Vec<SegmentId>,
     /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
     /// crash.
-    pub behind: ShardSet,
+    pub behind: ReplicaSet,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
@@ -167,12 +167,12 @@ pub(crate) async fn newest<C: Chunks>(
 ) -> Result<Found, LaneError> {
     let mut found = Last::default();
     let (mut places, mut ends) = (BTreeSet::new(), Vec::new());
-    for (shard, stat) in segments.list() {
+    for (replica_index, stat) in segments.list() {
         if stat.id.kind != SegmentKind::Checkpoint {
             continue;
         }
         places.insert(stat.id.segment);
-        let Some(chunk) = segments.store(shard).open(stat.id) else { continue };
+        let Some(chunk) = segments.store(replica_index).open(stat.id) else { continue };
         let list = List { segments, segment: stat.id.segment, chunk: &chunk };
         let last = match list.last(committed).await {
             Ok(last) => last,
@@ -183,7 +183,7 @@ pub(crate) async fn newest<C: Chunks>(
             Err(error) => return Err(error.into()),
         };
         let sequence = |last: &Last| last.state.as_ref().map(|state| state.sequence);
-        ends.push((stat.id.segment, shard, sequence(&last)));
+        ends.push((stat.id.segment, replica_index, sequence(&last)));
         let begun = found.begun.max(last.begun);
         if sequence(&last) > sequence(&found) {
             found = last;
@@ -204,7 +204,7 @@ pub(crate) async fn newest<C: Chunks>(
     let is_behind = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
         *segment == state.segment && *last != Some(state.sequence)
     };
-    let behind = ends.iter().filter(is_behind).map(|(_, shard, _)| *shard).collect();
+    let behind = ends.iter().filter(is_behind).map(|(_, replica_index, _)| *replica_index).collect();
     Ok(Found { is_torn: begun > state.sequence, state, places: places.into_iter().collect(), behind })
 }
 
@@ -326,7 +326,8 @@ impl<C: Chunks> List<'_, C> {
             let len = (end - from).min(MAX_BYTES);
             // Skip unreadable sectors.
             let mut bytes = Vec::with_capacity(len);
-            read_around(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes).await?;
+            read_skipping_bad_sectors(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes)
+                .await?;
             for (page, nth) in bytes.chunks_exact(align).zip(0..) {
                 let Some(own_len) = State::length(page).filter(|_| self.is_own(page)) else { continue };
                 let start = from + nth * align;

@@ -23,7 +23,7 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, Promise, Seal, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Reservation, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{SegmentState, State};
 use crate::format::control::Control;
@@ -42,8 +42,8 @@ use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
-use crate::segment::{Segments, ShardSet};
-use crate::timeout::awake;
+use crate::segment::{ReplicaSet, Segments};
+use crate::timeout::pause_tolerant_sleep;
 
 /// Relocation targets whose indexes are read concurrently.
 const TOGETHER: usize = 16;
@@ -196,7 +196,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), core);
         let digests = read_deltas(&segments, state).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
-        segments.leave(state.segment, found.behind);
+        segments.drop_replicas(state.segment, found.behind);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = state.sequence.max(epoch.0 << 32);
@@ -295,7 +295,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Let blocked writers see that the lane is closed.
         self.0.gate.reopen();
         // Releasing a space reservation is never refused.
-        let _ = self.0.segments.store(0).promise(self.0.id, Promise::default(), false).await;
+        let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
     }
 
     /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
@@ -323,8 +323,8 @@ pub(crate) async fn delete_chunk<C: Chunks>(store: &C, stat: &ChunkStat) -> Resu
 /// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
 fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &LaneConfig) -> Segments<C> {
     let segments = Segments::new(id, stores);
-    let (env, time) = (env.clone(), config.log.answer_max);
-    segments.be_patient(move || awake(env.clone(), time));
+    let (env, time) = (env.clone(), config.log.response_timeout);
+    segments.set_timeout(move || pause_tolerant_sleep(env.clone(), time));
     segments
 }
 
@@ -381,10 +381,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for SegmentState { id, kind, hosts, sealed, birth, live } in state.segments.iter().cloned() {
             let place = match hosts {
                 None => {
-                    let shards = self.complete(id, kind, sealed);
-                    if self.segments.open(id, kind, shards) == 0 {
+                    let replica_set = self.complete(id, kind, sealed);
+                    if self.segments.open(id, kind, replica_set) == 0 {
                         // The segment's live data is unreadable, but the rest of the group stays available.
-                        self.segments.leave(id, ShardSet::first(crate::segment::SHARDS_MAX));
+                        self.segments.drop_replicas(id, ReplicaSet::first(crate::segment::REPLICAS_MAX));
                     }
                     Location::Here
                 }
@@ -433,7 +433,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let is_replayed = segment.kind == SegmentKind::Log && *id >= state.position.segment;
             let has_replica = match segment.sealed {
                 Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
-                None => !self.segments.shards(*id).is_empty(),
+                None => !self.segments.replica_set(*id).is_empty(),
             };
             core.table.is_here(*id) && !is_replayed && !has_replica && !core.table.is_empty(*id)
         };
@@ -448,7 +448,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let durable =
             |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let open = |segment: &&SegmentState| {
-            let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Moved);
+            let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Relocated);
             batches && segment.sealed.is_none() && segment.hosts.is_none()
         };
         for segment in state.segments.iter().filter(open) {
@@ -461,7 +461,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
     /// all replicas if there are none.
-    fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ShardSet {
+    fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ReplicaSet {
         let all = self.segments.all();
         let Some(len) = sealed.filter(|_| self.segments.is_replicated()) else { return all };
         let whole = self.sealed_replicas(id, kind, len);
@@ -469,8 +469,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the replicas of a segment that are sealed at `length` bytes.
-    fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ShardSet {
-        self.segments.all().iter().filter(|shard| self.sealed_on(id, kind, *shard) == Some(length)).collect()
+    fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ReplicaSet {
+        self.segments
+            .all()
+            .iter()
+            .filter(|replica_index| self.sealed_on(id, kind, *replica_index) == Some(length))
+            .collect()
     }
 
     /// Reads the relocation index of `target`: for each source segment, where its blocks are in `target`. If
@@ -484,7 +488,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         durable: Option<u32>,
         inventory: Inventory,
     ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
-        if self.segments.shards(target) == ShardSet::EMPTY {
+        if self.segments.replica_set(target) == ReplicaSet::EMPTY {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
                 Inventory::UnidentifiedSlots => {
@@ -518,7 +522,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// replica has a valid one.
     async fn arrivals(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.index_bytes_max().min(end as usize);
-        for nth in 0..self.segments.shards(target).len() {
+        for nth in 0..self.segments.replica_set(target).len() {
             let buf = self.buffers.device.alloc(len).await;
             let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
             if let Some(said) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
@@ -548,7 +552,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while at + align <= limit {
             let mut found = Ok(None);
             // Read a single replica twice: one transient bad read would otherwise lose all following batches.
-            for nth in 0..self.segments.shards(segment).len().max(2) {
+            for nth in 0..self.segments.replica_set(segment).len().max(2) {
                 match self.batch_at(segment, nth, at, limit).await {
                     // Keep an earlier read error: that replica may have the batch.
                     Ok(None) => {}
@@ -597,14 +601,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// sealed.
     fn length_max(&self, segment: SegmentId) -> u32 {
         let kind = self.core().table.get(segment).map(|segment| segment.kind);
-        let shards = self.segments.shards(segment);
-        let sealed = shards.iter().find_map(|shard| self.sealed_on(segment, kind?, shard));
+        let replica_set = self.segments.replica_set(segment);
+        let sealed =
+            replica_set.iter().find_map(|replica_index| self.sealed_on(segment, kind?, replica_index));
         sealed.unwrap_or_else(|| self.segments.segment_bytes())
     }
 
     /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
-    fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, shard: u8) -> Option<u32> {
-        let stat = self.segments.store(shard).stat(self.segments.find(segment, kind, shard));
+    fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
+        let stat = self.segments.store(replica_index).stat(self.segments.find(segment, kind, replica_index));
         stat?.sealed.map(|seal| seal.length)
     }
 
@@ -619,8 +624,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         least: u32,
         inventory: Inventory,
     ) -> Result<(), LaneError> {
-        let shards = self.segments.shards(segment);
-        if shards == ShardSet::EMPTY {
+        let replica_set = self.segments.replica_set(segment);
+        if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
             let table = &mut self.core().table;
             if table.is_empty(segment) && table.sources(segment).is_empty() {
@@ -630,7 +635,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
         // the others at the checkpoint's length, which is shorter.
-        let sealed = shards.iter().filter_map(|shard| self.sealed_on(segment, kind, shard)).max();
+        let sealed =
+            replica_set.iter().filter_map(|replica_index| self.sealed_on(segment, kind, replica_index)).max();
         let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
         let length = match self.segments.is_replicated() {
             true => self.keep_longest(segment, kind, least, limit).await,
@@ -648,25 +654,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         let length = sealed.unwrap_or(length.max(least));
-        let (shards, mut failed, mut last) = (self.segments.shards(segment), ShardSet::EMPTY, Ok(()));
-        for shard in shards.iter() {
-            let store = self.segments.store(shard);
+        let (replica_set, mut failed, mut last) =
+            (self.segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
+        for replica_index in replica_set.iter() {
+            let store = self.segments.store(replica_index);
             // Fence first, so that an older writer cannot append after the seal.
             store.fence(self.id.key, self.epoch).await?;
-            let Some(chunk) = store.open(self.segments.find(segment, kind, shard)) else { continue };
+            let Some(chunk) = store.open(self.segments.find(segment, kind, replica_index)) else { continue };
             match chunk.seal(self.epoch, Seal { length, next: None }).await {
                 // This device rejects writes. Drop its replica, provided that another one remains.
-                Err(error) if self.segments.is_replicated() && error.is_of_device() => {
-                    failed = failed.with(ShardSet::of(shard));
+                Err(error) if self.segments.is_replicated() && error.is_device_error() => {
+                    failed = failed.with(ReplicaSet::of(replica_index));
                     last = Err(error);
                 }
                 sealed => sealed?,
             }
         }
-        if failed == shards {
+        if failed == replica_set {
             last?;
         }
-        self.segments.leave(segment, failed);
+        self.segments.drop_replicas(segment, failed);
         if let Some(segment) = self.core().table.get_mut(segment) {
             segment.sealed = Some(length);
         }
@@ -677,17 +684,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// `least` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
     async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, least: u32, limit: u32) -> u32 {
         let mut ends = Vec::new();
-        for shard in self.segments.shards(segment).iter() {
-            let end = match self.sealed_on(segment, kind, shard) {
+        for replica_index in self.segments.replica_set(segment).iter() {
+            let end = match self.sealed_on(segment, kind, replica_index) {
                 Some(sealed) => sealed,
-                None => self.verified_end(segment, kind, shard, limit).await,
+                None => self.verified_end(segment, kind, replica_index, limit).await,
             };
-            ends.push((shard, end));
+            ends.push((replica_index, end));
         }
         let longest = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
         if longest >= least {
-            let shorter = ends.iter().filter(|(_, end)| *end < longest).map(|(shard, _)| *shard);
-            self.segments.leave(segment, shorter.collect());
+            let shorter =
+                ends.iter().filter(|(_, end)| *end < longest).map(|(replica_index, _)| *replica_index);
+            self.segments.drop_replicas(segment, shorter.collect());
         }
         longest
     }
@@ -740,7 +748,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let unfinished: Vec<_> = {
             let core = self.core();
             let is_unknown = |id: ChunkId| match core.table.get(id.segment) {
-                None => matches!(id.kind, SegmentKind::Map | SegmentKind::Moved),
+                None => matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated),
                 // With several replicas, a later recovery could still choose an older checkpoint.
                 Some(_) => !self.segments.is_replicated() && !core.table.is_here(id.segment),
             };
@@ -750,7 +758,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // Fence the previous writer before its chunks are deleted.
             for store in self.segments.stores() {
                 match store.fence(self.id.key, self.epoch).await {
-                    Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
+                    Err(error) if self.segments.is_replicated() && error.is_device_error() => {}
                     fenced => fenced?,
                 }
             }
@@ -760,10 +768,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn delete_all(&self, chunks: &[(u8, ChunkStat)]) -> Result<(), LaneError> {
-        for (shard, stat) in chunks {
-            match self.segments.store(*shard).delete(stat.id, self.epoch).await {
+        for (replica_index, stat) in chunks {
+            match self.segments.store(*replica_index).delete(stat.id, self.epoch).await {
                 // The chunk is found again once the device works.
-                Err(error) if self.segments.is_replicated() && error.is_of_device() => {}
+                Err(error) if self.segments.is_replicated() && error.is_device_error() => {}
                 deleted => deleted?,
             }
         }
@@ -774,27 +782,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let orphans: Vec<_> = {
             let core = self.core();
-            let is_stale = |shard: u8, id: ChunkId| {
+            let is_stale = |replica_index: u8, id: ChunkId| {
                 let is_complete = core.table.get(id.segment).is_some_and(|segment| segment.sealed.is_some());
-                let others = !self.segments.shards(id.segment).is_empty();
-                self.segments.is_replicated() && is_complete && others && !self.segments.is_replica(shard, id)
+                let others = !self.segments.replica_set(id.segment).is_empty();
+                self.segments.is_replicated()
+                    && is_complete
+                    && others
+                    && !self.segments.is_replica(replica_index, id)
             };
-            let is_orphan = |shard: u8, id: ChunkId| {
-                let is_known = core.table.is_here(id.segment) && !is_stale(shard, id);
+            let is_orphan = |replica_index: u8, id: ChunkId| {
+                let is_known = core.table.is_here(id.segment) && !is_stale(replica_index, id);
                 id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
             };
             let chunks = self.segments.list().into_iter();
-            chunks.filter(|(shard, stat)| is_orphan(*shard, stat.id)).collect()
+            chunks.filter(|(replica_index, stat)| is_orphan(*replica_index, stat.id)).collect()
         };
         self.delete_all(&orphans).await?;
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
         // pass for a replica on a device that left the pool.
         let core = self.core();
         for (id, segment) in core.table.all().filter(|(id, _)| core.table.is_empty(*id)) {
-            let is_deleted = |shard: &u8| {
-                self.segments.store(*shard).stat(self.segments.find(id, segment.kind, *shard)).is_none()
+            let is_deleted = |replica_index: &u8| {
+                self.segments
+                    .store(*replica_index)
+                    .stat(self.segments.find(id, segment.kind, *replica_index))
+                    .is_none()
             };
-            self.segments.leave(id, self.segments.shards(id).iter().filter(is_deleted).collect());
+            self.segments
+                .drop_replicas(id, self.segments.replica_set(id).iter().filter(is_deleted).collect());
         }
         Ok(orphans.len() as u64)
     }

@@ -40,8 +40,8 @@ impl Shared {
                 self.segment_sealed(segment, length);
                 Ok(())
             }
-            Told::Data { volume, first, ref sums, place } => {
-                self.apply(&AppliedOp { sequence: 0, op: Applied::Data { volume, first, sums, place } })
+            Told::Data { volume, first, ref checksums, place } => {
+                self.apply(&AppliedOp { sequence: 0, op: Applied::Data { volume, first, checksums, place } })
             }
             Told::Clear { volume, first, count } => {
                 self.apply(&AppliedOp { sequence: 0, op: Applied::Unmap { volume, first, count } })
@@ -199,7 +199,7 @@ mod tests {
     use smallvec::smallvec;
 
     use super::*;
-    use crate::log::{BlockSum, Place};
+    use crate::log::{BlockChecksum, BlockLocation};
     use crate::map::Address;
 
     const SEGMENT_BYTES: u32 = 1 << 20;
@@ -215,8 +215,8 @@ mod tests {
     }
 
     fn data(volume: VolumeNumber, first: u64, segment: u32) -> Told {
-        let place = Place { segment: SegmentId(segment), granule: 64 };
-        Told::Data { volume, first, sums: smallvec![BlockSum { granules: 64, crc: 1 }], place }
+        let place = BlockLocation { segment: SegmentId(segment), granule: 64 };
+        Told::Data { volume, first, checksums: smallvec![BlockChecksum { granules: 64, crc: 1 }], place }
     }
 
     fn copy(volume: VolumeNumber, segment: u32) -> Told {

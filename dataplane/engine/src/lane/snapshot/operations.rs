@@ -220,7 +220,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         while is_behind() {
             inner.request(Request::Checkpoint).await?;
             let is_full = is_behind() && inner.background.get().is_full;
-            if is_full && !inner.segments.store(0).ask_others(inner.id).await {
+            if is_full && !inner.segments.store(0).request_gc(inner.id).await {
                 return Err(LaneError::Full);
             }
         }
@@ -275,7 +275,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             if !self.0.background.get().is_full {
                 break;
             }
-            if !self.0.segments.store(0).ask_others(self.0.id).await {
+            if !self.0.segments.store(0).request_gc(self.0.id).await {
                 return Err(LaneError::Full);
             }
         }

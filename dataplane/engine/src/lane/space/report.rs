@@ -104,7 +104,7 @@ impl MapMemory {
         if level == 0 {
             let leaf = node.leaf().borrow();
             self.leaves += 1;
-            self.bytes += leaf.whole_bytes() + leaf.changes.bytes();
+            self.bytes += leaf.entry_array_bytes() + leaf.changes.bytes();
             return;
         }
         self.inner += 1;
@@ -244,7 +244,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
         let released = ((victims.len() + self.core().dead.len()) as u64).saturating_sub(needed);
         let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
-        (released * self.log().shards().len() as u64).min(chunks.saturating_sub(reserved))
+        (released * self.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
 
     /// See [`Lane::exclusive_bytes_of`].

@@ -20,7 +20,7 @@ use std::cell::Cell;
 
 use ashlar_env::Env;
 
-use crate::chunks::{Chunks, Promise};
+use crate::chunks::{Chunks, Reservation};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
 use crate::lane::background::Request;
 use crate::lane::state::{Core, SnapshotNumber, VolumeNumber, blocks_of};
@@ -64,7 +64,7 @@ impl Thick {
             return;
         }
         let exclusive = |entry: Entry| {
-            let is_own = !entry.is_empty() && !entry.is_copy() && entry.birth() > floor;
+            let is_own = !entry.is_empty() && !entry.is_reflink() && entry.birth() > floor;
             if is_own { i64::from(entry.granules()) } else { 0 }
         };
         self.exclusive += exclusive(new) - exclusive(old);
@@ -231,7 +231,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
         self.reserved_segments.set(segments.min(self.reserved_segments.get()));
         let copies = self.segments.stores().len() as u8;
-        let granted = self.segments.store(0).promise(self.id, Promise { segments, copies }, force).await;
+        let granted = self
+            .segments
+            .store(0)
+            .reserve_space(self.id, Reservation { segments, replicas: copies }, force)
+            .await;
         if granted.is_ok() {
             self.reserved_segments.set(segments);
         }

@@ -17,7 +17,7 @@ use crate::ids::{BLOCK_BYTES, SegmentId, SegmentKind};
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Released, Table};
-use crate::map::{Address, Counts, Entry, Missing, Shape, Tree};
+use crate::map::{Address, Entry, MapAccounting, Missing, Shape, Tree};
 
 /// A volume's number within its lane, starting at 1.
 pub type VolumeNumber = u32;
@@ -244,7 +244,7 @@ impl Accounting<'_> {
     }
 }
 
-impl Counts for Accounting<'_> {
+impl MapAccounting for Accounting<'_> {
     fn replaced(&mut self, old: Entry, new: Entry, generation: u64) {
         let within = self.within(generation);
         let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
@@ -277,7 +277,7 @@ impl Counts for Accounting<'_> {
         }
     }
 
-    fn wants_back(&self, page: Entry) -> bool {
+    fn should_evict(&self, page: Entry) -> bool {
         self.wanted_back.is_some_and(|from| page.address() < from)
     }
 }
@@ -357,7 +357,7 @@ impl Core {
             // Take the reference before the old entry is released: both may point to the same block.
             let written_within = self.frozen.is_none() || self.precedes_barrier(entry.address());
             self.table.take_copy(entry, within, written_within);
-            copies.push(entry.copied(self.birth));
+            copies.push(entry.reflinked(self.birth));
         }
         self.write(volume, first, &copies)
     }
@@ -380,7 +380,7 @@ impl Core {
         while let Some(found) = self.volumes.get(&volume) {
             let end = blocks_of(found.size_bytes).min(first.saturating_add(count));
             // Skip unmapped subtrees: a large volume has millions of leaves, most of them never written.
-            block = found.tree.behind_nothing(block);
+            block = found.tree.empty_subtree_end(block);
             if block >= end {
                 break;
             }
@@ -419,7 +419,7 @@ impl Core {
             wanted_back,
         };
         *unsaved_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
-        for entry in entries.filter(|entry| !entry.is_copy()) {
+        for entry in entries.filter(|entry| !entry.is_reflink()) {
             table.take(entry, within);
         }
         Ok(())

@@ -96,7 +96,7 @@ impl Shared {
             return None;
         }
         let block = self.0.get_mut(&entry.address())?;
-        let change = block.change(entry.is_copy(), -1, within);
+        let change = block.change(entry.is_reflink(), -1, within);
         if block.is_over() {
             self.0.remove(&entry.address());
         }
@@ -178,7 +178,7 @@ mod tests {
                         copies += 1;
                         continue;
                     }
-                    Told::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().copied(2), late) }
+                    Told::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().reflinked(2), late) }
                     Told::ReleaseOriginal(late) if original > 0 => { original -= 1; (entry(), late) }
                     _ => continue,
                 };

@@ -5,7 +5,7 @@ use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 
 use crate::chunks::Chunks;
 use crate::ids::{ChunkId, SegmentKind};
-use crate::salvage::read_around;
+use crate::salvage::read_skipping_bad_sectors;
 
 use super::super::op::Position;
 use super::walk::Walked;
@@ -14,7 +14,7 @@ use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_h
 
 /// A location to search for records.
 struct Place {
-    shard: u8,
+    replica_index: u8,
     id: ChunkId,
     offset: u32,
     /// True to search up to the end of the chunk; false to check only `offset`.
@@ -26,7 +26,7 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn check_end(&self, walked: &[Walked], end: &Position) -> Result<(), RecoverError> {
         let last = walked.last().expect("the walk has at least one segment");
         let (segment, at) = (last.segment, last.end);
-        let damaged = RecoverError::Damaged { segment, at, length: at };
+        let damaged = RecoverError::Corrupt { segment, at, length: at };
         if self.may_hide_record(last, end).await {
             return Err(damaged);
         }
@@ -56,7 +56,7 @@ impl<C: Chunks> Recovery<'_, C> {
             if length == 0 {
                 return false;
             }
-            if read_around(&chunk, &pool, (at, length), align, &mut bytes).await != Ok(0) {
+            if read_skipping_bad_sectors(&chunk, &pool, (at, length), align, &mut bytes).await != Ok(0) {
                 return true;
             }
             need = match decode_header(&bytes) {
@@ -74,18 +74,19 @@ impl<C: Chunks> Recovery<'_, C> {
         let mut places = Vec::new();
         if !last.is_sealed {
             let (segment, offset) = (last.segment, last.end);
-            let shards = last.members.and(self.reachable);
-            places.extend(shards.iter().map(|shard| {
-                let id = self.segments.find(segment, SegmentKind::Log, shard);
-                Place { shard, id, offset, whole: true }
+            let replica_set = last.members.and(self.reachable);
+            places.extend(replica_set.iter().map(|replica_index| {
+                let id = self.segments.find(segment, SegmentKind::Log, replica_index);
+                Place { replica_index, id, offset, whole: true }
             }));
         }
-        for (shard, stat) in self.segments.list() {
+        for (replica_index, stat) in self.segments.list() {
             let segment = stat.id.segment;
             let passed = walked.iter().any(|one| one.segment == segment);
             let later = stat.sealed.is_none() || segment > last.segment;
-            if stat.id.kind == SegmentKind::Log && !passed && later && self.reachable.contains(shard) {
-                places.push(Place { shard, id: stat.id, offset: 0, whole: false });
+            if stat.id.kind == SegmentKind::Log && !passed && later && self.reachable.contains(replica_index)
+            {
+                places.push(Place { replica_index, id: stat.id, offset: 0, whole: false });
             }
         }
         places
@@ -93,7 +94,7 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Returns true if `place` holds a record that was sent after record `sequence` had been acknowledged.
     async fn shows_loss(&self, place: &Place, sequence: u64) -> bool {
-        let store = self.segments.store(place.shard);
+        let store = self.segments.store(place.replica_index);
         let Some(chunk) = store.open(place.id) else { return false };
         let align = self.segments.align_bytes() as usize;
         let sealed = store.stat(place.id).and_then(|stat| stat.sealed);
@@ -108,7 +109,7 @@ impl<C: Chunks> Recovery<'_, C> {
             // A header may start in the previously read range.
             let known = bytes.len();
             // An unreadable range is no evidence, but the data after it may be.
-            match read_around(&chunk, &pool, (at, length), align as u32, &mut bytes).await {
+            match read_skipping_bad_sectors(&chunk, &pool, (at, length), align as u32, &mut bytes).await {
                 Ok(some) => missing += some,
                 Err(_) => return is_alone,
             }

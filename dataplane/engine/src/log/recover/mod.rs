@@ -18,7 +18,7 @@
 //! In the third case, corruption can look like a crash. To tell them apart, each record carries the sequence
 //! number below which all records were acknowledged when it was sent. Recovery searches for records after the
 //! end, in the last segment and in segments that the chain does not reach. If one proves that the missing
-//! record was acknowledged, recovery fails ([`RecoverError::Damaged`]) before it changes anything.
+//! record was acknowledged, recovery fails ([`RecoverError::Corrupt`]) before it changes anything.
 //!
 //! Each record may be read from any valid replica, because its sequence number, chain link and checksum
 //! identify it uniquely.
@@ -52,8 +52,8 @@ use ashlar_env::join::join_until;
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::segment::{Replicas, Segments, ShardError, ShardSet};
-use crate::timeout::awake;
+use crate::segment::{ReplicaError, ReplicaSet, Replicas, Segments};
+use crate::timeout::pause_tolerant_sleep;
 
 use super::config::{LogConfig, Planted};
 use super::coordinator::{Coordinator, Decision};
@@ -101,7 +101,7 @@ pub enum RecoverError {
     #[error(
         "segment {segment:?} is damaged at byte {at} of {length} on every replica in reach; nothing was changed"
     )]
-    Damaged {
+    Corrupt {
         /// The segment.
         segment: SegmentId,
         /// The byte offset at which no replica has a valid record.
@@ -126,14 +126,14 @@ pub enum RecoverError {
     Full,
     /// A store failed during recovery.
     #[error("the log was not recovered, nothing of it was lost: {0}")]
-    Store(ShardError),
+    Store(ReplicaError),
     /// The coordinator refused a commit.
     #[error("the log was not recovered, nothing of it was lost: {0}")]
-    Refused(String),
+    Commit(String),
 }
 
-impl From<ShardError> for RecoverError {
-    fn from(failed: ShardError) -> Self {
+impl From<ReplicaError> for RecoverError {
+    fn from(failed: ReplicaError) -> Self {
         match failed.error {
             StoreError::Fenced { fence } => Self::Fenced { fence },
             StoreError::Full => Self::Full,
@@ -144,7 +144,7 @@ impl From<ShardError> for RecoverError {
 
 /// Recovers the log of the lane of `segments`, calling `each` with every operation from position `from` on.
 ///
-/// `from` must come from a writer: [`super::Log::settled`], or [`super::Log::position`] right after the log
+/// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after the log
 /// was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane that the
 /// chain does not reach were preallocated and never used, and are deleted.
 ///
@@ -160,15 +160,15 @@ pub async fn recover<E: Env, C: Chunks>(
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let planted = config.planted;
-    let over = awake(env.clone(), config.answer_max);
+    let over = pause_tolerant_sleep(env.clone(), config.response_timeout);
     let reachable = if planted.skip_fence { segments.all() } else { fence(segments, epoch, over).await? };
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
     recovery.delete_unused(&walked).await?;
     let (segment, replicas) = segments.create_some(true, SegmentKind::Log, epoch, reachable).await?;
-    let shards = replicas.iter().map(|replica| replica.shard).collect();
-    let position = Position { segment, offset: 0, shards, ..end };
+    let replica_set = replicas.iter().map(|replica| replica.replica_index).collect();
+    let position = Position { segment, offset: 0, replica_set, ..end };
     let mut walked = link(walked, &position);
     walked.iter_mut().for_each(|one| one.lost = recovery.lost(one));
     recovery.commit(&walked).await?;
@@ -185,7 +185,7 @@ struct Recovery<'a, C: Chunks> {
     segments: &'a Segments<C>,
     coordinator: &'a dyn Coordinator,
     epoch: Epoch,
-    reachable: ShardSet,
+    reachable: ReplicaSet,
     planted: Planted,
 }
 
@@ -194,17 +194,17 @@ async fn fence<C: Chunks>(
     segments: &Segments<C>,
     epoch: Epoch,
     over: impl Future<Output = ()>,
-) -> Result<ShardSet, RecoverError> {
+) -> Result<ReplicaSet, RecoverError> {
     let key = segments.lane().key;
     let fences = segments.stores().iter().cloned().map(|store| async move { store.fence(key, epoch).await });
-    let mut reachable = ShardSet::EMPTY;
+    let mut reachable = ReplicaSet::EMPTY;
     let mut failed = None;
-    for (shard, fenced) in (0..).zip(join_until(over, fences).await) {
+    for (replica_index, fenced) in (0..).zip(join_until(over, fences).await) {
         match fenced {
-            Some(Ok(())) => reachable = reachable.with(ShardSet::of(shard)),
+            Some(Ok(())) => reachable = reachable.with(ReplicaSet::of(replica_index)),
             Some(Err(StoreError::Fenced { fence })) => return Err(RecoverError::Fenced { fence }),
             None => {}
-            Some(Err(error)) => failed = Some(ShardError { shard, error }),
+            Some(Err(error)) => failed = Some(ReplicaError { replica_index, error }),
         }
     }
     match failed {
@@ -216,32 +216,32 @@ async fn fence<C: Chunks>(
 /// Makes the new segment the successor of the last walked one.
 fn link(mut walked: Vec<Walked>, new: &Position) -> Vec<Walked> {
     let last = walked.last_mut().expect("the walk has at least one segment");
-    last.next = Some((new.segment, new.shards));
+    last.next = Some((new.segment, new.replica_set));
     walked
 }
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Deletes unreferenced log segments from the reachable stores.
     async fn delete_unused(&self, walked: &[Walked]) -> Result<(), RecoverError> {
-        for (shard, stat) in self.segments.list() {
+        for (replica_index, stat) in self.segments.list() {
             let is_passed = walked.iter().any(|one| one.segment == stat.id.segment);
             let is_unused = if is_passed {
                 // Delete an incomplete rebuild, or the chunk that a complete one replaces: its device may be
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
-                self.segments.find(stat.id.segment, SegmentKind::Log, shard) != stat.id
+                self.segments.find(stat.id.segment, SegmentKind::Log, replica_index) != stat.id
             } else {
                 stat.sealed.is_none()
             };
-            if stat.id.kind != SegmentKind::Log || !is_unused || !self.reachable.contains(shard) {
+            if stat.id.kind != SegmentKind::Log || !is_unused || !self.reachable.contains(replica_index) {
                 continue;
             }
             if stat.epoch > self.epoch {
                 return Err(RecoverError::Fenced { fence: stat.epoch.0 });
             }
-            match self.delete(shard, stat.id).await {
+            match self.delete(replica_index, stat.id).await {
                 // The leftover is harmless, and the next recovery finds it again.
                 Err(RecoverError::Store(failed))
-                    if self.segments.is_replicated() && failed.error.is_of_device() => {}
+                    if self.segments.is_replicated() && failed.error.is_device_error() => {}
                 deleted => deleted?,
             }
         }
@@ -250,28 +250,28 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Returns the replicas of `one` to exclude: those on unreachable stores, those on devices that cannot
     /// seal, and missing ones for which no device is available. Never returns all replicas.
-    fn lost(&self, one: &Walked) -> ShardSet {
+    fn lost(&self, one: &Walked) -> ReplicaSet {
         let away = one.members.without(self.reachable);
         if !self.segments.is_replicated() {
             return away;
         }
         let (mut lost, mut kept) = (away, 0);
-        let mut missing = ShardSet::EMPTY;
-        for shard in one.members.without(away).iter() {
-            let id = self.segments.find(one.segment, SegmentKind::Log, shard);
-            match self.segments.store(shard).open(id) {
-                Some(chunk) if chunk.is_failing() => lost = lost.with(ShardSet::of(shard)),
+        let mut missing = ReplicaSet::EMPTY;
+        for replica_index in one.members.without(away).iter() {
+            let id = self.segments.find(one.segment, SegmentKind::Log, replica_index);
+            match self.segments.store(replica_index).open(id) {
+                Some(chunk) if chunk.is_failing() => lost = lost.with(ReplicaSet::of(replica_index)),
                 Some(_) => kept += 1,
-                None => missing = missing.with(ShardSet::of(shard)),
+                None => missing = missing.with(ReplicaSet::of(replica_index)),
             }
         }
         if kept == 0 {
             return away;
         }
-        for shard in missing.iter() {
-            match self.segments.store(shard).can_hold(kept) {
+        for replica_index in missing.iter() {
+            match self.segments.store(replica_index).can_hold(kept) {
                 true => kept += 1,
-                false => lost = lost.with(ShardSet::of(shard)),
+                false => lost = lost.with(ReplicaSet::of(replica_index)),
             }
         }
         lost
@@ -280,15 +280,18 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Returns true if a valid replica is missing and will be rebuilt. Its old device may later return alone,
     /// and recovery must not then mistake that stale replica's end for the end of the log.
     fn is_short(&self, one: &Walked) -> bool {
-        one.members.without(one.lost).iter().any(|shard| self.stat(one.segment, shard).is_none())
+        one.members
+            .without(one.lost)
+            .iter()
+            .any(|replica_index| self.stat(one.segment, replica_index).is_none())
     }
 
     /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
     /// replica, or whose successor has a different replica set.
     async fn commit(&self, walked: &[Walked]) -> Result<(), RecoverError> {
         for one in walked {
-            let next_shards = one.next.map(|(_, shards)| shards);
-            if !one.lost.is_empty() || next_shards != Some(one.shards) || self.is_short(one) {
+            let next_replica_set = one.next.map(|(_, replica_set)| replica_set);
+            if !one.lost.is_empty() || next_replica_set != Some(one.replica_set) || self.is_short(one) {
                 self.commit_one(one).await?;
             }
         }
@@ -296,17 +299,17 @@ impl<C: Chunks> Recovery<'_, C> {
     }
 
     async fn commit_one(&self, one: &Walked) -> Result<(), RecoverError> {
-        let (next, next_shards) = one.next.expect("the segments are linked");
+        let (next, next_replica_set) = one.next.expect("the segments are linked");
         let decision = Decision {
             lane: self.segments.lane(),
             epoch: self.epoch,
             segment: one.segment,
             length: one.end,
-            without: one.shards.without(one.members).with(one.lost),
+            without: one.replica_set.without(one.members).with(one.lost),
             next,
-            next_shards,
+            next_replica_set,
         };
         let committed = self.coordinator.commit_seal(decision).await;
-        committed.map_err(|refused| RecoverError::Refused(refused.to_string()))
+        committed.map_err(|refused| RecoverError::Commit(refused.to_string()))
     }
 }

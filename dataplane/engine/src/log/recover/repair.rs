@@ -5,7 +5,7 @@ use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{ChunkId, SegmentKind};
-use crate::segment::{Replica, Replicas, ShardError, ShardSet};
+use crate::segment::{Replica, ReplicaError, ReplicaSet, Replicas};
 
 use super::scan::Scan;
 use super::table::{Action, Content, EpochIs, ReplicaState, SealIs, action};
@@ -19,9 +19,9 @@ const COPY_BYTES_MAX: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Plan {
     /// Replicas to seal.
-    pub seal: ShardSet,
+    pub seal: ReplicaSet,
     /// Replicas to rebuild from the others and then seal.
-    pub remake: ShardSet,
+    pub remake: ReplicaSet,
 }
 
 impl<C: Chunks> Recovery<'_, C> {
@@ -29,11 +29,11 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn plan(&self, one: &Walked) -> Result<Plan, RecoverError> {
         let seal = one.seal();
         let mut plan = Plan::default();
-        for shard in one.members.without(one.lost).iter() {
-            match action(&self.look(one, shard, &seal).await) {
+        for replica_index in one.members.without(one.lost).iter() {
+            match action(&self.look(one, replica_index, &seal).await) {
                 Action::Ignore | Action::Keep => {}
-                Action::Seal => plan.seal = plan.seal.with(ShardSet::of(shard)),
-                Action::Remake => plan.remake = plan.remake.with(ShardSet::of(shard)),
+                Action::Seal => plan.seal = plan.seal.with(ReplicaSet::of(replica_index)),
+                Action::Remake => plan.remake = plan.remake.with(ReplicaSet::of(replica_index)),
                 Action::YieldTo => return Err(RecoverError::Fenced { fence: self.epoch.0 + 1 }),
                 Action::Conflict => return Err(RecoverError::Conflict { segment: one.segment }),
             }
@@ -47,19 +47,19 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn mend(&self, one: &mut Walked, plan: &Plan) -> Result<(), RecoverError> {
         let seal = one.seal();
         let whole = if plan.remake.is_empty() { Vec::new() } else { self.whole(one).await? };
-        for shard in plan.seal.iter() {
-            self.seal_one(one, shard, seal).await?;
+        for replica_index in plan.seal.iter() {
+            self.seal_one(one, replica_index, seal).await?;
         }
         let mut sound = one.members.without(one.lost).without(plan.remake);
-        for shard in plan.remake.iter() {
-            match self.remake(one, shard, &whole).await {
+        for replica_index in plan.remake.iter() {
+            match self.remake(one, replica_index, &whole).await {
                 Err(RecoverError::Full) if !sound.is_empty() => {
-                    one.lost = one.lost.with(ShardSet::of(shard));
+                    one.lost = one.lost.with(ReplicaSet::of(replica_index));
                     self.commit_one(one).await?;
                 }
                 made => {
                     made?;
-                    sound = sound.with(ShardSet::of(shard));
+                    sound = sound.with(ReplicaSet::of(replica_index));
                 }
             }
         }
@@ -67,18 +67,18 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// Returns the state of replica `shard` of `one`, for the decision table.
-    async fn look(&self, one: &Walked, shard: u8, seal: &Seal) -> ReplicaState {
+    /// Returns the state of replica `replica_index` of `one`, for the decision table.
+    async fn look(&self, one: &Walked, replica_index: u8, seal: &Seal) -> ReplicaState {
         let mut state = ReplicaState {
-            excluded: !one.members.contains(shard),
+            excluded: !one.members.contains(replica_index),
             missing: true,
             epoch: EpochIs::Sound,
             seal: SealIs::Open,
             content: Content::Equal,
         };
-        let id = self.segments.find(one.segment, SegmentKind::Log, shard);
-        let Some(stat) = self.stat(one.segment, shard) else { return state };
-        let Some(chunk) = self.segments.store(shard).open(id) else { return state };
+        let id = self.segments.find(one.segment, SegmentKind::Log, replica_index);
+        let Some(stat) = self.stat(one.segment, replica_index) else { return state };
+        let Some(chunk) = self.segments.store(replica_index).open(id) else { return state };
         state.missing = false;
         if stat.epoch > self.epoch {
             state.epoch = EpochIs::Newer;
@@ -102,18 +102,18 @@ impl<C: Chunks> Recovery<'_, C> {
             return Content::Equal;
         }
         let mut chain = one.whole();
-        let replica = Replica { shard: 0, chunk };
+        let replica = Replica { replica_index: 0, chunk };
         Scan::new(Replicas::from_iter([replica]), false).run(&mut chain, |_, _| {}).await;
         if chain.offset == one.end { Content::Equal } else { Content::Shorter }
     }
 
-    async fn seal_one(&self, one: &Walked, shard: u8, seal: Seal) -> Result<(), RecoverError> {
-        let id = self.segments.chunk_id(one.segment, SegmentKind::Log, shard);
-        let sealed = match self.segments.store(shard).open(id) {
+    async fn seal_one(&self, one: &Walked, replica_index: u8, seal: Seal) -> Result<(), RecoverError> {
+        let id = self.segments.chunk_id(one.segment, SegmentKind::Log, replica_index);
+        let sealed = match self.segments.store(replica_index).open(id) {
             Some(chunk) => chunk.seal(self.epoch, seal).await,
             None => Err(StoreError::NotFound),
         };
-        Ok(sealed.map_err(|error| ShardError { shard, error })?)
+        Ok(sealed.map_err(|error| ReplicaError { replica_index, error })?)
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
@@ -128,14 +128,14 @@ impl<C: Chunks> Recovery<'_, C> {
         Err(RecoverError::Interrupted { segment: one.segment })
     }
 
-    /// Rebuilds replica `shard` from `bytes` under its alternate chunk ID. The old chunk is deleted only
+    /// Rebuilds replica `replica_index` from `bytes` under its alternate chunk ID. The old chunk is deleted only
     /// after the new one is sealed: until then it is valid and may hold records that no other replica has.
-    async fn remake(&self, one: &Walked, shard: u8, bytes: &[u8]) -> Result<(), RecoverError> {
-        let fail = |error| RecoverError::from(ShardError { shard, error });
-        let store = self.segments.store(shard);
-        let id = self.segments.copy_id(one.segment, SegmentKind::Log, shard);
-        let old = self.segments.chunk_id(one.segment, SegmentKind::Log, shard);
-        self.delete(shard, id).await?;
+    async fn remake(&self, one: &Walked, replica_index: u8, bytes: &[u8]) -> Result<(), RecoverError> {
+        let fail = |error| RecoverError::from(ReplicaError { replica_index, error });
+        let store = self.segments.store(replica_index);
+        let id = self.segments.alternate_id(one.segment, SegmentKind::Log, replica_index);
+        let old = self.segments.chunk_id(one.segment, SegmentKind::Log, replica_index);
+        self.delete(replica_index, id).await?;
         // Use the reserve: a full group can free space only after it has been opened.
         let target = store.create_reserved(id, self.epoch).await.map_err(fail)?;
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 0] });
@@ -146,7 +146,7 @@ impl<C: Chunks> Recovery<'_, C> {
             match target.append(self.epoch, offset, &[buf.freeze()]).await {
                 // The file system below the device is full: the same as when no slot is free.
                 Err(StoreError::Disk(DiskError::NoSpace)) => {
-                    self.delete(shard, id).await?;
+                    self.delete(replica_index, id).await?;
                     return Err(RecoverError::Full);
                 }
                 appended => appended.map_err(fail)?,
@@ -154,14 +154,14 @@ impl<C: Chunks> Recovery<'_, C> {
             offset += part.len() as u32;
         }
         target.seal(self.epoch, one.seal()).await.map_err(fail)?;
-        self.delete(shard, old).await
+        self.delete(replica_index, old).await
     }
 
     /// Deletes a chunk if it exists.
-    pub async fn delete(&self, shard: u8, id: ChunkId) -> Result<(), RecoverError> {
-        match self.segments.store(shard).delete(id, self.epoch).await {
+    pub async fn delete(&self, replica_index: u8, id: ChunkId) -> Result<(), RecoverError> {
+        match self.segments.store(replica_index).delete(id, self.epoch).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),
-            Err(error) => Err(ShardError { shard, error }.into()),
+            Err(error) => Err(ReplicaError { replica_index, error }.into()),
         }
     }
 }

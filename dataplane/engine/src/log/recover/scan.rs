@@ -5,12 +5,12 @@ use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 
 use crate::chunks::Chunk;
 use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
-use crate::salvage::read_around;
+use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::Replicas;
 
 use super::super::config::Planted;
-use super::super::op::{Applied, AppliedOp, Place};
-use crate::format::record::{BlockSum, Extent, Record, decode_header, verify_payload};
+use super::super::op::{Applied, AppliedOp, BlockLocation};
+use crate::format::record::{BlockChecksum, Extent, Record, decode_header, verify_payload};
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,7 +90,8 @@ impl<K: Chunk> Reader<K> {
                 return false;
             }
             // An unreadable sector invalidates only its own record, which another replica may have.
-            let read = read_around(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
+            let read =
+                read_skipping_bad_sectors(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
             if read.is_err() {
                 return false;
             }
@@ -176,15 +177,15 @@ pub(super) fn replay(
     record: &Record<'_>,
     bytes: &[u8],
     at: u32,
-    sums: &mut Vec<BlockSum>,
+    checksums: &mut Vec<BlockChecksum>,
     mut each: impl FnMut(AppliedOp<'_>),
 ) {
     let segment = record.header.segment;
-    record.for_each(sums, |extent, place| {
+    record.for_each(checksums, |extent, place| {
         let op = match extent {
-            Extent::Data { volume, first, sums } => {
+            Extent::Data { volume, first, checksums } => {
                 let granule = (at + place as u32) / GRANULE_BYTES as u32;
-                Applied::Data { volume, first, sums, place: Place { segment, granule } }
+                Applied::Data { volume, first, checksums, place: BlockLocation { segment, granule } }
             }
             Extent::Zero { volume, first, count } => Applied::Zero { volume, first, count },
             Extent::Unmap { volume, first, count } => Applied::Unmap { volume, first, count },

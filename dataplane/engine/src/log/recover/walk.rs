@@ -2,7 +2,7 @@
 
 use crate::chunks::{ChunkStat, Chunks, Seal};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 use super::super::op::Position;
 use super::scan::{Chain, Scan, replay};
@@ -12,11 +12,11 @@ use super::{Event, RecoverError, Recovery};
 #[derive(Clone, Debug)]
 pub(super) struct Walked {
     pub segment: SegmentId,
-    /// The replicas that the segment was created with (`shards`), and those that are still valid (`members`).
-    pub shards: ShardSet,
-    pub members: ShardSet,
+    /// The replicas that the segment was created with (`replica_set`), and those that are still valid (`members`).
+    pub replica_set: ReplicaSet,
+    pub members: ReplicaSet,
     /// The members that this recovery excludes: unreachable, or missing with no device to rebuild them on.
-    pub lost: ShardSet,
+    pub lost: ReplicaSet,
     /// The chain state at the position where the walk entered the segment.
     pub entered: Chain,
     /// The agreed end, in bytes.
@@ -26,7 +26,7 @@ pub(super) struct Walked {
     /// The epoch of the segment's records; `None` if it has none.
     pub epoch: Option<Epoch>,
     /// The next segment and its replicas.
-    pub next: Option<(SegmentId, ShardSet)>,
+    pub next: Option<(SegmentId, ReplicaSet)>,
 }
 
 impl Walked {
@@ -59,13 +59,13 @@ impl<C: Chunks> Recovery<'_, C> {
             let (one, end) = self.segment(at, each).await?;
             let next = one.next;
             walked.push(one);
-            let Some((segment, shards)) = next else { return Ok((walked, end)) };
+            let Some((segment, replica_set)) = next else { return Ok((walked, end)) };
             if walked.iter().any(|one| one.segment == segment) {
                 let damaged = walked.last().expect("one was just put in");
                 let (segment, length) = (damaged.segment, damaged.end);
-                return Err(RecoverError::Damaged { segment, at: length, length });
+                return Err(RecoverError::Corrupt { segment, at: length, length });
             }
-            at = Position { segment, offset: 0, shards, ..end };
+            at = Position { segment, offset: 0, replica_set, ..end };
         }
     }
 
@@ -77,7 +77,7 @@ impl<C: Chunks> Recovery<'_, C> {
     ) -> Result<(Walked, Position), RecoverError> {
         let segment = at.segment;
         let decision = self.coordinator.decision(self.segments.lane(), segment);
-        let members = at.shards.without(decision.map_or(ShardSet::EMPTY, |decision| decision.without));
+        let members = at.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |decision| decision.without));
         let in_reach = members.and(self.reachable);
         if self.segments.open(segment, SegmentKind::Log, in_reach) == 0 {
             return Err(RecoverError::Missing { segment });
@@ -90,10 +90,10 @@ impl<C: Chunks> Recovery<'_, C> {
         let entered = chain;
         let mut next = None;
         let mut scan = Scan::new(self.segments.replicas(segment), !self.segments.is_replicated());
-        let mut sums = Vec::new();
+        let mut checksums = Vec::new();
         let mut offset = at.offset;
         scan.run(&mut chain, |record, bytes| {
-            replay(record, bytes, offset, &mut sums, |op| each(Event::Applied(op)));
+            replay(record, bytes, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
         })
@@ -101,20 +101,20 @@ impl<C: Chunks> Recovery<'_, C> {
         if let Some(Seal { length, .. }) = seal
             && chain.offset != length
         {
-            return Err(RecoverError::Damaged { segment, at: chain.offset, length });
+            return Err(RecoverError::Corrupt { segment, at: chain.offset, length });
         }
         let next = seal.and_then(|seal| seal.next).or(next);
-        let shards = decision.map_or(at.shards, |decision| decision.next_shards);
+        let replica_set = decision.map_or(at.replica_set, |decision| decision.next_replica_set);
         let walked = Walked {
             segment,
-            shards: at.shards,
+            replica_set: at.replica_set,
             members,
-            lost: ShardSet::EMPTY,
+            lost: ReplicaSet::EMPTY,
             entered,
             end: chain.offset,
             is_sealed: seal.is_some(),
             epoch: chain.epoch,
-            next: next.map(|next| (next, shards)),
+            next: next.map(|next| (next, replica_set)),
         };
         let (sequence, previous) = (chain.sequence, chain.previous.unwrap_or(at.previous));
         Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
@@ -137,11 +137,11 @@ impl<C: Chunks> Recovery<'_, C> {
         }
     }
 
-    /// Returns the segment's seal if any replica in `shards` is sealed. Fails if their seals differ.
-    fn seal(&self, segment: SegmentId, shards: ShardSet) -> Result<Option<Seal>, RecoverError> {
+    /// Returns the segment's seal if any replica in `replica_set` is sealed. Fails if their seals differ.
+    fn seal(&self, segment: SegmentId, replica_set: ReplicaSet) -> Result<Option<Seal>, RecoverError> {
         let mut agreed: Option<Seal> = None;
-        for shard in shards.iter() {
-            let Some(seal) = self.stat(segment, shard).and_then(|stat| stat.sealed) else { continue };
+        for replica_index in replica_set.iter() {
+            let Some(seal) = self.stat(segment, replica_index).and_then(|stat| stat.sealed) else { continue };
             if agreed.is_some_and(|agreed| agreed != seal) {
                 return Err(RecoverError::Conflict { segment });
             }
@@ -150,9 +150,9 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(agreed)
     }
 
-    /// Returns the status of the segment's replica on store `shard`.
-    pub fn stat(&self, segment: SegmentId, shard: u8) -> Option<ChunkStat> {
-        let id = self.segments.find(segment, SegmentKind::Log, shard);
-        self.segments.store(shard).stat(id)
+    /// Returns the status of the segment's replica on store `replica_index`.
+    pub fn stat(&self, segment: SegmentId, replica_index: u8) -> Option<ChunkStat> {
+        let id = self.segments.find(segment, SegmentKind::Log, replica_index);
+        self.segments.store(replica_index).stat(id)
     }
 }

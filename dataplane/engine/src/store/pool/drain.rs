@@ -71,7 +71,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// # Errors
     /// * [`PoolError::Unknown`] if the store is not in the pool or was removed during the drain. Its
     ///   remaining chunks were then not moved, although the pool no longer lists them.
-    /// * [`PoolError::NoPlace`] if no other store accepts a chunk.
+    /// * [`PoolError::NoTarget`] if no other store accepts a chunk.
     pub async fn drain(
         &self,
         device: Uuid,
@@ -95,7 +95,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
                 Moved::Stays => {}
                 Moved::Unreadable => drained.unreadable.push(place.id),
                 Moved::NoPlace(error) => {
-                    return Err(PoolError::NoPlace { device, left: sealed.len() - index, error });
+                    return Err(PoolError::NoTarget { device, left: sealed.len() - index, error });
                 }
             }
             progress(drained.progress);

@@ -69,7 +69,7 @@ pub enum PoolError {
         "{left} chunks of the device {device} have no place on the other devices ({error}). Those that were moved \
          before stay there, nothing is lost; add a device or free some space, and drain again"
     )]
-    NoPlace {
+    NoTarget {
         /// The device's UUID.
         device: Uuid,
         /// The number of sealed chunks still on the device.

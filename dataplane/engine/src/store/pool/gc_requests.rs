@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 
-use crate::chunks::Help;
+use crate::chunks::GcResponse;
 use crate::ids::LaneId;
 use crate::signal::Signal;
 
@@ -35,7 +35,7 @@ struct Helper {
 }
 
 impl Helpers {
-    /// See [`Chunks::ask_others`](crate::chunks::Chunks::ask_others).
+    /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc).
     pub fn ask(self: &Rc<Self>, lane: LaneId) -> impl Future<Output = bool> + 'static {
         let question = self.next_number();
         for (_, helper) in self.lanes.borrow_mut().iter_mut().filter(|(other, _)| **other != lane) {
@@ -57,10 +57,10 @@ impl Helpers {
         others.all(|helper| helper.asked < question || helper.answered >= question)
     }
 
-    /// See [`Chunks::asked`](crate::chunks::Chunks::asked).
-    pub fn asked(self: &Rc<Self>, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
+    /// See [`Chunks::next_gc_request`](crate::chunks::Chunks::next_gc_request).
+    pub fn asked(self: &Rc<Self>, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
         let listener = self.next_number();
-        if help == Help::Over {
+        if help == GcResponse::Closed {
             self.lanes.borrow_mut().remove(&lane);
         } else {
             let mut lanes = self.lanes.borrow_mut();
@@ -68,7 +68,7 @@ impl Helpers {
             helper.answered = helper.told;
             helper.listener = listener;
         }
-        if help == Help::Gained {
+        if help == GcResponse::Reclaimed {
             self.gains.set(self.gains.get() + 1);
         }
         self.changed.notify();
@@ -122,31 +122,31 @@ mod tests {
     fn who_asks_waits_for_the_first_gain_or_for_all_refusals() {
         let helpers = Rc::<Helpers>::default();
         assert_eq!(answer(pin!(helpers.ask(lane(1)))), Some(false), "there is nobody else");
-        let mut first = Box::pin(helpers.asked(lane(1), Help::None));
-        let mut second = Box::pin(helpers.asked(lane(2), Help::None));
-        let mut third = Box::pin(helpers.asked(lane(3), Help::None));
+        let mut first = Box::pin(helpers.asked(lane(1), GcResponse::NoProgress));
+        let mut second = Box::pin(helpers.asked(lane(2), GcResponse::NoProgress));
+        let mut third = Box::pin(helpers.asked(lane(3), GcResponse::NoProgress));
         let mut asks = pin!(helpers.ask(lane(1)));
         assert_eq!(answer(asks.as_mut()), None);
         assert!(!is_ready(first.as_mut()), "nobody is asked for what it asks itself");
         assert!(is_ready(second.as_mut()) && is_ready(third.as_mut()));
-        second = Box::pin(helpers.asked(lane(2), Help::None));
+        second = Box::pin(helpers.asked(lane(2), GcResponse::NoProgress));
         assert_eq!(answer(asks.as_mut()), None);
-        third = Box::pin(helpers.asked(lane(3), Help::None));
+        third = Box::pin(helpers.asked(lane(3), GcResponse::NoProgress));
         assert_eq!(answer(asks.as_mut()), Some(false));
         let mut asks = pin!(helpers.ask(lane(1)));
         assert!(is_ready(second.as_mut()) && is_ready(third.as_mut()));
-        let _third = helpers.asked(lane(3), Help::Gained);
+        let _third = helpers.asked(lane(3), GcResponse::Reclaimed);
         assert_eq!(answer(asks.as_mut()), Some(true));
     }
 
     #[test]
     fn lanes_that_ask_each_other_do_not_wait_for_ever() {
         let helpers = Rc::<Helpers>::default();
-        let mut listens = [1, 2].map(|at| Box::pin(helpers.asked(lane(at), Help::None)));
+        let mut listens = [1, 2].map(|at| Box::pin(helpers.asked(lane(at), GcResponse::NoProgress)));
         let mut asks = [1, 2].map(|at| Box::pin(helpers.ask(lane(at))));
         for (at, listens) in (1..).zip(&mut listens) {
             assert!(is_ready(listens.as_mut()));
-            *listens = Box::pin(helpers.asked(lane(at), Help::None));
+            *listens = Box::pin(helpers.asked(lane(at), GcResponse::NoProgress));
         }
         assert_eq!(asks.each_mut().map(|asks| answer(asks.as_mut())), [Some(false); 2]);
     }
@@ -154,13 +154,13 @@ mod tests {
     #[test]
     fn nobody_waits_for_a_lane_that_is_closed_or_opened_anew() {
         let helpers = Rc::<Helpers>::default();
-        let mut old = Box::pin(helpers.asked(lane(2), Help::None));
-        let mut new = Box::pin(helpers.asked(lane(2), Help::None));
+        let mut old = Box::pin(helpers.asked(lane(2), GcResponse::NoProgress));
+        let mut new = Box::pin(helpers.asked(lane(2), GcResponse::NoProgress));
         let mut asks = pin!(helpers.ask(lane(1)));
         assert!(is_ready(old.as_mut()), "it is over");
         assert_eq!(answer(asks.as_mut()), None);
         assert!(is_ready(new.as_mut()), "what the old one was told does not count");
-        assert!(is_ready(pin!(helpers.asked(lane(2), Help::Over))));
+        assert!(is_ready(pin!(helpers.asked(lane(2), GcResponse::Closed))));
         assert_eq!(answer(asks.as_mut()), Some(false));
     }
 }

@@ -7,14 +7,14 @@ use super::timeouts::Patience;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::LaneId;
 use crate::lane::delete_chunk;
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
     #[must_use]
-    pub fn copies_of(&self, lane: LaneId) -> usize {
+    pub fn replica_count(&self, lane: LaneId) -> usize {
         let chunks = self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-        chunks.map(|stat| usize::from(stat.id.shard) % SHARDS_MAX).max().unwrap_or(0) + 1
+        chunks.map(|stat| usize::from(stat.id.replica_index) % REPLICAS_MAX).max().unwrap_or(0) + 1
     }
 
     /// Deletes all remaining chunks of a closed lane, which must be the only lane of its group. Also removes

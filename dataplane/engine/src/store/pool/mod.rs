@@ -9,8 +9,8 @@
 //! sealed chunks move to other stores while remaining readable. Open chunks stay until their writer seals or
 //! deletes them.
 //!
-//! Lanes can reserve slots with [`Chunks::promise`]. When no slot is free, a lane sends a GC request to the
-//! other lanes with [`Chunks::ask_others`].
+//! Lanes can reserve slots with [`Chunks::reserve_space`]. When no slot is free, a lane sends a GC request to the
+//! other lanes with [`Chunks::request_gc`].
 
 mod capacity;
 mod drain;
@@ -40,18 +40,18 @@ use super::carry::{Carried, Carrier};
 use super::table::first_of;
 use super::wait::Waiters;
 use super::{ChunkStore, LocalChunk};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Help, Promise, Seal, StoreError, StoreInfo};
+use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 use crate::signal::Signal;
-use crate::timeout::awake;
+use crate::timeout::pause_tolerant_sleep;
 pub use capacity::Capacity;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
 use gc_requests::Helpers;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
-pub use replica_store::CopyStore;
+pub use replica_store::ReplicaStore;
 use reservation::{Places, Promises};
 use timeouts::Patience;
 
@@ -205,9 +205,9 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
         Some(self.place.device.get())
     }
 
-    fn place(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
+    fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
         let chunk = self.place.chunk();
-        async move { chunk?.place().await }
+        async move { chunk?.device_slot().await }
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -243,7 +243,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns the number of devices that accept new chunks, whether or not they have free space.
     #[must_use]
-    pub fn devices_that_take(&self) -> usize {
+    pub fn writable_devices(&self) -> usize {
         let members = self.inner.members.borrow();
         let hanging = self.inner.hanging();
         members.iter().filter(|member| member.is_open() && !hanging.contains(&member.store.device())).count()
@@ -251,7 +251,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns true if `device` accepts new chunks.
     #[must_use]
-    pub fn takes(&self, device: Uuid) -> bool {
+    pub fn accepts_chunks(&self, device: Uuid) -> bool {
         self.inner.member(device).is_ok_and(|member| member.is_open())
             && !self.inner.hanging().contains(&device)
     }
@@ -259,7 +259,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the number of chunks that lanes have reserved but not yet created. Other lanes cannot use
     /// these free slots.
     #[must_use]
-    pub fn promised(&self) -> u64 {
+    pub fn reserved_chunks(&self) -> u64 {
         self.inner.outstanding()
     }
 
@@ -341,13 +341,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns the groups that have chunks, including chunks being created. Does not iterate over the chunks.
     #[must_use]
-    pub fn groups(&self) -> BTreeSet<LaneKey> {
+    pub fn lane_keys(&self) -> BTreeSet<LaneKey> {
         self.inner.places.borrow().lanes().map(|lane| lane.key).collect()
     }
 
     /// Returns the groups that have chunks on `device`, including chunks being created there.
     #[must_use]
-    pub fn groups_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
+    pub fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
         self.inner.on(device).iter().map(|place| place.id.lane.key).collect()
     }
 
@@ -552,7 +552,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     fn is_alone(&self, id: ChunkId, except: &[Uuid], wish: &Wish) -> bool {
         let (mut siblings, pins) = (self.siblings(id), self.pins(id, wish));
         siblings.extend(&wish.off);
-        siblings.extend(pins.iter().filter(|pin| pin.replica != id.shard).map(|pin| pin.device));
+        siblings.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
         let takes = |member: &&Rc<Member<E, D>>| {
             let device = member.store.device();
             member.is_open() && !siblings.contains(&device) && !except.contains(&device)
@@ -578,7 +578,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let request = Request {
             segment: id.segment,
             is_urgent: wish.is_urgent,
-            replica: id.shard,
+            replica: id.replica_index,
             replicas,
             excluded: &excluded,
             pins: &self.pins(id, wish),
@@ -596,9 +596,10 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
         let places = self.places.borrow();
-        let shards = ChunkId { shard: 0, ..id }..=ChunkId { shard: u8::MAX, ..id };
-        let own = id.shard % SHARDS_MAX as u8;
-        let others = places.range(shards).filter(|(other, _)| other.shard % SHARDS_MAX as u8 != own);
+        let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
+        let own = id.replica_index % REPLICAS_MAX as u8;
+        let others =
+            places.range(replica_set).filter(|(other, _)| other.replica_index % REPLICAS_MAX as u8 != own);
         others.flat_map(|(_, place)| [Some(place.device.get()), place.coming.get()]).flatten().collect()
     }
 
@@ -641,7 +642,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         });
         let over = async {
             raised.wait_until(|| is_raised.get()).await;
-            awake(self.env.clone(), FENCE_MORE).await;
+            pause_tolerant_sleep(self.env.clone(), FENCE_MORE).await;
         };
         let mut refused = Ok(());
         for (fence, store) in join_until(over, fences).await.into_iter().zip(&stores) {
@@ -691,20 +692,20 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         }
     }
 
-    fn promise(
+    fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Promise,
+        promise: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        ready(self.inner.promise(lane, promise, force))
+        ready(self.inner.reserve_space(lane, promise, force))
     }
 
-    fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         self.inner.helpers.ask(lane)
     }
 
-    fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
+    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
         self.inner.helpers.asked(lane, help)
     }
 

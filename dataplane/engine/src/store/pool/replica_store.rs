@@ -14,20 +14,20 @@ use super::drain::is_sealed;
 use super::placement::Pin;
 use super::reservation::most_segments;
 use super::{Inner, Pool, PoolChunk, Wish};
-use crate::chunks::{ChunkStat, Chunks, Help, Promise, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Chunks, GcResponse, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
-use crate::segment::SHARDS_MAX;
+use crate::segment::REPLICAS_MAX;
 
 /// The store of one replica index in a pool. Clones refer to the same store.
-pub struct CopyStore<E, D> {
+pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
-    shard: u8,
+    replica_index: u8,
     replicas: usize,
 }
 
-impl<E, D> Clone for CopyStore<E, D> {
+impl<E, D> Clone for ReplicaStore<E, D> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), shard: self.shard, replicas: self.replicas }
+        Self { pool: self.pool.clone(), replica_index: self.replica_index, replicas: self.replicas }
     }
 }
 
@@ -54,16 +54,17 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// has the replica's alternate ID, which recovery may give to all replicas when each is incomplete, or if
     /// the segment is sealed elsewhere.
     pub(super) fn is_made_again(&self, id: ChunkId) -> bool {
-        let names = ChunkId { shard: 0, ..id }..=ChunkId { shard: u8::MAX, ..id };
+        let names = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
         let places = self.places.borrow();
-        usize::from(id.shard) >= SHARDS_MAX || places.range(names).any(|(_, place)| is_sealed(place))
+        usize::from(id.replica_index) >= REPLICAS_MAX
+            || places.range(names).any(|(_, place)| is_sealed(place))
     }
 
     /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
     /// first. Includes chunks that are being created. The log seals a segment only after it has applied all
     /// records up to that segment's end, so the search stops at the first sealed replica.
     pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
-        let bound = |segment| ChunkId { segment: SegmentId(segment), shard: 0, ..new };
+        let bound = |segment| ChunkId { segment: SegmentId(segment), replica_index: 0, ..new };
         let places = self.places.borrow();
         let mut open: Vec<Pin> = Vec::new();
         for (id, place) in places.range(bound(0)..bound(u32::MAX)).rev() {
@@ -76,20 +77,20 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             let written = Self::stat(place).filter(|stat| stat.epoch == epoch).map(|_| place.device.get());
             if let Some(device) =
-                written.or(place.coming.get()).filter(|_| usize::from(id.shard) < SHARDS_MAX)
+                written.or(place.coming.get()).filter(|_| usize::from(id.replica_index) < REPLICAS_MAX)
             {
-                open.push(Pin { device, segment: id.segment, replica: id.shard });
+                open.push(Pin { device, segment: id.segment, replica: id.replica_index });
             }
         }
         open
     }
 }
 
-impl<E: Env, D: Disk> CopyStore<E, D> {
+impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// Returns the stores for replica indexes `0..copies` in `pool`.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, copies: usize) -> Vec<Self> {
-        let store = |shard| Self { pool: pool.clone(), shard, replicas: copies };
+        let store = |replica_index| Self { pool: pool.clone(), replica_index, replicas: copies };
         (0..copies as u8).map(store).collect()
     }
 
@@ -112,11 +113,11 @@ impl<E: Env, D: Disk> CopyStore<E, D> {
     /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
     /// have.
     fn is_own(&self, id: ChunkId) -> bool {
-        id.shard % SHARDS_MAX as u8 == self.shard
+        id.replica_index % REPLICAS_MAX as u8 == self.replica_index
     }
 }
 
-impl<E: Env, D: Disk> Chunks for CopyStore<E, D> {
+impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
@@ -124,24 +125,24 @@ impl<E: Env, D: Disk> Chunks for CopyStore<E, D> {
     }
 
     fn can_hold(&self, beside: usize) -> bool {
-        self.pool.devices_that_take() > beside
+        self.pool.writable_devices() > beside
     }
 
-    fn promise(
+    fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Promise,
+        promise: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.promise(lane, promise, force)
+        self.pool.reserve_space(lane, promise, force)
     }
 
-    fn ask_others(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        self.pool.ask_others(lane)
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+        self.pool.request_gc(lane)
     }
 
-    fn asked(&self, lane: LaneId, help: Help) -> impl Future<Output = ()> + 'static {
-        self.pool.asked(lane, help)
+    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
+        self.pool.next_gc_request(lane, help)
     }
 
     fn create(

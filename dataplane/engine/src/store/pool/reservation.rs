@@ -1,6 +1,6 @@
 //! Space reservations: slots set aside for the thick volumes of a lane.
 //!
-//! A reservation (`Promise`) is the total number of segments that a lane may have, including its existing
+//! A reservation (`Reservation`) is the total number of segments that a lane may have, including its existing
 //! ones. While it has fewer, the difference is *outstanding*. Another lane gets a chunk only if the
 //! outstanding segments of all lanes can still be placed, each replica on a distinct device. A lane within
 //! its reservation takes precedence and may use the compaction reserve, because other lanes may have
@@ -19,7 +19,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{Inner, Place};
-use crate::chunks::{Chunks, Promise};
+use crate::chunks::{Chunks, Reservation};
 use crate::ids::{ChunkId, LaneId};
 
 /// The locations of all chunks, and the number of chunks per lane.
@@ -72,7 +72,7 @@ impl<E, D> Places<E, D> {
 }
 
 /// The space reservation of each lane.
-pub(super) type Promises = BTreeMap<LaneId, Promise>;
+pub(super) type Promises = BTreeMap<LaneId, Reservation>;
 
 /// The number of outstanding reserved segments, by replica count.
 pub(super) type Demands = BTreeMap<u8, u64>;
@@ -83,7 +83,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     ///
     /// # Errors
     /// The largest number of segments that could have been reserved. The previous reservation remains.
-    pub fn promise(&self, lane: LaneId, promise: Promise, force: bool) -> Result<(), u32> {
+    pub fn reserve_space(&self, lane: LaneId, promise: Reservation, force: bool) -> Result<(), u32> {
         let before = self.promises.borrow().get(&lane).copied().unwrap_or_default();
         if promise.segments == 0 {
             self.promises.borrow_mut().remove(&lane);
@@ -99,7 +99,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let (mut least, mut most) = (before.segments, promise.segments);
         while most - least > 1 {
             let segments = least + (most - least) / 2;
-            let fits = self.try_promise(lane, Promise { segments, ..promise });
+            let fits = self.try_promise(lane, Reservation { segments, ..promise });
             if fits { least = segments } else { most = segments }
         }
         if before.segments == 0 {
@@ -111,7 +111,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     /// Records a reservation. Returns true if all reservations can still be satisfied.
-    fn try_promise(&self, lane: LaneId, promise: Promise) -> bool {
+    fn try_promise(&self, lane: LaneId, promise: Reservation) -> bool {
         self.promises.borrow_mut().insert(lane, promise);
         find_devices(&self.demands(), &self.free(None))
     }
@@ -121,9 +121,9 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let places = self.places.borrow();
         let mut demands = Demands::new();
         for (lane, promise) in self.promises.borrow().iter() {
-            let copies = u32::from(promise.copies.max(1));
+            let copies = u32::from(promise.replicas.max(1));
             let outstanding = (promise.segments * copies).saturating_sub(places.held(*lane));
-            *demands.entry(promise.copies.max(1)).or_default() += u64::from(outstanding.div_ceil(copies));
+            *demands.entry(promise.replicas.max(1)).or_default() += u64::from(outstanding.div_ceil(copies));
         }
         demands
     }
@@ -145,7 +145,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     pub fn is_promised(&self, id: ChunkId) -> bool {
         let promise = self.promises.borrow().get(&id.lane).copied();
         promise.is_some_and(|promise| {
-            self.places.borrow().held(id.lane) <= promise.segments * u32::from(promise.copies)
+            self.places.borrow().held(id.lane) <= promise.segments * u32::from(promise.replicas)
         })
     }
 

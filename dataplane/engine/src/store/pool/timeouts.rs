@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_env::Env;
 use uuid::Uuid;
 
-use crate::timeout::{awake, before};
+use crate::timeout::{before, pause_tolerant_sleep};
 
 /// Response timeout of a device.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ impl<'a, E: Env> Patience<'a, E> {
     /// background.
     pub async fn wait<F: Future>(&mut self, device: Uuid, change: F) -> Option<F::Output> {
         let time = if self.late.contains(&device) { Duration::ZERO } else { ANSWER_MAX };
-        let ended = before(awake(self.env.clone(), time), change).await;
+        let ended = before(pause_tolerant_sleep(self.env.clone(), time), change).await;
         if ended.is_none() && !time.is_zero() {
             self.late.push(device);
         }

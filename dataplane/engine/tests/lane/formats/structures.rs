@@ -17,9 +17,9 @@ use ashlar_engine::format::store::{
 };
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::Compression;
-use ashlar_engine::log::{BlockSum, Place, Position};
+use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
-use ashlar_engine::segment::ShardSet;
+use ashlar_engine::segment::ReplicaSet;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
@@ -90,7 +90,7 @@ fn what_lies_at_fixed_places_of_a_device() {
 
 #[test]
 fn the_header_of_a_slot_in_each_state() {
-    let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Moved, shard: 6 };
+    let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Relocated, replica_index: 6 };
     let label = Label { id, epoch: Epoch(12) };
     let seal = Seal { length: 4096, next: Some(SegmentId(13)) };
     let states = [Content::Free, Content::Open(label), Content::Sealed(label, seal), Content::Copying(label)];
@@ -130,9 +130,9 @@ fn a_record_with_all_kinds_of_extents() {
         payload_bytes: 4096 + 64,
         align_shift: 9,
     };
-    let sums = [BlockSum { crc: 21, granules: 64 }, BlockSum { crc: 22, granules: 1 }];
+    let checksums = [BlockChecksum { crc: 21, granules: 64 }, BlockChecksum { crc: 22, granules: 1 }];
     let extents = [
-        Extent::Data { volume: 31, first: 32, sums: &sums },
+        Extent::Data { volume: 31, first: 32, checksums: &checksums },
         Extent::Zero { volume: 33, first: 34, count: 35 },
         Extent::Unmap { volume: 36, first: 37, count: 38 },
         Extent::Control { bytes: 39, crc: 40 },
@@ -163,8 +163,8 @@ fn a_record_with_all_kinds_of_extents() {
     ];
     let mut expected: Vec<_> = head.map(|(name, number)| (name.to_owned(), number)).into();
     expected.extend(extent(0, [1, 31, 32, 2, 0]));
-    let sums = [("0 crc", 21), ("0 granules", 64), ("1 crc", 22), ("1 granules", 1)];
-    expected.extend(sums.map(|(name, number)| (format!("extents 0 sums {name}"), number)));
+    let checksums = [("0 crc", 21), ("0 granules", 64), ("1 crc", 22), ("1 granules", 1)];
+    expected.extend(checksums.map(|(name, number)| (format!("extents 0 sums {name}"), number)));
     expected.extend(extent(1, [2, 33, 34, 35, 0]));
     expected.extend(extent(2, [3, 36, 37, 38, 0]));
     expected.extend(extent(3, [4, 0, 0, 39, 40]));
@@ -174,7 +174,7 @@ fn a_record_with_all_kinds_of_extents() {
 
 /// Returns the map entry of a copied block, and its expected fields.
 fn entry() -> (Entry, [(&'static str, u128); 4]) {
-    let entry = Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, 0).copied(3);
+    let entry = Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, 0).reflinked(3);
     (entry, [("segment", 5), ("place", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
 }
 
@@ -229,13 +229,13 @@ fn packed(numbers: &[(u64, usize)]) -> Vec<u8> {
 #[test]
 fn what_a_digest_tells() {
     let document = Document::load();
-    let place = Place { segment: SegmentId(3), granule: 4 };
-    let sums = [BlockSum { granules: 5, crc: 6 }].into_iter().collect();
+    let place = BlockLocation { segment: SegmentId(3), granule: 4 };
+    let checksums = [BlockChecksum { granules: 5, crc: 6 }].into_iter().collect();
     let all = [
         (Told::Opened(SegmentId(1)), packed(&[(1, 4)]), vec![("segment", 1)]),
         (Told::Sealed(SegmentId(1), 2), packed(&[(1, 4), (2, 4)]), vec![("segment", 1), ("length", 2)]),
         (
-            Told::Data { volume: 1, first: 2, sums, place },
+            Told::Data { volume: 1, first: 2, checksums, place },
             packed(&[(1, 4), (2, 8), (3, 4), (4, 4), (1, 4), (5, 1), (6, 4)]),
             vec![
                 ("volume", 1),
@@ -429,7 +429,7 @@ fn checkpoint() -> State {
             offset: 15,
             sequence: 16,
             previous: 17,
-            shards: ShardSet(5),
+            replica_set: ReplicaSet(5),
         },
         birth: 18,
         next_segment: 19,

@@ -64,7 +64,7 @@ impl Counted {
     pub fn take(&mut self, held: &[Held]) {
         // A reflink created and released during the pass leaves the count unchanged, but its block is found
         // twice.
-        if held.iter().any(|held| held.entry.is_copy()) {
+        if held.iter().any(|held| held.entry.is_reflink()) {
             self.abort();
         }
         if self.before.is_some() {

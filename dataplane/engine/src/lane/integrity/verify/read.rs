@@ -14,7 +14,7 @@ use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::integrity::scrub::ScrubDamage;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
-use crate::segment::ShardSet;
+use crate::segment::ReplicaSet;
 
 use super::{DAMAGES_MAX, Damage, DamagedPlace, Held, Pass, TRIES, Version};
 
@@ -63,22 +63,22 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let began = self.inner.env.now();
             let inner = self.inner;
             let reads = together.iter().flat_map(|piece| {
-                let shards = inner.segments.shards_in_order(piece.segment);
-                shards
-                    .into_iter()
-                    .map(move |shard| async move { (shard, inner.read_piece(piece, shard, held).await) })
+                let replica_set = inner.segments.read_order(piece.segment);
+                replica_set.into_iter().map(move |replica_index| async move {
+                    (replica_index, inner.read_piece(piece, replica_index, held).await)
+                })
             });
-            for (shard, wrong) in join(reads).await {
-                suspects.extend(wrong.into_iter().map(|at| (at, shard)));
+            for (replica_index, wrong) in join(reads).await {
+                suspects.extend(wrong.into_iter().map(|at| (at, replica_index)));
             }
             let bytes = together.iter().map(|piece| {
-                (piece.end - piece.start) as u64 * inner.segments.shards(piece.segment).len() as u64
+                (piece.end - piece.start) as u64 * inner.segments.replica_set(piece.segment).len() as u64
             });
             self.rest(began, bytes.sum()).await;
             self.inner.check()?;
         }
-        for (at, shard) in suspects {
-            self.recheck(version, held[at], shard).await?;
+        for (at, replica_index) in suspects {
+            self.recheck(version, held[at], replica_index).await?;
         }
         let mut report = self.report.borrow_mut();
         let pages = held.iter().filter(|held| held.level.is_some()).count() as u64;
@@ -139,14 +139,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Rechecks an item that failed verification on one replica. It may have been released or relocated
     /// since.
-    async fn recheck(&mut self, version: Version, held: Held, shard: u8) -> Result<(), LaneError> {
+    async fn recheck(&mut self, version: Version, held: Held, replica_index: u8) -> Result<(), LaneError> {
         let mut sure = 0;
         let mut last = (None, ReadOutcome::Wrong);
         for _ in 0..TRIES {
             self.inner.check()?;
             let place = self.inner.core().table.resolve(held.entry.address());
             let outcome = match place {
-                Some(place) => self.inner.look(held.entry, place, shard).await,
+                Some(place) => self.inner.look(held.entry, place, replica_index).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
             };
             if matches!(outcome, ReadOutcome::Sound) || !self.inner.still_holds(version, held).await? {
@@ -167,12 +167,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let (place, outcome) = last;
         if let Some(place) = place
-            && !self.inner.segments.shards(place.segment).contains(shard)
-            && !self.inner.segments.shards(place.segment).is_empty()
+            && !self.inner.segments.replica_set(place.segment).contains(replica_index)
+            && !self.inner.segments.replica_set(place.segment).is_empty()
         {
             return Ok(());
         }
-        self.found(version, held, shard, place, &outcome).await;
+        self.found(version, held, replica_index, place, &outcome).await;
         Ok(())
     }
 
@@ -181,41 +181,43 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         &mut self,
         version: Version,
         held: Held,
-        shard: u8,
+        replica_index: u8,
         place: Option<Address>,
         outcome: &ReadOutcome,
     ) {
         let inner = self.inner;
-        let replica = place.map(|place| (place.segment, shard));
+        let replica = place.map(|place| (place.segment, replica_index));
         let was_tried = replica.is_some_and(|replica| self.unrepairable.contains(&replica));
         let place = match place {
             Some(place) => {
                 let replicas = inner.segments.replicas(place.segment);
-                let replica = replicas.iter().find(|replica| replica.shard == shard);
+                let replica = replicas.iter().find(|replica| replica.replica_index == replica_index);
                 if was_tried && replica.is_some_and(|replica| replica.chunk.is_failing()) {
                     // The whole replica is lost with its device, which is reported only once.
                     return;
                 }
                 let slot = match replica {
-                    Some(replica) => replica.chunk.place().await,
+                    Some(replica) => replica.chunk.device_slot().await,
                     None => None,
                 };
                 let byte = place.position * GRANULE_BYTES as u32;
-                Some(DamagedPlace { slot, segment: place.segment, replica: shard, byte })
+                Some(DamagedPlace { slot, segment: place.segment, replica: replica_index, byte })
             }
             None => None,
         };
-        if place.is_some_and(|place| !self.places.insert((place.segment, shard, place.byte))) {
+        if place.is_some_and(|place| !self.places.insert((place.segment, replica_index, place.byte))) {
             return;
         }
         let mended = match replica {
-            Some((segment, shard)) if !was_tried => inner.repair_replica(segment, shard).await,
+            Some((segment, replica_index)) if !was_tried => {
+                inner.repair_replica(segment, replica_index).await
+            }
             _ => false,
         };
         if !mended {
             self.unrepairable.extend(replica);
         }
-        let others = inner.segments.all().without(ShardSet::of(shard));
+        let others = inner.segments.all().without(ReplicaSet::of(replica_index));
         let mut elsewhere = false;
         if let Some(place) = place.filter(|_| !mended) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
@@ -276,10 +278,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
-    async fn read_piece(&self, piece: &Piece, shard: u8, held: &[Held]) -> Vec<usize> {
+    async fn read_piece(&self, piece: &Piece, replica_index: u8, held: &[Held]) -> Vec<usize> {
         let (from, to) = self.cover(piece.start, piece.end);
         let buf = self.buffers.device.alloc(to - from).await;
-        let Ok(bytes) = self.segments.read_shard(piece.segment, shard, from as u32, buf).await else {
+        let Ok(bytes) = self.segments.read_replica(piece.segment, replica_index, from as u32, buf).await
+        else {
             return piece.held.iter().map(|(at, _)| *at).collect();
         };
         let is_wrong = |(at, start): &&(usize, usize)| {
@@ -290,11 +293,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Reads and verifies `entry` at `place` on one replica.
-    async fn look(&self, entry: Entry, place: Address, shard: u8) -> ReadOutcome {
+    async fn look(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.cover(start, start + bytes_of(entry));
         let buf = self.buffers.device.alloc(to - from).await;
-        match self.segments.read_shard(place.segment, shard, from as u32, buf).await {
+        match self.segments.read_replica(place.segment, replica_index, from as u32, buf).await {
             Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
                 ReadOutcome::Sound
             }
