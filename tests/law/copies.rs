@@ -23,10 +23,10 @@ pub const DATA_PATH: [&str; 23] = [
     "dataplane/volume/src/pass_through",
     "dataplane/volume/src/remote",
     "dataplane/volume/src/striped/",
+    "target-common/src/",
     "target-iscsi/src/server/",
-    "target-iscsi/src/session/batch.rs",
     "target-iscsi/src/session/receive.rs",
-    "target-iscsi/src/session/st",
+    "target-iscsi/src/session/store.rs",
     "target-nvmeof/src/server/",
     "target-nvmeof/src/transport/",
 ];

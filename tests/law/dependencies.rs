@@ -1,6 +1,6 @@
 //! Allowed dependencies between crates. `env` and `codec` depend on no workspace crate. Targets, volumes and
-//! the engine depend on `env` and `codec`. `runtime` and `sim` implement `env`. Only the binary depends on
-//! `runtime`.
+//! the engine depend on `env` and `codec`, and both targets on `target-common`. `runtime` and `sim` implement
+//! `env`. Only the binary depends on `runtime`.
 
 use crate::Violation;
 
@@ -43,7 +43,7 @@ const fn row(
     Row { name, ours, tests, pure }
 }
 
-const TABLE: [Row; 14] = [
+const TABLE: [Row; 15] = [
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
@@ -51,8 +51,19 @@ const TABLE: [Row; 14] = [
     row("ashlar-runtime", &["ashlar-codec", "ashlar-env", "ashlar-nvme"], &["ashlar-sim"], false),
     row("ashlar-volume", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
     row("ashlar-engine", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
-    row("ashlar-nvmeof", &["ashlar-env", "ashlar-codec"], &["ashlar-sim", "ashlar-volume"], true),
-    row("ashlar-iscsi", &["ashlar-env", "ashlar-codec"], &["ashlar-sim", "ashlar-volume"], true),
+    row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
+    row(
+        "ashlar-nvmeof",
+        &["ashlar-env", "ashlar-codec", "ashlar-target-common"],
+        &["ashlar-sim", "ashlar-volume"],
+        true,
+    ),
+    row(
+        "ashlar-iscsi",
+        &["ashlar-env", "ashlar-codec", "ashlar-target-common"],
+        &["ashlar-sim", "ashlar-volume"],
+        true,
+    ),
     row(
         "ashlar-target-sim",
         &["ashlar-env", "ashlar-codec", "ashlar-sim", "ashlar-volume", "ashlar-nvmeof", "ashlar-iscsi"],

@@ -5,7 +5,7 @@ use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
-const DETERMINISTIC: [&str; 9] = [
+const DETERMINISTIC: [&str; 10] = [
     "cluster/src/api/",
     "cluster/src/state/",
     "dataplane/codec/src/",
@@ -13,6 +13,7 @@ const DETERMINISTIC: [&str; 9] = [
     "dataplane/env/src/",
     "dataplane/sim/src/",
     "dataplane/volume/src/",
+    "target-common/src/",
     "target-iscsi/src/",
     "target-nvmeof/src/",
 ];

@@ -1,28 +1,32 @@
-//! The task that serves one connection. It turns received bytes into commands, commands into volume
-//! operations, and results into bytes to send, batching as much as possible per system call.
+//! The per-connection task. It dispatches the commands that the session has parsed to the device server, and
+//! coordinates logins and task management with the session registry.
 
 use std::future::{Future, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
-use std::pin::Pin;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ashlar_env::buf::BufOwner;
 use ashlar_env::clock::Instant;
 use ashlar_env::mesh::Mesh;
 use ashlar_env::net::Stream;
+use ashlar_env::rejection::Rejection;
 use ashlar_env::slots::Slots;
-use ashlar_env::time_slice::{SliceHandle, TimeSlice};
+use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::volume::{Issuer, Operation, Volume, WritePause};
-use ashlar_env::{BufMut, Env};
+use ashlar_env::{BufMut, BufPool, Env};
+use ashlar_target_common::admission::ConnectionPermit;
+use ashlar_target_common::connection::{Handler, Protocol, Socket, Timer};
+use ashlar_target_common::dispatcher::NewConnection;
+use ashlar_target_common::inbox::Inbox;
 
-use super::admission::Ticket;
 use super::commands::{Commands, Ended, Link, Long};
 use super::message::{ConnectionId, Granted, Message, Reply, Request};
 use super::stats::IoCounts;
-use super::{Accepted, Inbox, Server};
+use super::{Accepted, Server};
 use crate::limits::IMMEDIATE_COMMANDS_MAX;
 use crate::login::{Established, Refused};
 use crate::scsi::units::MappedUnit;
@@ -32,10 +36,6 @@ use crate::wire::LoginStatus;
 use crate::wire::request::function;
 use crate::wire::response::TmfStatus;
 
-/// Timeout for the initiator to close the connection after the target's final PDU.
-const LINGER: Duration = Duration::from_secs(5);
-/// Maximum receives per poll while lingering.
-const LINGER_RECEIVES: usize = 16;
 /// Time for initiators to log out when the node shuts down, in seconds.
 const DRAIN_SECONDS: u16 = 2;
 
@@ -48,69 +48,68 @@ enum Stage<V> {
     Normal(Box<Commands<V>>),
 }
 
-/// A future that is stored across polls.
-type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
-
-struct Connection<E: Env, V: Volume, M, X> {
+/// The protocol state of a connection. `G` turns a volume operation into the future `F`.
+struct Connection<E: Env, V: Volume, M, X, F, G> {
     server: Server<E, V, M, X>,
-    stream: E::Stream,
+    peer: SocketAddr,
+    local: SocketAddr,
     session: Session,
     id: ConnectionId,
-    inbox: Rc<Inbox>,
+    inbox: Rc<Inbox<Reply>>,
     stage: Stage<V>,
-    ticket: Ticket,
+    permit: ConnectionPermit,
     /// The deadline for the initiator to log out during shutdown.
     drain_by: Option<Instant>,
     why: Option<Closed>,
-    timer: Option<(Instant, Boxed<()>)>,
-    /// The pending buffer allocation, with its size and pool account.
-    buffer: Option<((usize, BufOwner), Boxed<BufMut>)>,
-    seat: SliceHandle,
+    timer: Timer,
+    /// The single volume operations in flight.
+    slots: Slots<F>,
+    /// The multi-operation commands in flight.
+    longs: Slots<Long>,
+    execute: G,
 }
 
 /// Serves a connection until it closes.
-pub(super) async fn serve<E, V, M, X>(
-    server: Server<E, V, M, X>,
-    stream: E::Stream,
-    id: ConnectionId,
-    ticket: Ticket,
-    inbox: Rc<Inbox>,
-) where
+pub(super) async fn serve<E, V, M, X>(server: Server<E, V, M, X>, new: NewConnection<E::Stream, Reply>)
+where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
     let env = server.inner.env.clone();
+    let NewConnection { id, stream, permit, inbox } = new;
+    let (peer, local) = (stream.peer_addr(), stream.local_addr());
     let (limits, targets) = (&server.inner.limits, server.inner.exports.targets());
-    let buffers = env.buffers().for_owner(BufOwner::for_address(stream.peer_addr().ip()));
+    let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
     let first_bursts = &server.inner.first_bursts;
-    let session = Session::new(limits, targets, stream.local_addr(), buffers, first_bursts, &env, env.now());
+    let session = Session::new(limits, targets, local, buffers, first_bursts, &env, env.now());
     let tasks = usize::from(limits.queue_depth + IMMEDIATE_COMMANDS_MAX);
+    let mut socket = Socket::new(env, stream, server.inner.dispatcher.slice_handle());
     let mut connection = Connection {
         server: server.clone(),
-        stream,
+        peer,
+        local,
         session,
         id,
         inbox,
         stage: Stage::Fresh,
-        ticket,
+        permit,
         drain_by: None,
         why: None,
-        timer: None,
-        buffer: None,
-        seat: server.inner.turns.borrow().register(),
+        timer: Timer::default(),
+        slots: Slots::new(tasks),
+        longs: Slots::new(tasks),
+        execute: |volume: &V, issuer: Issuer, operation: Operation| {
+            let volume = volume.clone();
+            async move { volume.execute(issuer, operation).await }
+        },
     };
-    let execute = |volume: &V, issuer: Issuer, operation: Operation| {
-        let volume = volume.clone();
-        async move { volume.execute(issuer, operation).await }
-    };
-    let (mut slots, mut longs) = (Slots::new(tasks), Slots::new(tasks));
-    poll_fn(|cx| connection.turn(cx, &mut slots, &mut longs, &execute)).await;
-    let Connection { stream, session, stage, ticket, why, buffer, .. } = connection;
+    poll_fn(|cx| connection.poll(cx, &mut socket)).await;
+    let Connection { session, stage, permit, why, mut slots, mut longs, .. } = connection;
     let sent_final_pdu = matches!(why, Some(Closed::ProtocolError | Closed::Refused | Closed::LoggedOut));
     if !sent_final_pdu {
-        stream.shutdown();
+        socket.shutdown();
     }
     let known = !matches!(stage, Stage::Fresh);
     let ended = match stage {
@@ -125,7 +124,8 @@ pub(super) async fn serve<E, V, M, X>(
     let refuses_at = session.refuses_at();
     // Release unsent replies and unused Data-Out first: operations in flight may be waiting for these
     // buffers.
-    drop((session, buffer));
+    drop(session);
+    socket.cancel_allocation();
     // Drain all operations, so that a session that reinstates this one finds none in flight.
     poll_fn(|cx| {
         while let Poll::Ready(Some(_)) = slots.poll_next(cx) {}
@@ -144,104 +144,192 @@ pub(super) async fn serve<E, V, M, X>(
         server.request(id, Request::Gone);
     }
     if sent_final_pdu {
-        linger(&server.inner.env, &stream).await;
-        stream.shutdown();
+        socket.linger().await;
     }
-    drop(stream);
+    drop(socket);
     if let Some(then) = refuses_at {
-        // Keep the ticket for the whole failure delay, so that disconnecting early does not speed up
+        // Keep the permit for the whole failure delay, so that disconnecting early does not speed up
         // guessing.
         server.inner.env.sleep_until(then).await;
     }
-    drop(ticket);
-    server.forget(id);
+    drop(permit);
+    server.inner.dispatcher.remove(id);
 }
 
-/// Discards incoming data until the initiator closes. After an immediate close, the kernel would respond to
-/// that data with a reset, and the initiator could lose the target's final PDU.
-async fn linger<E: Env>(env: &E, stream: &E::Stream) {
-    let mut timer = std::pin::pin!(env.sleep_until(env.now().plus(LINGER)));
-    let mut scratch = [0; 2048];
-    poll_fn(|cx| {
-        for _ in 0..LINGER_RECEIVES {
-            match stream.poll_recv(cx, &mut [IoSliceMut::new(&mut scratch)]) {
-                Poll::Ready(Ok(1..)) => {}
-                Poll::Ready(_) => return Poll::Ready(()),
-                Poll::Pending => return timer.as_mut().poll(cx),
-            }
-        }
-        cx.waker().wake_by_ref();
-        timer.as_mut().poll(cx)
-    })
-    .await;
+impl Protocol for Session {
+    #[inline]
+    fn recv_slices(&mut self) -> [IoSliceMut<'_>; 2] {
+        Self::recv_slices(self)
+    }
+
+    #[inline]
+    fn received(&mut self, n: usize, now: Instant) {
+        Self::received(self, n, now);
+    }
+
+    #[inline]
+    fn has_output(&self) -> bool {
+        Self::has_output(self)
+    }
+
+    #[inline]
+    fn send_slices<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
+        Self::send_slices(self, slices)
+    }
+
+    #[inline]
+    fn sent(&mut self, n: usize, now: Instant) {
+        Self::sent(self, n, now);
+    }
+
+    #[inline]
+    fn pending_bytes(&self) -> usize {
+        Self::pending_bytes(self)
+    }
+
+    #[inline]
+    fn pending_bytes_max(&self) -> usize {
+        SENDING_BYTES_MAX
+    }
+
+    #[inline]
+    fn buffer_request(&self) -> Option<(&BufPool, usize)> {
+        self.wants_buffer().map(|len| (self.buffers(), len))
+    }
+
+    #[inline]
+    fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
+        self.give_buffer(buf, now);
+    }
 }
 
-impl<E, V, M, X> Connection<E, V, M, X>
+impl<E, V, M, X, F, G> Handler for Connection<E, V, M, X, F, G>
 where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
+    F: Future<Output = Ended>,
+    G: Fn(&V, Issuer, Operation) -> F,
 {
-    /// Runs one time slice of the connection. Returns `Ready` once the connection has closed.
-    fn turn<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        longs: &mut Slots<Long>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-    ) -> Poll<()> {
-        let now = self.server.inner.env.now();
-        self.inbox.listen(cx);
-        self.take_replies(now);
-        self.check_liveness(now);
-        let mut alive = true;
-        let mut turn = self.seat.begin(now);
-        loop {
-            self.take_events(cx, slots, longs, execute, now, &mut turn);
-            if self.poll_buffer(cx, now) {
-                continue;
-            }
-            if let Stage::Normal(commands) = &mut self.stage {
-                let session = &mut self.session;
-                commands.poll_ended(&mut Link { session, slots, longs, cx, now }, &mut turn);
-            }
-            let stopped = self.session.pending_bytes() > turn.batch_bytes;
-            if stopped || !turn.is_exhausted() {
-                alive &= self.send(cx, now, &mut turn);
-            }
-            let left = self.session.pending_bytes();
-            if alive && stopped && left <= SENDING_BYTES_MAX {
-                if left > turn.batch_bytes {
-                    // The socket is full. That must not block other work.
-                    turn.batch_bytes = SENDING_BYTES_MAX;
+    type Protocol = Session;
+
+    fn protocol(&mut self) -> &mut Session {
+        &mut self.session
+    }
+
+    fn process_events(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
+        while slice.may_receive(self.session.pending_bytes()) {
+            let Some(event) = self.session.next_event(now) else { break };
+            match (event, &mut self.stage) {
+                (Event::Command(id), Stage::Normal(commands)) => {
+                    let session = &mut self.session;
+                    slice.charge_command(session.request(id).in_bytes as usize);
+                    let link = &mut Link {
+                        session,
+                        slots: &mut self.slots,
+                        longs: &mut self.longs,
+                        cx: &mut *cx,
+                        now,
+                    };
+                    commands.arrive(id, link, &self.execute);
                 }
-                continue;
-            }
-            if alive && turn.is_exhausted() {
-                // The next time slice resumes here and batches the unsent output with new replies.
-                self.server.inner.env.yield_task(cx);
-                break;
-            }
-            if alive && self.start_deferred(cx, slots, longs, execute, now, &mut turn) {
-                continue;
-            }
-            if !alive || self.session.is_over() {
-                self.flush_counts();
-                return Poll::Ready(());
-            }
-            match self.receive(cx, now, &mut turn) {
-                Poll::Ready(more) => alive = more,
-                // A command that completed in this iteration may be the last one that another session's
-                // function waits for.
-                Poll::Pending
-                    if self.session.has_events() && turn.may_receive(self.session.pending_bytes()) => {}
-                Poll::Pending => break,
+                (Event::Data(id, data), Stage::Normal(commands)) => {
+                    let session = &mut self.session;
+                    slice.charge_transfer(session.request(id).out_bytes as usize);
+                    let link = &mut Link {
+                        session,
+                        slots: &mut self.slots,
+                        longs: &mut self.longs,
+                        cx: &mut *cx,
+                        now,
+                    };
+                    commands.ready(id, data, link, &self.execute);
+                }
+                (Event::Aborted(id), Stage::Normal(commands)) => commands.aborted(id, &self.session),
+                (Event::Manage(what), Stage::Normal(_)) => self.manage(what, now),
+                (Event::LoggedIn(established), stage) => {
+                    *stage = Stage::Registering(established.clone());
+                    self.server.request(self.id, Request::Register(established));
+                }
+                (Event::Refused(refused), _) => {
+                    let Refused { initiator: host, target, why } = *refused;
+                    let (peer, local) = (self.peer, self.local);
+                    self.server.inner.dispatcher.report_rejection(&Rejection {
+                        host,
+                        target,
+                        peer,
+                        local,
+                        reason: why,
+                    });
+                }
+                (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
+                (Event::Closed(why), _) => {
+                    let refused_logins = u64::from(why == Closed::Refused);
+                    self.server
+                        .inner
+                        .dispatcher
+                        .stats()
+                        .add(&IoCounts { refused_logins, ..IoCounts::default() });
+                    self.why = Some(why);
+                }
+                (Event::Command(_) | Event::Data(..) | Event::Aborted(_) | Event::Manage(_), _) => {
+                    unreachable!("commands arrive only in an established normal session")
+                }
             }
         }
-        self.seat.end(&turn, now);
+    }
+
+    fn poll_completions(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
+        let Stage::Normal(commands) = &mut self.stage else { return };
+        let link =
+            &mut Link { session: &mut self.session, slots: &mut self.slots, longs: &mut self.longs, cx, now };
+        commands.poll_ended(link, slice);
+    }
+
+    fn start_deferred(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) -> bool {
+        let Stage::Normal(commands) = &mut self.stage else { return false };
+        let link =
+            &mut Link { session: &mut self.session, slots: &mut self.slots, longs: &mut self.longs, cx, now };
+        commands.start_deferred(link, &self.execute, slice)
+    }
+
+    fn has_events(&self) -> bool {
+        // A command that has just completed may be the last one that another session's function waits for.
+        self.session.has_events()
+    }
+
+    fn is_input_paused(&self) -> bool {
+        self.session.is_congested()
+    }
+
+    fn on_received(&mut self, _: usize, now: Instant) {
+        self.check_liveness(now);
+    }
+
+    fn is_finished(&self) -> bool {
+        self.session.is_over()
+    }
+}
+
+impl<E, V, M, X, F, G> Connection<E, V, M, X, F, G>
+where
+    E: Env,
+    V: Volume,
+    M: From<Message<Accepted<E>>> + Send + 'static,
+    X: Mesh<M>,
+    F: Future<Output = Ended>,
+    G: Fn(&V, Issuer, Operation) -> F,
+{
+    /// Runs one time slice. Returns `Ready` when the connection has closed.
+    fn poll(&mut self, cx: &mut Context<'_>, socket: &mut Socket<E, SEND_SLICES_MAX>) -> Poll<()> {
+        let now = self.server.inner.env.now();
+        self.inbox.register(cx);
+        self.take_replies(now);
+        self.check_liveness(now);
+        let finished = socket.run_slice(cx, now, self);
         self.flush_counts();
-        self.poll_timer(cx, now)
+        if finished.is_ready() { finished } else { self.poll_timer(cx, now) }
     }
 
     /// Holds back throttled writes while the initiator is unresponsive: it may have retried them on another
@@ -260,120 +348,10 @@ where
         let (received_pdus, sent_pdus) = self.session.take_pdu_counts();
         if received_pdus + sent_pdus > 0 {
             let pdus = IoCounts { received_pdus, sent_pdus, ..IoCounts::default() };
-            self.server.inner.stats.add(&pdus);
+            self.server.inner.dispatcher.stats().add(&pdus);
         }
         if let Stage::Normal(commands) = &mut self.stage {
-            commands.flush_counts(&self.server.inner.stats);
-        }
-    }
-
-    /// Starts deferred commands that can now run. Returns true on progress.
-    fn start_deferred<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        longs: &mut Slots<Long>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-        now: Instant,
-        turn: &mut TimeSlice,
-    ) -> bool {
-        let Stage::Normal(commands) = &mut self.stage else { return false };
-        let session = &mut self.session;
-        commands.start_deferred(&mut Link { session, slots, longs, cx, now }, execute, turn)
-    }
-
-    /// Receives once. Returns false if the connection has failed.
-    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> Poll<bool> {
-        if self.session.is_congested() {
-            return Poll::Pending;
-        }
-        let mut room = self.session.recv_slices();
-        let mut slices = turn.limit_receive(&mut room);
-        if slices.iter().all(|slice| slice.is_empty()) {
-            return Poll::Pending;
-        }
-        match self.stream.poll_recv(cx, &mut slices) {
-            Poll::Ready(Ok(n)) => {
-                turn.charge_transfer(n);
-                self.session.received(n, now);
-                self.check_liveness(now);
-                Poll::Ready(true)
-            }
-            Poll::Ready(Err(_)) => Poll::Ready(false),
-            Poll::Pending => Poll::Pending,
-        }
-    }
-
-    /// Sends until the socket is full. Returns false if the connection has failed.
-    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> bool {
-        while self.session.has_output() {
-            let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
-            let count = self.session.send_slices(&mut slices);
-            match self.stream.poll_send(cx, &slices[..count]) {
-                Poll::Ready(Ok(n)) => {
-                    turn.charge_transfer(n);
-                    self.session.sent(n, now);
-                }
-                Poll::Ready(Err(_)) => return false,
-                Poll::Pending => return true,
-            }
-        }
-        true
-    }
-
-    fn take_events<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        longs: &mut Slots<Long>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-        now: Instant,
-        turn: &mut TimeSlice,
-    ) {
-        while turn.may_receive(self.session.pending_bytes()) {
-            let Some(event) = self.session.next_event(now) else { break };
-            match (event, &mut self.stage) {
-                (Event::Command(id), Stage::Normal(commands)) => {
-                    let session = &mut self.session;
-                    turn.charge_command(session.request(id).in_bytes as usize);
-                    let link =
-                        &mut Link { session, slots: &mut *slots, longs: &mut *longs, cx: &mut *cx, now };
-                    commands.arrive(id, link, execute);
-                }
-                (Event::Data(id, data), Stage::Normal(commands)) => {
-                    let session = &mut self.session;
-                    turn.charge_transfer(session.request(id).out_bytes as usize);
-                    let link =
-                        &mut Link { session, slots: &mut *slots, longs: &mut *longs, cx: &mut *cx, now };
-                    commands.ready(id, data, link, execute);
-                }
-                (Event::Aborted(id), Stage::Normal(commands)) => commands.aborted(id, &self.session),
-                (Event::Manage(what), Stage::Normal(_)) => self.manage(what, now),
-                (Event::LoggedIn(established), stage) => {
-                    *stage = Stage::Registering(established.clone());
-                    self.server.request(self.id, Request::Register(established));
-                }
-                (Event::Refused(refused), _) => {
-                    let Refused { initiator: host, target, why } = *refused;
-                    let (from, at) = (self.stream.peer_addr(), self.stream.local_addr());
-                    self.server.inner.on_rejection.report(&ashlar_env::rejection::Rejection {
-                        host,
-                        target,
-                        peer: from,
-                        local: at,
-                        reason: why,
-                    });
-                }
-                (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
-                (Event::Closed(why), _) => {
-                    let refused_logins = u64::from(why == Closed::Refused);
-                    self.server.inner.stats.add(&IoCounts { refused_logins, ..IoCounts::default() });
-                    self.why = Some(why);
-                }
-                (Event::Command(_) | Event::Data(..) | Event::Aborted(_) | Event::Manage(_), _) => {
-                    unreachable!("commands arrive only in an established normal session")
-                }
-            }
+            commands.flush_counts(self.server.inner.dispatcher.stats());
         }
     }
 
@@ -481,8 +459,8 @@ where
                 Err(status) => return self.session.refuse(status, now),
             }
         }
-        self.server.inner.stats.add(&IoCounts { logins: 1, ..IoCounts::default() });
-        self.ticket.logged_in();
+        self.server.inner.dispatcher.stats().add(&IoCounts { logins: 1, ..IoCounts::default() });
+        self.permit.mark_authenticated();
         self.session.set_parameters(granted.parameters);
         self.session.establish(granted.tsih, now);
     }
@@ -505,27 +483,7 @@ where
         let nexus = exports.shared().begin(name, granted.session, units.target());
         drop(units);
         let nexus = nexus.ok_or(LoginStatus::InitiatorError)?;
-        Ok(Commands::new(nexus, export, BufOwner::for_address(self.stream.peer_addr().ip())))
-    }
-
-    /// Polls the buffer allocation that the session is waiting for. Returns true if a buffer was supplied.
-    fn poll_buffer(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
-        let mut given = false;
-        while let Some(len) = self.session.wants_buffer() {
-            let pool = self.session.buffers();
-            let wanted = (len, pool.owner());
-            let fits = self.buffer.as_ref().is_some_and(|(waited, _)| *waited == wanted);
-            if !fits {
-                self.buffer = Some((wanted, Box::pin(pool.alloc(len))));
-            }
-            let Some((_, waiting)) = &mut self.buffer else { return given };
-            let Poll::Ready(buf) = waiting.as_mut().poll(cx) else { return given };
-            self.buffer = None;
-            self.session.give_buffer(buf, now);
-            given = true;
-        }
-        self.buffer = None;
-        given
+        Ok(Commands::new(nexus, export, BufOwner::for_address(self.peer.ip())))
     }
 
     fn poll_timer(&mut self, cx: &mut Context<'_>, mut now: Instant) -> Poll<()> {
@@ -533,17 +491,7 @@ where
             let unresponsive_at = Some(self.session.unresponsive_at()).filter(|at| *at > now);
             let deadlines = [Some(self.session.deadline()), unresponsive_at, self.drain_by];
             let deadline = deadlines.into_iter().flatten().min().unwrap_or(Instant::FAR_FUTURE);
-            if self.timer.as_ref().is_none_or(|(armed, _)| deadline < *armed) {
-                if deadline == Instant::FAR_FUTURE {
-                    return Poll::Pending;
-                }
-                self.timer = Some((deadline, Box::pin(self.server.inner.env.sleep_until(deadline))));
-            }
-            let Some((_, sleep)) = &mut self.timer else { return Poll::Pending };
-            if sleep.as_mut().poll(cx).is_pending() {
-                return Poll::Pending;
-            }
-            self.timer = None;
+            ready!(self.timer.poll(&self.server.inner.env, cx, deadline));
             now = self.server.inner.env.now();
             if self.drain_by.is_some_and(|by| now >= by) {
                 self.drain_by = None;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use ashlar_env::counts::{VolumeCounter, VolumeCounts};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
+use ashlar_target_common::stats::VolumeStats;
 
 use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::units::ChangeGroup;
@@ -21,7 +22,7 @@ pub struct Exports<V> {
     change_group: RefCell<Option<ChangeGroup>>,
     targets: RefCell<Arc<Targets>>,
     by_name: RefCell<BTreeMap<String, Rc<Export<V>>>>,
-    counts: RefCell<BTreeMap<VolumeId, Counter>>,
+    stats: VolumeStats,
 }
 
 /// The I/O counters of one volume.
@@ -51,7 +52,7 @@ impl<V: Volume> Exports<V> {
             change_group: RefCell::default(),
             targets: RefCell::default(),
             by_name: RefCell::default(),
-            counts: RefCell::default(),
+            stats: VolumeStats::default(),
         }
     }
 
@@ -93,11 +94,7 @@ impl<V: Volume> Exports<V> {
                 Rc::new(Export { units: RefCell::new(units), counts: RefCell::default() })
             });
             export.units.borrow_mut().update(shared_target, Arc::clone(&portals), &open);
-            let mut counts = self.counts.borrow_mut();
-            let by_lun = target
-                .units
-                .iter()
-                .map(|(&lun, unit)| (lun, Rc::clone(counts.entry(unit.volume.id).or_default())));
+            let by_lun = target.units.iter().map(|(&lun, unit)| (lun, self.stats.counter(unit.volume.id)));
             *export.counts.borrow_mut() = by_lun.collect();
         }
         drop(by_name);
@@ -114,11 +111,11 @@ impl<V: Volume> Exports<V> {
     /// Returns the per-volume I/O counts of this reactor's sessions.
     #[must_use]
     pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.counts.borrow().iter().map(|(&id, counts)| (id, counts.get())).collect()
+        self.stats.snapshot()
     }
 
     /// Drops the counters of a deleted volume.
     pub fn forget(&self, volume: VolumeId) {
-        self.counts.borrow_mut().remove(&volume);
+        self.stats.remove(volume);
     }
 }

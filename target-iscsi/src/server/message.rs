@@ -2,36 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_env::mesh::ReactorId;
+use ashlar_target_common::dispatcher;
+pub use ashlar_target_common::dispatcher::ConnectionId;
 
-use super::admission::Ticket;
 use crate::login::Established;
 use crate::login::parameters::Parameters;
 use crate::wire::LoginStatus;
 
-/// Identifies a connection within the node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnectionId {
-    /// The reactor that serves the connection.
-    pub reactor: ReactorId,
-    /// The connection's number on that reactor; never reused.
-    pub number: u64,
-}
-
 /// A message between two reactors; `A` is an accepted connection.
-pub enum Message<A> {
-    /// Hands a connection to the reactor that will serve it.
-    Adopt {
-        /// The accepted connection.
-        accepted: A,
-        /// Its share of the connection limits.
-        ticket: Ticket,
-    },
-    /// A request to the registry's reactor.
-    Request(ConnectionId, Request),
-    /// A reply to a connection's reactor, addressed by connection number.
-    Reply(u64, Reply),
-}
+pub type Message<A> = dispatcher::Message<A, RoutedRequest, Reply>;
+
+/// A request and the connection that sent it.
+pub type RoutedRequest = (ConnectionId, Request);
 
 /// A request from a connection to the session registry.
 #[derive(Debug)]

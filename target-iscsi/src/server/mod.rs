@@ -5,47 +5,39 @@
 //! for task management, and on configuration changes. Each connection is one task that owns its socket, its
 //! [`Session`](crate::session::Session) and its operations in flight.
 
-pub mod admission;
 mod commands;
 mod connection;
 pub mod exports;
 pub mod message;
-mod outbox;
 pub mod registry;
-pub mod stats;
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, SocketAddr};
+use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
-use std::time::Duration;
 
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
-use ashlar_env::net::{Listener, Net, NetError};
-use ashlar_env::rejection::{Rejection, RejectionCallback, RejectionReporter};
+use ashlar_env::net::{Net, NetError};
+use ashlar_env::rejection::RejectionCallback;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_env::{BufPool, Env};
+use ashlar_target_common::admission::ConnectionLimiter;
+use ashlar_target_common::dispatcher::{Dispatcher, NewConnection};
+pub use ashlar_target_common::stats;
 
 use crate::limits::Limits;
 use crate::scsi::Shared;
 use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::units::ChangeGroup;
 use crate::view::Targets;
-use admission::{Admission, Ticket};
 use exports::Exports;
-use message::{ConnectionId, Message, Reply, Request};
-use outbox::Outbox;
+use message::{ConnectionId, Message, Reply, Request, RoutedRequest};
 use registry::Registry;
 pub use registry::SessionReport;
 use stats::IoStats;
-
-/// How long the acceptor waits when the process is out of descriptors.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
 /// The iSCSI target on one reactor. Clones share the same state.
 ///
@@ -62,51 +54,16 @@ impl<E: Env, V: Volume, M, X> Clone for Server<E, V, M, X> {
 
 struct Inner<E: Env, V: Volume, M, X> {
     env: E,
-    outbox: Outbox<M, X>,
+    dispatcher: Rc<Dispatcher<E, M, X, RoutedRequest, Reply>>,
     limits: Limits,
     /// The pool for the first bursts of writes that wait for an R2T.
     first_bursts: BufPool,
     registry_at: ReactorId,
     registry: Option<RefCell<Registry>>,
     exports: Exports<V>,
-    connections: RefCell<BTreeMap<u64, Rc<Inbox>>>,
-    next_number: Cell<u64>,
-    admission: RefCell<Admission>,
-    next_reactor: Cell<u16>,
-    draining: Cell<bool>,
-    stats: Arc<IoStats>,
-    on_rejection: RejectionReporter,
-    turns: RefCell<TimeSlicer>,
 }
 
 type Accepted<E> = <E as Net>::Accepted;
-
-/// The queue of replies for a connection.
-#[derive(Default)]
-struct Inbox {
-    replies: RefCell<VecDeque<Reply>>,
-    waker: RefCell<Option<Waker>>,
-}
-
-impl Inbox {
-    fn push(&self, reply: Reply) {
-        self.replies.borrow_mut().push_back(reply);
-        if let Some(waker) = self.waker.borrow_mut().take() {
-            waker.wake();
-        }
-    }
-
-    fn listen(&self, cx: &Context<'_>) {
-        let mut waker = self.waker.borrow_mut();
-        if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            *waker = Some(cx.waker().clone());
-        }
-    }
-
-    fn pop(&self) -> Option<Reply> {
-        self.replies.borrow_mut().pop_front()
-    }
-}
 
 impl<E, V, M, X> Server<E, V, M, X>
 where
@@ -126,28 +83,20 @@ where
         shared: Arc<Shared>,
         first_session: u64,
     ) -> Self {
-        let outbox = Outbox::new(mesh, &env);
-        let here = outbox.local_id() == registry_at;
-        let registry = here.then(|| RefCell::new(Registry::new(&limits, first_session)));
-        let admission = RefCell::new(Admission::new(&limits));
+        let limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_per_address_max);
+        let dispatcher = Dispatcher::new(env.clone(), mesh, limiter);
+        let is_local = dispatcher.local_id() == registry_at;
+        let registry = is_local.then(|| RefCell::new(Registry::new(&limits, first_session)));
         let exports = Exports::new(shared, CopyEnv::of(&env));
         Self {
             inner: Rc::new(Inner {
                 first_bursts: env.pool(limits.first_burst_plan()),
                 env,
-                outbox,
+                dispatcher,
                 limits,
                 registry_at,
                 registry,
                 exports,
-                connections: RefCell::default(),
-                next_number: Cell::new(1),
-                admission,
-                next_reactor: Cell::new(0),
-                draining: Cell::new(false),
-                stats: Arc::default(),
-                on_rejection: RejectionReporter::default(),
-                turns: RefCell::default(),
             }),
         }
     }
@@ -155,7 +104,7 @@ where
     /// Returns this reactor's I/O counters.
     #[must_use]
     pub fn stats(&self) -> Arc<IoStats> {
-        Arc::clone(&self.inner.stats)
+        Arc::clone(self.inner.dispatcher.stats())
     }
 
     /// Sets the callback with which SET TARGET PORT GROUPS requests state changes. Call this before any
@@ -164,14 +113,14 @@ where
         self.inner.exports.on_change_group(callback);
     }
 
-    /// Makes new connections share time slices with all other connections that use `turns`.
-    pub fn set_time_slicer(&self, turns: &TimeSlicer) {
-        self.inner.turns.replace(turns.clone());
+    /// Makes new connections share time slices with all other connections that use `time_slicer`.
+    pub fn set_time_slicer(&self, time_slicer: &TimeSlicer) {
+        self.inner.dispatcher.set_time_slicer(time_slicer);
     }
 
     /// Sets the callback for failed logins on this reactor.
     pub fn on_rejection(&self, callback: RejectionCallback) {
-        self.inner.on_rejection.set(callback);
+        self.inner.dispatcher.on_rejection(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
@@ -181,7 +130,7 @@ where
             registry.borrow_mut().set_targets(Arc::clone(targets));
         }
         self.deliver_replies();
-        self.broadcast(|| Reply::Configured);
+        self.inner.dispatcher.broadcast(|| Reply::Configured);
     }
 
     /// Returns the node's sessions if this reactor owns the registry, else an empty list.
@@ -204,7 +153,7 @@ where
     /// Returns the number of connections that this reactor serves.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.inner.connections.borrow().len()
+        self.inner.dispatcher.connections()
     }
 
     /// Listens at `address` and starts accepting connections. Returns the bound address.
@@ -212,88 +161,28 @@ where
     /// # Errors
     /// Fails if the address cannot be bound.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, NetError> {
-        let listener = self.inner.env.listen(address)?;
-        let address = listener.local_addr();
-        self.inner.env.spawn(self.clone().accept(listener));
-        Ok(address)
+        let server = self.clone();
+        self.inner.dispatcher.listen(address, move |new| server.spawn_connection(new))
     }
 
     /// Stops accepting and asks initiators to log out. Each connection on this reactor closes once its
     /// operations in flight have completed.
     pub fn drain(&self) {
-        self.inner.draining.set(true);
-        self.broadcast(|| Reply::Drain);
-    }
-
-    fn broadcast(&self, what: impl Fn() -> Reply) {
-        for inbox in self.inner.connections.borrow().values() {
-            inbox.push(what());
-        }
+        self.inner.dispatcher.stop_accepting();
+        self.inner.dispatcher.broadcast(|| Reply::Drain);
     }
 
     /// Handles a message that the mesh delivered for the target.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
-        match message {
-            Message::Adopt { accepted, ticket } => self.adopt(accepted, ticket),
-            Message::Request(from, request) => self.request(from, request),
-            Message::Reply(number, reply) => self.reply_here(number, reply),
+        if let Some((from, request)) =
+            self.inner.dispatcher.deliver(message, |new| self.spawn_connection(new))
+        {
+            self.request(from, request);
         }
     }
 
-    fn reply_here(&self, number: u64, reply: Reply) {
-        if let Some(inbox) = self.inner.connections.borrow().get(&number) {
-            inbox.push(reply);
-        }
-    }
-
-    async fn accept(self, listener: E::Listener) {
-        while !self.inner.draining.get() {
-            match listener.accept().await {
-                Ok((accepted, peer)) => self.place(accepted, peer, listener.local_addr()),
-                Err(_) => {
-                    let pause = self.inner.env.now().plus(EXHAUSTED_PAUSE);
-                    self.inner.env.sleep_until(pause).await;
-                }
-            }
-        }
-    }
-
-    /// Assigns an accepted connection to the next reactor round-robin, or drops it if a limit has been
-    /// reached.
-    fn place(&self, accepted: Accepted<E>, peer: SocketAddr, at: SocketAddr) {
-        let address: IpAddr = peer.ip().to_canonical();
-        let Some(ticket) = self.inner.admission.borrow_mut().admit(address) else {
-            self.inner.stats.refused_connections(1);
-            let why = "too many connections: in all, or from its address before login";
-            let (host, target) = (String::new(), String::new());
-            self.inner.on_rejection.report(&Rejection { host, target, peer, local: at, reason: why });
-            return;
-        };
-        let to = ReactorId(self.inner.next_reactor.get() % self.inner.outbox.reactors());
-        self.inner.next_reactor.set(to.0 + 1);
-        if to == self.inner.outbox.local_id() {
-            self.adopt(accepted, ticket);
-        } else {
-            self.inner.outbox.send(to, Message::Adopt { accepted, ticket }.into());
-        }
-    }
-
-    fn adopt(&self, accepted: Accepted<E>, ticket: Ticket) {
-        if self.inner.draining.get() {
-            return;
-        }
-        let Ok(stream) = self.inner.env.adopt(accepted) else { return };
-        let number = self.inner.next_number.get();
-        self.inner.next_number.set(number + 1);
-        let inbox = Rc::new(Inbox::default());
-        self.inner.connections.borrow_mut().insert(number, Rc::clone(&inbox));
-        self.inner.stats.accepted_connections(1);
-        let id = ConnectionId { reactor: self.inner.outbox.local_id(), number };
-        self.inner.env.spawn(connection::serve(self.clone(), stream, id, ticket, inbox));
-    }
-
-    fn forget(&self, id: ConnectionId) {
-        self.inner.connections.borrow_mut().remove(&id.number);
+    fn spawn_connection(&self, new: NewConnection<E::Stream, Reply>) {
+        self.inner.env.spawn(connection::serve(self.clone(), new));
     }
 
     /// Sends a request to the registry.
@@ -303,7 +192,7 @@ where
                 registry.borrow_mut().request(from, request, self.inner.env.now());
                 self.deliver_replies();
             }
-            None => self.inner.outbox.send(self.inner.registry_at, Message::Request(from, request).into()),
+            None => self.inner.dispatcher.send_request(self.inner.registry_at, (from, request)),
         }
     }
 
@@ -311,11 +200,7 @@ where
     fn deliver_replies(&self) {
         let Some(registry) = &self.inner.registry else { return };
         while let Some((to, reply)) = registry.borrow_mut().poll_effect() {
-            if to.reactor == self.inner.outbox.local_id() {
-                self.reply_here(to.number, reply);
-            } else {
-                self.inner.outbox.send(to.reactor, Message::Reply(to.number, reply).into());
-            }
+            self.inner.dispatcher.reply(to, reply);
         }
     }
 }

@@ -35,7 +35,6 @@
 //! Otherwise waiting writes could hold all the buffers that they are waiting for.
 
 mod admit;
-mod batch;
 mod command;
 mod data_out;
 mod incoming;
@@ -46,7 +45,6 @@ mod receive;
 mod reply;
 mod request;
 mod send;
-mod staging;
 mod store;
 mod tasks;
 #[cfg(test)]
@@ -60,7 +58,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
+use ashlar_env::memcpy::CopyPath;
 use ashlar_env::{BufPool, Rng};
+use ashlar_target_common::staging::Staging;
 
 use crate::limits::{IMMEDIATE_COMMANDS_MAX, Limits, QUEUE_DEPTH_MAX};
 use crate::login::chap::Challenge;
@@ -78,7 +78,6 @@ use receive::Receive;
 use reply::{Done, Reply, Residual};
 pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{CommandNumbers, Sender};
-use staging::Staging;
 use tasks::{State, Tasks};
 use text::Texts;
 use timers::Times;
@@ -239,7 +238,7 @@ impl Session {
             first_burst_buffers: first_bursts.for_owner(buffers.owner().urgent()),
             buffers,
             depth,
-            staging: Staging::new(STAGING_BYTES_BEFORE_LOGIN),
+            staging: Staging::new(STAGING_BYTES_BEFORE_LOGIN, CopyPath::IscsiReceive),
             receive: Receive::Header,
             large: 0,
             current: zerocopy::FromZeros::new_zeroed(),

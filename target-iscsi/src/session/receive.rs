@@ -297,7 +297,7 @@ impl Session {
             asked if asked >= LARGE_BYTES as usize => self.large,
             _ => self.large.saturating_sub(1),
         };
-        self.times.pdu_since = (self.staging.len() > 0 || len > 0).then_some(now);
+        self.times.pdu_since = (!self.staging.is_empty() || len > 0).then_some(now);
         if self.phase == Phase::Login {
             self.login_header(len, &segments, now);
         } else if len > RECV_SEGMENT_BYTES {
@@ -309,7 +309,7 @@ impl Session {
     }
 
     fn note_partial(&mut self, now: Instant) {
-        if self.staging.len() == 0 {
+        if self.staging.is_empty() {
             self.times.pdu_since = None;
         } else {
             self.times.pdu_since.get_or_insert(now);

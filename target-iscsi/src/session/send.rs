@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use ashlar_codec::crc32c_append;
+use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::Buf;
+use ashlar_target_common::batch::Batch;
 use zerocopy::big_endian::{U16, U32, U64};
 use zerocopy::{FromZeros, IntoBytes};
 
-use super::batch::Batch;
 use super::reply::{Done, Reply, Residual};
 use crate::login::parameters::Parameters;
 use crate::scsi::{Data, Status};
@@ -17,7 +17,7 @@ use crate::wire::response::{
     Async, DataIn, LoginResponse, LogoutResponse, NopIn, Numbers, R2t, Reject, ScsiResponse,
     TaskManagementResponse, TextResponse,
 };
-use crate::wire::{BHS_BYTES, NO_TAG, opcode};
+use crate::wire::{BHS_BYTES, NO_TAG, opcode, padding};
 
 /// Maximum replies per batch.
 const BATCH_REPLIES: usize = 32;
@@ -122,7 +122,7 @@ impl Sender {
         self.batch_text_nop_bytes = 0;
         let most = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
         let mut replies = 0;
-        while self.batch.slices() < BATCH_SLICES {
+        while self.batch.slice_count() < BATCH_SLICES {
             if let Some(outgoing) = self.outgoing.take() {
                 self.data_in(outgoing, numbers);
                 continue;
@@ -152,8 +152,8 @@ impl Sender {
 
     fn pdu(&mut self, header: &impl PduHeader, data: &[u8]) {
         self.pdus += 1;
-        self.batch.header(header.as_bytes(), self.header_digest);
-        self.batch.segment(data, self.data_digest);
+        self.batch.push_header(header.as_bytes(), self.header_digest);
+        push_segment(&mut self.batch, data, self.data_digest);
     }
 
     fn encode(&mut self, reply: Reply, at: CommandNumbers) {
@@ -172,8 +172,8 @@ impl Sender {
                 header.length = Length::of_data(text.len() as u32);
                 self.pdus += 1;
                 // Negotiated digests apply only after the final Login Response.
-                self.batch.header(header.as_bytes(), false);
-                self.batch.segment(&text, false);
+                self.batch.push_header(header.as_bytes(), false);
+                push_segment(&mut self.batch, &text, false);
             }
             Reply::Nop { tag, ttt, data } => {
                 let mut header = NopIn::new_zeroed();
@@ -266,9 +266,9 @@ impl Sender {
             residual: U32::ZERO,
         };
         self.pdus += 1;
-        self.batch.header(header.as_bytes(), self.header_digest);
+        self.batch.push_header(header.as_bytes(), self.header_digest);
         let crc = self.pieces(&mut outgoing, len as usize);
-        self.batch.end_segment(len as usize, crc, self.data_digest);
+        end_segment(&mut self.batch, len as usize, crc, self.data_digest);
         outgoing.sent += len;
         outgoing.data_sn += 1;
         match (ends, with_status) {
@@ -298,7 +298,7 @@ impl Sender {
                 (outgoing.piece, outgoing.piece_sent) = (outgoing.piece + 1, 0);
             }
             if n > 0 {
-                self.batch.data(part);
+                self.batch.push_data(part);
             }
             len -= n;
         }
@@ -379,4 +379,20 @@ pub(super) fn login_response(request: &crate::wire::request::Login) -> Box<Login
     (header.isid, header.itt) = (request.isid, request.itt);
     header.tsih = request.tsih;
     Box::new(header)
+}
+
+/// Appends a copy of a complete data segment.
+fn push_segment(batch: &mut Batch, bytes: &[u8], digest: bool) {
+    batch.push_bytes(bytes);
+    end_segment(batch, bytes.len(), if digest { crc32c(bytes) } else { 0 }, digest);
+}
+
+/// Ends a data segment of `len` bytes with CRC `crc`: appends the padding and the digest, which covers both.
+fn end_segment(batch: &mut Batch, len: usize, crc: u32, digest: bool) {
+    let pad = &[0; 3][..padding(len)];
+    batch.push_bytes(pad);
+    if digest && len > 0 {
+        let crc = if pad.is_empty() { crc } else { crc32c_append(crc, pad) };
+        batch.push_bytes(&crc.to_le_bytes());
+    }
 }

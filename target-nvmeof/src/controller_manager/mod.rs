@@ -40,11 +40,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use ashlar_env::ReactorId;
 use ashlar_env::clock::Instant;
 use ashlar_env::reservation::{HostId, ReservationAction};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Issuer;
+pub use ashlar_target_common::dispatcher::ConnectionId;
 
 use crate::limits::Limits;
 use crate::view::Targets;
@@ -58,15 +58,6 @@ pub use error_log::IoError;
 pub use plan::{QueueKind, data_plan};
 pub use report::ControllerReport;
 pub use shared::ControllerShared;
-
-/// Identifies a connection; unique until the node restarts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnectionId {
-    /// The reactor that owns the connection.
-    pub reactor: ReactorId,
-    /// Sequence number on that reactor, never reused.
-    pub number: u64,
-}
 
 /// Configuration of the controller manager.
 #[derive(Clone, Debug)]

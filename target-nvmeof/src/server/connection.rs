@@ -1,14 +1,12 @@
-//! The per-connection task. It parses received bytes into commands, dispatches them to volumes or the controller manager,
-//! and sends the results, batching as much as possible into each system call.
+//! The per-connection task. It dispatches the commands that the transport has parsed to the volumes or to the
+//! controller manager, and queues their completions.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
-use std::pin::Pin;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use ashlar_env::buf::BufOwner;
@@ -17,11 +15,14 @@ use ashlar_env::mesh::Mesh;
 use ashlar_env::net::Stream;
 use ashlar_env::rejection::Rejection;
 use ashlar_env::slots::Slots;
-use ashlar_env::time_slice::{SliceHandle, TimeSlice};
+use ashlar_env::time_slice::TimeSlice;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume};
-use ashlar_env::{Buf, BufMut, Env};
+use ashlar_env::{Buf, BufMut, BufPool, Env};
+use ashlar_target_common::admission::ConnectionPermit;
+use ashlar_target_common::connection::{Handler, Protocol, Socket, Timer};
+use ashlar_target_common::dispatcher::NewConnection;
+use ashlar_target_common::inbox::Inbox;
 
-use super::admission::Ticket;
 use super::io_queue::{Ended, IoQueue, Link, read_bytes};
 use super::message::{Message, Reply, Request};
 use super::parts::{self, Life};
@@ -32,42 +33,11 @@ use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
 
-/// How long to wait for the host to close the connection after a C2HTermReq.
-const LINGER: Duration = Duration::from_secs(5);
-/// Maximum number of receive calls per time slice while lingering.
-const LINGER_RECEIVES: usize = 16;
 /// Interval for checking whether an unresponsive host has sent traffic on another queue.
 const SILENCE_LOOK: Duration = Duration::from_millis(50);
 /// Backpressure threshold in bytes for the data of commands outstanding at the controller manager. The controller manager's responses use
 /// heap memory that no buffer pool bounds.
 const MANAGER_BYTES_MAX: usize = 64 << 10;
-
-/// Replies from the controller manager that the connection has not yet processed.
-#[derive(Default)]
-pub(super) struct Inbox {
-    replies: RefCell<VecDeque<Reply>>,
-    waker: RefCell<Option<Waker>>,
-}
-
-impl Inbox {
-    pub fn push(&self, reply: Reply) {
-        self.replies.borrow_mut().push_back(reply);
-        if let Some(waker) = self.waker.borrow_mut().take() {
-            waker.wake();
-        }
-    }
-
-    fn listen(&self, cx: &Context<'_>) {
-        let mut waker = self.waker.borrow_mut();
-        if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
-            *waker = Some(cx.waker().clone());
-        }
-    }
-
-    fn pop(&self) -> Option<Reply> {
-        self.replies.borrow_mut().pop_front()
-    }
-}
 
 /// The connection's lifecycle stage.
 enum Stage<V> {
@@ -81,15 +51,14 @@ enum Stage<V> {
     Io(Arc<Granted>, Box<IoQueue<V>>),
 }
 
-/// A future that is stored across polls.
-type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
-
-struct Connection<E: Env, V: Volume, M, X> {
+/// The protocol state of a connection. `G` turns a volume operation into the future `F`.
+struct Connection<E: Env, V: Volume, M, X, F, G> {
     server: Server<E, V, M, X>,
-    stream: E::Stream,
+    peer: SocketAddr,
+    local: SocketAddr,
     transport: Transport,
     id: ConnectionId,
-    inbox: Rc<Inbox>,
+    inbox: Rc<Inbox<Reply>>,
     stage: Stage<V>,
     life: Rc<Life>,
     /// Total data length in bytes of the commands outstanding at the controller manager.
@@ -97,68 +66,64 @@ struct Connection<E: Env, V: Volume, M, X> {
     /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request may be in
     /// flight until then, and must not complete the command that reuses its CID.
     abandoning: bool,
-    ticket: Ticket,
+    permit: ConnectionPermit,
     /// True once the controller manager or the node has asked the connection to close.
     closing: bool,
     why: Option<Closed>,
-    timer: Option<(Instant, Boxed<()>)>,
-    /// A pending buffer allocation, with its size in bytes and the owner it is charged to.
-    buffer: Option<((usize, BufOwner), Boxed<BufMut>)>,
-    seat: SliceHandle,
+    timer: Timer,
+    /// The volume operations in flight.
+    slots: Slots<F>,
+    execute: G,
 }
 
 /// Serves a connection until it ends.
-pub(super) async fn serve<E, V, M, X>(
-    server: Server<E, V, M, X>,
-    stream: E::Stream,
-    id: ConnectionId,
-    ticket: Ticket,
-    inbox: Rc<Inbox>,
-) where
+pub(super) async fn serve<E, V, M, X>(server: Server<E, V, M, X>, new: NewConnection<E::Stream, Reply>)
+where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
     let env = server.inner.env.clone();
-    let buffers = env.buffers().for_owner(BufOwner::for_address(stream.peer_addr().ip()));
+    let NewConnection { id, stream, permit, inbox } = new;
+    let (peer, local) = (stream.peer_addr(), stream.local_addr());
+    let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
     let transport = Transport::new(&server.inner.limits, buffers, env.now());
-    let stage = Stage::Fresh;
-    let (timer, buffer) = (None, None);
+    let mut socket = Socket::new(env, stream, server.inner.dispatcher.slice_handle());
     let life = Rc::new(Life::default());
     let mut connection = Connection {
         server: server.clone(),
-        stream,
+        peer,
+        local,
         transport,
         id,
         inbox,
-        stage,
+        stage: Stage::Fresh,
         life: Rc::clone(&life),
         manager_bytes: 0,
         abandoning: false,
-        ticket,
+        permit,
         closing: false,
         why: None,
-        timer,
-        buffer,
-        seat: server.inner.turns.borrow().register(),
+        timer: Timer::default(),
+        slots: Slots::new(usize::from(server.inner.limits.io_queue_entries_max)),
+        execute: |volume: &V, issuer: Issuer, operation: Operation| {
+            parts::execute(volume.clone(), issuer, operation, Rc::clone(&life))
+        },
     };
-    let execute = |volume: &V, issuer: Issuer, operation: Operation| {
-        parts::execute(volume.clone(), issuer, operation, Rc::clone(&life))
-    };
-    let mut slots = Slots::new(usize::from(server.inner.limits.io_queue_entries_max));
-    poll_fn(|cx| connection.turn(cx, &mut slots, &execute)).await;
-    let Connection { stream, transport, id, stage, ticket, why, buffer, .. } = connection;
+    poll_fn(|cx| connection.poll(cx, &mut socket)).await;
+    let Connection { transport, stage, permit, why, mut slots, .. } = connection;
     let terminated = matches!(why, Some(Closed::ProtocolError(_)));
     if !terminated {
-        stream.shutdown();
+        socket.shutdown();
     }
     let known_to_manager = !matches!(stage, Stage::Fresh);
     if let Stage::Io(_, queue) = &stage {
         queue.give_up();
     }
     // Unsent replies and unused write data hold buffers that in-flight operations may be waiting for.
-    drop((transport, stage, buffer));
+    drop((transport, stage));
+    socket.cancel_allocation();
     // Drain in-flight operations first: none may take effect after the host learns that the queue is gone.
     poll_fn(|cx| {
         while let Poll::Ready(Some((_, ended))) = slots.poll_next(cx) {
@@ -176,189 +141,77 @@ pub(super) async fn serve<E, V, M, X>(
         server.request(Request::Disconnected { connection: id });
     }
     if terminated {
-        linger(&server.inner.env, &stream).await;
-        stream.shutdown();
+        socket.linger().await;
     }
-    drop((stream, ticket));
-    server.forget(id);
+    drop((socket, permit));
+    server.inner.dispatcher.remove(id);
 }
 
-/// Discards incoming bytes after a C2HTermReq until the host closes or `LINGER` expires. Closing immediately
-/// would make the kernel answer those bytes with a TCP reset, and the host would lose the C2HTermReq.
-async fn linger<E: Env>(env: &E, stream: &E::Stream) {
-    let mut timer = std::pin::pin!(env.sleep_until(env.now().plus(LINGER)));
-    let mut scratch = [0; 2048];
-    poll_fn(|cx| {
-        for _ in 0..LINGER_RECEIVES {
-            match stream.poll_recv(cx, &mut [IoSliceMut::new(&mut scratch)]) {
-                Poll::Ready(Ok(1..)) => {}
-                Poll::Ready(_) => return Poll::Ready(()),
-                Poll::Pending => return timer.as_mut().poll(cx),
-            }
-        }
-        cx.waker().wake_by_ref();
-        timer.as_mut().poll(cx)
-    })
-    .await;
+impl Protocol for Transport {
+    #[inline]
+    fn recv_slices(&mut self) -> [IoSliceMut<'_>; 2] {
+        Self::recv_slices(self)
+    }
+
+    #[inline]
+    fn received(&mut self, n: usize, now: Instant) {
+        Self::received(self, n, now);
+    }
+
+    #[inline]
+    fn has_output(&self) -> bool {
+        Self::has_output(self)
+    }
+
+    #[inline]
+    fn send_slices<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
+        Self::send_slices(self, slices)
+    }
+
+    #[inline]
+    fn sent(&mut self, n: usize, now: Instant) {
+        Self::sent(self, n, now);
+    }
+
+    #[inline]
+    fn pending_bytes(&self) -> usize {
+        Self::pending_bytes(self)
+    }
+
+    #[inline]
+    fn pending_bytes_max(&self) -> usize {
+        self.sending_bytes_max()
+    }
+
+    #[inline]
+    fn buffer_request(&self) -> Option<(&BufPool, usize)> {
+        self.wants_buffer().map(|len| (self.buffers(), len))
+    }
+
+    #[inline]
+    fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
+        self.give_buffer(buf, now);
+    }
 }
 
-impl<E, V, M, X> Connection<E, V, M, X>
+impl<E, V, M, X, F, G> Handler for Connection<E, V, M, X, F, G>
 where
     E: Env,
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
+    F: Future<Output = Ended>,
+    G: Fn(&V, Issuer, Operation) -> F,
 {
-    /// Runs one time slice. Returns `Ready` when the connection has ended.
-    fn turn<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-    ) -> Poll<()> {
-        let now = self.server.inner.env.now();
-        self.inbox.listen(cx);
-        self.take_replies(now);
-        if let Stage::Io(_, queue) = &self.stage
-            && (queue.is_held() || !slots.is_empty())
+    type Protocol = Transport;
+
+    fn protocol(&mut self) -> &mut Transport {
+        &mut self.transport
+    }
+
+    fn process_events(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
+        while !self.closing && slice.may_receive(self.transport.pending_bytes()) && !self.waits_for_manager()
         {
-            queue.follow_host(now);
-        }
-        let mut alive = true;
-        let mut turn = self.seat.begin(now);
-        loop {
-            self.take_events(cx, slots, execute, now, &mut turn);
-            if self.poll_buffer(cx, now) {
-                continue;
-            }
-            if let Stage::Io(_, queue) = &mut self.stage {
-                let link =
-                    &mut Link { transport: &mut self.transport, slots: &mut *slots, cx: &mut *cx, now };
-                queue.poll_ended(link, &mut turn);
-            }
-            let stopped = self.transport.pending_bytes() > turn.batch_bytes;
-            if stopped || !turn.is_exhausted() {
-                alive &= self.send(cx, now, &mut turn);
-            }
-            let left = self.transport.pending_bytes();
-            if alive && stopped && !self.transport.is_congested() {
-                if left > turn.batch_bytes {
-                    // The socket is full. That must not block other work.
-                    turn.batch_bytes = self.transport.sending_bytes_max();
-                }
-                continue;
-            }
-            if alive && turn.is_exhausted() {
-                // Yield. The next time slice resumes here and batches the unsent replies with new ones.
-                self.server.inner.env.yield_task(cx);
-                break;
-            }
-            if alive && self.start_deferred(cx, slots, execute, now, &mut turn) {
-                continue;
-            }
-            if !alive || self.transport.is_over() || self.is_drained(slots) {
-                self.report();
-                return Poll::Ready(());
-            }
-            match self.receive(cx, now, &mut turn) {
-                Poll::Ready(more) => alive = more,
-                Poll::Pending => break,
-            }
-        }
-        self.seat.end(&turn, now);
-        self.report();
-        self.poll_timer(cx)
-    }
-
-    /// Starts reads deferred by backpressure. Returns true if any were started.
-    fn start_deferred<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-        now: Instant,
-        turn: &mut TimeSlice,
-    ) -> bool {
-        let Stage::Io(_, queue) = &mut self.stage else { return false };
-        let link = &mut Link { transport: &mut self.transport, slots, cx, now };
-        queue.start_deferred(link, execute, turn)
-    }
-
-    /// Returns true if the connection is closing and has no work left.
-    fn is_drained<F: Future>(&self, slots: &Slots<F>) -> bool {
-        let waits = matches!(&self.stage, Stage::Io(_, queue) if queue.has_deferred());
-        self.closing && !waits && slots.is_empty() && !self.transport.has_output()
-    }
-
-    /// Returns true if input is paused until the controller manager replies. The result never turns false within a time
-    /// slice, so no bytes are received while earlier events are unprocessed.
-    fn waits_for_manager(&self) -> bool {
-        self.manager_bytes > MANAGER_BYTES_MAX
-            || self.abandoning
-            || matches!(self.stage, Stage::Connecting(_))
-    }
-
-    /// Receives once. Returns `Ready(false)` if the connection has failed.
-    fn receive(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> Poll<bool> {
-        if self.closing || self.transport.is_congested() || self.waits_for_manager() {
-            return Poll::Pending;
-        }
-        let mut room = self.transport.recv_slices();
-        let mut slices = turn.limit_receive(&mut room);
-        if slices.iter().all(|slice| slice.is_empty()) {
-            return Poll::Pending;
-        }
-        match self.stream.poll_recv(cx, &mut slices) {
-            Poll::Ready(Ok(n)) => {
-                turn.charge_transfer(n);
-                self.transport.received(n, now);
-                if n > 0 {
-                    self.note_traffic(now);
-                }
-                Poll::Ready(true)
-            }
-            Poll::Ready(Err(_)) => Poll::Ready(false),
-            Poll::Pending => Poll::Pending,
-        }
-    }
-
-    fn note_traffic(&self, now: Instant) {
-        if let Stage::Admin(granted) | Stage::Io(granted, _) = &self.stage {
-            granted.shared.note_traffic(now);
-        }
-        if let Stage::Io(_, queue) = &self.stage
-            && queue.is_held()
-        {
-            queue.follow_host(now);
-        }
-    }
-
-    /// Sends until the socket is full or no output is left. Returns false if the connection has failed.
-    fn send(&mut self, cx: &mut Context<'_>, now: Instant, turn: &mut TimeSlice) -> bool {
-        while self.transport.has_output() {
-            let mut slices = [IoSlice::new(&[]); SEND_SLICES_MAX];
-            let count = self.transport.send_slices(&mut slices);
-            match self.stream.poll_send(cx, &slices[..count]) {
-                Poll::Ready(Ok(n)) => {
-                    turn.charge_transfer(n);
-                    self.transport.sent(n, now);
-                }
-                Poll::Ready(Err(_)) => return false,
-                Poll::Pending => return true,
-            }
-        }
-        true
-    }
-
-    fn take_events<F: Future<Output = Ended>>(
-        &mut self,
-        cx: &mut Context<'_>,
-        slots: &mut Slots<F>,
-        execute: &impl Fn(&V, Issuer, Operation) -> F,
-        now: Instant,
-        turn: &mut TimeSlice,
-    ) {
-        while !self.closing && turn.may_receive(self.transport.pending_bytes()) && !self.waits_for_manager() {
             let Some(event) = self.transport.next_event(now) else { break };
             if let Event::Closed(why) = event {
                 self.why = Some(why);
@@ -366,16 +219,16 @@ where
             }
             if let Stage::Io(_, queue) = &mut self.stage {
                 let link =
-                    &mut Link { transport: &mut self.transport, slots: &mut *slots, cx: &mut *cx, now };
+                    &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx: &mut *cx, now };
                 match event {
                     Event::Command(slot) if link.transport.sqe(slot).opcode != admin::FABRICS => {
-                        turn.charge_command(read_bytes(link.transport.sqe(slot)));
-                        queue.arrive(slot, link, execute);
+                        slice.charge_command(read_bytes(link.transport.sqe(slot)));
+                        queue.arrive(slot, link, &self.execute);
                         continue;
                     }
                     Event::Data(slot, data) if link.transport.sqe(slot).opcode != admin::FABRICS => {
-                        turn.charge_transfer(data.len());
-                        queue.ready(slot, Some(data), link, execute);
+                        slice.charge_transfer(data.len());
+                        queue.ready(slot, Some(data), link, &self.execute);
                         continue;
                     }
                     Event::BadData(slot) => {
@@ -386,6 +239,88 @@ where
                 }
             }
             self.control_event(event, now);
+        }
+    }
+
+    fn poll_completions(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
+        if let Stage::Io(_, queue) = &mut self.stage {
+            let link = &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx, now };
+            queue.poll_ended(link, slice);
+        }
+    }
+
+    fn start_deferred(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) -> bool {
+        let Stage::Io(_, queue) = &mut self.stage else { return false };
+        let link = &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx, now };
+        queue.start_deferred(link, &self.execute, slice)
+    }
+
+    fn has_events(&self) -> bool {
+        // Completions raise no transport events.
+        false
+    }
+
+    fn is_input_paused(&self) -> bool {
+        self.closing || self.transport.is_congested() || self.waits_for_manager()
+    }
+
+    fn on_received(&mut self, n: usize, now: Instant) {
+        if n > 0 {
+            self.note_traffic(now);
+        }
+    }
+
+    fn is_finished(&self) -> bool {
+        self.transport.is_over() || self.is_drained()
+    }
+}
+
+impl<E, V, M, X, F, G> Connection<E, V, M, X, F, G>
+where
+    E: Env,
+    V: Volume,
+    M: From<Message<Accepted<E>>> + Send + 'static,
+    X: Mesh<M>,
+    F: Future<Output = Ended>,
+    G: Fn(&V, Issuer, Operation) -> F,
+{
+    /// Runs one time slice. Returns `Ready` when the connection has ended.
+    fn poll(&mut self, cx: &mut Context<'_>, socket: &mut Socket<E, SEND_SLICES_MAX>) -> Poll<()> {
+        let now = self.server.inner.env.now();
+        self.inbox.register(cx);
+        self.take_replies(now);
+        if let Stage::Io(_, queue) = &self.stage
+            && (queue.is_held() || !self.slots.is_empty())
+        {
+            queue.follow_host(now);
+        }
+        let finished = socket.run_slice(cx, now, self);
+        self.report();
+        if finished.is_ready() { finished } else { self.poll_timer(cx) }
+    }
+
+    /// Returns true if the connection is closing and has no work left.
+    fn is_drained(&self) -> bool {
+        let has_deferred = matches!(&self.stage, Stage::Io(_, queue) if queue.has_deferred());
+        self.closing && !has_deferred && self.slots.is_empty() && !self.transport.has_output()
+    }
+
+    /// Returns true if input is paused until the controller manager replies. The result never turns false within a time
+    /// slice, so no bytes are received while earlier events are unprocessed.
+    fn waits_for_manager(&self) -> bool {
+        self.manager_bytes > MANAGER_BYTES_MAX
+            || self.abandoning
+            || matches!(self.stage, Stage::Connecting(_))
+    }
+
+    fn note_traffic(&self, now: Instant) {
+        if let Stage::Admin(granted) | Stage::Io(granted, _) = &self.stage {
+            granted.shared.note_traffic(now);
+        }
+        if let Stage::Io(_, queue) = &self.stage
+            && queue.is_held()
+        {
+            queue.follow_host(now);
         }
     }
 
@@ -435,8 +370,7 @@ where
         match &self.stage {
             Stage::Fresh => {
                 self.stage = Stage::Connecting(slot);
-                let endpoints =
-                    Endpoints { local: self.stream.local_addr(), peer: self.stream.peer_addr().ip() };
+                let endpoints = Endpoints { local: self.local, peer: self.peer.ip() };
                 self.server.request(Request::Connect { connection, endpoints, sqe, data });
             }
             Stage::Connecting(_) => {
@@ -487,18 +421,18 @@ where
                 let io = granted.qid != 0;
                 let dw0 = granted.dw0;
                 self.transport.connected(granted.queue_entries, granted.sq_flow_control_disabled, io);
-                self.ticket.connected();
+                self.permit.mark_authenticated();
                 self.stage = self.stage_for(granted);
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
             Err((refused, data)) => {
                 let (host, target) = controller_manager::names_in(&data);
-                let (from, at) = (self.stream.peer_addr(), self.stream.local_addr());
-                self.server.inner.on_rejection.report(&Rejection {
+                let (peer, local) = (self.peer, self.local);
+                self.server.inner.dispatcher.report_rejection(&Rejection {
                     host,
                     target,
-                    peer: from,
-                    local: at,
+                    peer,
+                    local,
                     reason: refused.why(),
                 });
                 self.transport.complete(slot, Cqe::new(0, refused.status, refused.dw0, 0), None, now);
@@ -521,7 +455,7 @@ where
             Rc::clone(&self.life),
             namespaces,
             max_transfer_bytes,
-            BufOwner::for_address(self.stream.peer_addr().ip()),
+            BufOwner::for_address(self.peer.ip()),
         ));
         Stage::Io(granted, queue)
     }
@@ -529,7 +463,7 @@ where
     /// Publishes the counters, reservation notices and errors of this time slice.
     fn report(&mut self) {
         let Stage::Io(_, queue) = &mut self.stage else { return };
-        queue.flush_counts(&self.server.inner.stats);
+        queue.flush_counts(self.server.inner.dispatcher.stats());
         let connection = self.id;
         if !queue.notices.is_empty() {
             let notices = std::mem::take(&mut queue.notices).into_boxed_slice();
@@ -540,43 +474,13 @@ where
         }
     }
 
-    /// Polls for the buffers that the transport needs. Returns true if it supplied at least one.
-    fn poll_buffer(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
-        let mut given = false;
-        while let Some(len) = self.transport.wants_buffer() {
-            let pool = self.transport.buffers();
-            let wanted = (len, pool.owner());
-            let fits = self.buffer.as_ref().is_some_and(|(waited, _)| *waited == wanted);
-            if !fits {
-                self.buffer = Some((wanted, Box::pin(pool.alloc(len))));
-            }
-            let Some((_, waiting)) = &mut self.buffer else { return given };
-            let Poll::Ready(buf) = waiting.as_mut().poll(cx) else { return given };
-            self.buffer = None;
-            self.transport.give_buffer(buf, now);
-            given = true;
-        }
-        self.buffer = None;
-        given
-    }
-
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let held = matches!(&self.stage, Stage::Io(_, queue) if queue.is_held());
             let look =
                 if held { self.server.inner.env.now().plus(SILENCE_LOOK) } else { Instant::FAR_FUTURE };
             let deadline = self.transport.deadline().min(look);
-            if self.timer.as_ref().is_none_or(|(armed, _)| deadline < *armed) {
-                if deadline == Instant::FAR_FUTURE {
-                    return Poll::Pending;
-                }
-                self.timer = Some((deadline, Box::pin(self.server.inner.env.sleep_until(deadline))));
-            }
-            let Some((_, sleep)) = &mut self.timer else { return Poll::Pending };
-            if sleep.as_mut().poll(cx).is_pending() {
-                return Poll::Pending;
-            }
-            self.timer = None;
+            ready!(self.timer.poll(&self.server.inner.env, cx, deadline));
             self.transport.handle_timeout(self.server.inner.env.now());
             if self.transport.is_over() {
                 return Poll::Ready(());

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use ashlar_env::counts::{VolumeCounter, VolumeCounts};
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
+use ashlar_target_common::stats::VolumeStats;
 
 use crate::view::{AnaState, Targets};
 use crate::wire::Status;
@@ -14,7 +15,7 @@ use crate::wire::Status;
 /// The subsystems of a reactor.
 pub struct Exports<V> {
     subsystems: RefCell<BTreeMap<String, Rc<Namespaces<V>>>>,
-    counts: RefCell<BTreeMap<VolumeId, Rc<VolumeCounter>>>,
+    stats: VolumeStats,
 }
 
 /// The namespaces of one subsystem. Connections hold a reference; configuration changes update it in place.
@@ -35,14 +36,13 @@ impl<V: Volume> Exports<V> {
     /// Creates an empty export table.
     #[must_use]
     pub fn new() -> Self {
-        Self { subsystems: RefCell::default(), counts: RefCell::default() }
+        Self { subsystems: RefCell::default(), stats: VolumeStats::default() }
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume; a namespace is omitted if
     /// it returns `None`.
     pub fn update(&self, targets: &Targets, open: impl Fn(VolumeId) -> Option<V>) {
         let mut subsystems = self.subsystems.borrow_mut();
-        let mut counts = self.counts.borrow_mut();
         for (nqn, namespaces) in subsystems.iter() {
             if !targets.subsystems.contains_key(nqn) {
                 namespaces.by_id.borrow_mut().clear();
@@ -56,7 +56,7 @@ impl<V: Volume> Exports<V> {
             let by_id = subsystem.namespaces.iter().filter_map(|(&nsid, namespace)| {
                 let volume = open(namespace.volume.id)?;
                 let ana = subsystem.ana_groups.get(&namespace.ana_group).copied();
-                let counter = Rc::clone(counts.entry(namespace.volume.id).or_default());
+                let counter = self.stats.counter(namespace.volume.id);
                 Some((nsid, Export { volume, counter, ana: ana.unwrap_or(AnaState::Optimized) }))
             });
             *namespaces.by_id.borrow_mut() = by_id.collect();
@@ -66,13 +66,13 @@ impl<V: Volume> Exports<V> {
     /// Returns the per-volume I/O counters of this reactor.
     #[must_use]
     pub fn counts(&self) -> Vec<(VolumeId, VolumeCounts)> {
-        self.counts.borrow().iter().map(|(&id, counts)| (id, counts.get())).collect()
+        self.stats.snapshot()
     }
 
     /// Drops the counters of a deleted volume. A detached volume retains its counters, which continue when it
     /// is attached again.
     pub fn forget(&self, volume: VolumeId) {
-        self.counts.borrow_mut().remove(&volume);
+        self.stats.remove(volume);
     }
 
     /// Returns this reactor's handle for a volume, if any subsystem exports it.

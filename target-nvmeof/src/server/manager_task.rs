@@ -60,9 +60,9 @@ where
             match effect {
                 Effect::Complete { connection, cid, cqe, data } => {
                     let data = data.map(Arc::from);
-                    self.reply(connection, Reply::Complete { cid, cqe, data });
+                    self.inner.dispatcher.reply(connection, Reply::Complete { cid, cqe, data });
                 }
-                Effect::Close { connection } => self.reply(connection, Reply::Close),
+                Effect::Close { connection } => self.inner.dispatcher.reply(connection, Reply::Close),
                 Effect::Reserve { connection, cid, volume, issuer, action } => {
                     self.reserve(connection, cid, volume, issuer, action);
                 }
@@ -99,15 +99,6 @@ where
         });
     }
 
-    fn reply(&self, connection: ConnectionId, reply: Reply) {
-        let message = Message::Reply(connection.number, reply);
-        if connection.reactor == self.inner.outbox.local_id() {
-            self.deliver(message);
-        } else {
-            self.inner.outbox.send(connection.reactor, message.into());
-        }
-    }
-
     pub(super) fn request_arrived(&self, request: Request) {
         if let Request::Command { connection, sqe, .. } = &request
             && let Some(volume) = self.volume_to_measure(*connection, sqe)
@@ -131,7 +122,7 @@ where
             Request::IoError { connection, error } => manager.io_error(connection, error, now),
         });
         if let Some((connection, reply)) = reply {
-            self.reply(connection, reply);
+            self.inner.dispatcher.reply(connection, reply);
         }
     }
 

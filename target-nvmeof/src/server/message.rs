@@ -3,25 +3,13 @@
 use std::sync::Arc;
 
 use ashlar_env::reservation::Notice;
+use ashlar_target_common::dispatcher;
 
-use super::admission::Ticket;
 use crate::controller_manager::{ConnectionId, Endpoints, Granted, IoError, Refused};
 use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
-pub enum Message<A> {
-    /// Hands an accepted connection to a reactor.
-    Adopt {
-        /// The connection.
-        accepted: A,
-        /// Its permit against the connection limits.
-        ticket: Ticket,
-    },
-    /// A request, sent to the controller manager's reactor.
-    Request(Request),
-    /// A reply, sent to a connection's reactor with the connection's number on that reactor.
-    Reply(u64, Reply),
-}
+pub type Message<A> = dispatcher::Message<A, Request, Reply>;
 
 /// A request from a connection to the controller manager.
 pub enum Request {

@@ -5,47 +5,39 @@
 //! [`ControllerManager`](crate::controller_manager::ControllerManager) lives on one reactor; connections reach it by messages. Each connection is one
 //! task that owns its socket, its [`Transport`](crate::transport::Transport) and its in-flight operations.
 
-pub mod admission;
 mod connection;
 pub mod exports;
 mod io_queue;
 mod manager_task;
 pub mod message;
-mod outbox;
 mod parts;
-pub mod stats;
 mod usage;
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::cell::RefCell;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use ashlar_env::Env;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
-use ashlar_env::net::{Listener, Net, NetError};
-use ashlar_env::rejection::{Rejection, RejectionCallback, RejectionReporter};
+use ashlar_env::net::{Net, NetError};
+use ashlar_env::rejection::RejectionCallback;
 use ashlar_env::reservation::Notice;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
+use ashlar_target_common::admission::ConnectionLimiter;
+use ashlar_target_common::dispatcher::{Dispatcher, NewConnection};
+pub use ashlar_target_common::stats;
 
-use crate::controller_manager::{ConnectionId, ControllerReport, ManagerConfig};
+use crate::controller_manager::{ControllerReport, ManagerConfig};
 use crate::limits::Limits;
 use crate::view::Targets;
-use admission::{Admission, Ticket};
-use connection::Inbox;
 use exports::Exports;
 use manager_task::ManagerTask;
 use message::{Message, Reply, Request};
-use outbox::Outbox;
 use stats::IoStats;
-
-/// Backoff of the acceptor when the process is out of file descriptors.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
 
 /// The target on one reactor. Clones share the same state.
 ///
@@ -62,20 +54,12 @@ impl<E: Env, V: Volume, M, X> Clone for Server<E, V, M, X> {
 
 struct Inner<E: Env, V: Volume, M, X> {
     env: E,
-    outbox: Outbox<M, X>,
+    dispatcher: Rc<Dispatcher<E, M, X, Request, Reply>>,
     limits: Limits,
     manager_reactor: ReactorId,
     manager: Option<ManagerTask>,
     exports: Exports<V>,
-    connections: RefCell<BTreeMap<u64, Rc<Inbox>>>,
-    next_number: Cell<u64>,
-    admission: RefCell<Admission>,
-    next_reactor: Cell<u16>,
-    draining: Cell<bool>,
-    stats: Arc<IoStats>,
     notice_forwarder: RefCell<Option<NoticeForwarder>>,
-    on_rejection: RejectionReporter,
-    turns: RefCell<TimeSlicer>,
 }
 
 /// Forwards reservation notices to the targets of other protocols.
@@ -98,26 +82,18 @@ where
         manager_reactor: ReactorId,
         manager: Option<ManagerConfig>,
     ) -> Self {
-        let outbox = Outbox::new(mesh, &env);
+        let limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_per_address_max);
+        let dispatcher = Dispatcher::new(env.clone(), mesh, limiter);
         let manager = manager.map(|config| ManagerTask::new(config, env.now()));
-        let admission = RefCell::new(Admission::new(&limits));
         let server = Self {
             inner: Rc::new(Inner {
                 env: env.clone(),
-                outbox,
+                dispatcher,
                 limits,
                 manager_reactor,
                 manager,
                 exports: Exports::new(),
-                connections: RefCell::default(),
-                next_number: Cell::new(1),
-                admission,
-                next_reactor: Cell::new(0),
-                draining: Cell::new(false),
-                stats: Arc::default(),
                 notice_forwarder: RefCell::default(),
-                on_rejection: RejectionReporter::default(),
-                turns: RefCell::default(),
             }),
         };
         if server.inner.manager.is_some() {
@@ -129,18 +105,18 @@ where
     /// Returns this reactor's I/O counters.
     #[must_use]
     pub fn stats(&self) -> Arc<IoStats> {
-        Arc::clone(&self.inner.stats)
+        Arc::clone(self.inner.dispatcher.stats())
     }
 
     /// Makes new connections share time slices with the connections of other servers that use the same
-    /// `turns`.
-    pub fn set_time_slicer(&self, turns: &TimeSlicer) {
-        self.inner.turns.replace(turns.clone());
+    /// `time_slicer`.
+    pub fn set_time_slicer(&self, time_slicer: &TimeSlicer) {
+        self.inner.dispatcher.set_time_slicer(time_slicer);
     }
 
     /// Sets the callback for rejected Connect commands on this reactor.
     pub fn on_rejection(&self, callback: RejectionCallback) {
-        self.inner.on_rejection.set(callback);
+        self.inner.dispatcher.on_rejection(callback);
     }
 
     /// Applies a configuration. `open` returns this reactor's handle for a volume.
@@ -182,7 +158,7 @@ where
     /// Returns the number of connections on this reactor.
     #[must_use]
     pub fn connections(&self) -> usize {
-        self.inner.connections.borrow().len()
+        self.inner.dispatcher.connections()
     }
 
     /// Listens on `address`, starts accepting connections and returns the bound address.
@@ -190,77 +166,26 @@ where
     /// # Errors
     /// If the address cannot be bound.
     pub fn listen(&self, address: SocketAddr) -> Result<SocketAddr, NetError> {
-        let listener = self.inner.env.listen(address)?;
-        let address = listener.local_addr();
-        self.inner.env.spawn(self.clone().accept(listener));
-        Ok(address)
+        let server = self.clone();
+        self.inner.dispatcher.listen(address, move |new| server.spawn_connection(new))
     }
 
     /// Stops accepting, and closes each connection on this reactor once its in-flight commands have
     /// completed.
     pub fn drain(&self) {
-        self.inner.draining.set(true);
-        for inbox in self.inner.connections.borrow().values() {
-            inbox.push(Reply::Close);
-        }
+        self.inner.dispatcher.stop_accepting();
+        self.inner.dispatcher.broadcast(|| Reply::Close);
     }
 
     /// Handles a message for the target from the mesh.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
-        match message {
-            Message::Adopt { accepted, ticket } => self.adopt(accepted, ticket),
-            Message::Request(request) => self.request_arrived(request),
-            Message::Reply(number, reply) => {
-                if let Some(inbox) = self.inner.connections.borrow().get(&number) {
-                    inbox.push(reply);
-                }
-            }
+        if let Some(request) = self.inner.dispatcher.deliver(message, |new| self.spawn_connection(new)) {
+            self.request_arrived(request);
         }
     }
 
-    async fn accept(self, listener: E::Listener) {
-        while !self.inner.draining.get() {
-            match listener.accept().await {
-                Ok((accepted, peer)) => self.place(accepted, peer, listener.local_addr()),
-                Err(_) => {
-                    let pause = self.inner.env.now().plus(EXHAUSTED_PAUSE);
-                    self.inner.env.sleep_until(pause).await;
-                }
-            }
-        }
-    }
-
-    /// Assigns an accepted connection to a reactor round-robin, or drops it if a connection limit is reached.
-    fn place(&self, accepted: Accepted<E>, peer: SocketAddr, at: SocketAddr) {
-        let address: IpAddr = peer.ip().to_canonical();
-        let Some(ticket) = self.inner.admission.borrow_mut().admit(address) else {
-            self.inner.stats.refused_connections(1);
-            let why = "too many connections: in all, or from its address before Connect";
-            let (host, target) = (String::new(), String::new());
-            self.inner.on_rejection.report(&Rejection { host, target, peer, local: at, reason: why });
-            return;
-        };
-        let to = ReactorId(self.inner.next_reactor.get() % self.inner.outbox.reactors());
-        self.inner.next_reactor.set(to.0 + 1);
-        if to == self.inner.outbox.local_id() {
-            self.adopt(accepted, ticket);
-        } else {
-            self.inner.outbox.send(to, Message::Adopt { accepted, ticket }.into());
-        }
-    }
-
-    fn adopt(&self, accepted: Accepted<E>, ticket: Ticket) {
-        if self.inner.draining.get() {
-            return;
-        }
-        let Ok(stream) = self.inner.env.adopt(accepted) else { return };
-        let number = self.inner.next_number.get();
-        self.inner.next_number.set(number + 1);
-        let inbox = Rc::new(Inbox::default());
-        self.inner.connections.borrow_mut().insert(number, Rc::clone(&inbox));
-        let id = ConnectionId { reactor: self.inner.outbox.local_id(), number };
-        let task = connection::serve(self.clone(), stream, id, ticket, inbox);
-        self.inner.env.spawn(task);
+    fn spawn_connection(&self, new: NewConnection<E::Stream, Reply>) {
+        self.inner.env.spawn(connection::serve(self.clone(), new));
     }
 
     /// Notifies the hosts of all protocols of reservation changes.
@@ -276,16 +201,12 @@ where
         }
     }
 
-    fn forget(&self, id: ConnectionId) {
-        self.inner.connections.borrow_mut().remove(&id.number);
-    }
-
     /// Sends a request to the controller manager.
     fn request(&self, request: Request) {
         if self.inner.manager.is_some() {
             self.request_arrived(request);
         } else {
-            self.inner.outbox.send(self.inner.manager_reactor, Message::Request(request).into());
+            self.inner.dispatcher.send_request(self.inner.manager_reactor, request);
         }
     }
 }

@@ -27,7 +27,6 @@
 mod commands;
 mod receive;
 mod send;
-mod staging;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +34,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use ashlar_env::clock::Instant;
+use ashlar_env::memcpy::CopyPath;
 use ashlar_env::{Buf, BufMut, BufPool};
+use ashlar_target_common::staging::Staging;
 
 use crate::limits::{IN_CAPSULE_BYTES, Limits};
 use crate::wire::pdu::FatalError;
@@ -44,7 +45,6 @@ use commands::{Commands, State};
 use receive::Receive;
 pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{Reply, Sender};
-use staging::Staging;
 
 /// Staging buffer size in bytes before Connect succeeds: the largest capsule and its digests.
 pub const STAGING_BYTES_BEFORE_CONNECT: usize = 8704;
@@ -183,7 +183,7 @@ impl Transport {
             phase: Phase::Initial,
             pressing_buffers: buffers.for_owner(buffers.owner().urgent()),
             buffers,
-            staging: Staging::new(STAGING_BYTES_BEFORE_CONNECT),
+            staging: Staging::new(STAGING_BYTES_BEFORE_CONNECT, CopyPath::NvmeReceive),
             receive: Receive::Header,
             commands: Commands::before_connect(),
             sender: Sender::default(),

@@ -186,7 +186,7 @@ impl Transport {
     }
 
     fn note_partial(&mut self, now: Instant) {
-        if self.staging.len() == 0 {
+        if self.staging.is_empty() {
             self.times.pdu_since = None;
         } else {
             self.times.pdu_since.get_or_insert(now);

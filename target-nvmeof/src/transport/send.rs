@@ -5,6 +5,7 @@ use std::io::IoSlice;
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::Buf;
+use ashlar_target_common::batch::Batch;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32};
 
@@ -46,22 +47,6 @@ pub(super) struct Sender {
     no_flow_control: bool,
 }
 
-/// PDUs being sent: an arena with their headers, and the sequence of header and data slices.
-#[derive(Default)]
-struct Batch {
-    heads: Vec<u8>,
-    slices: Vec<Slice>,
-    /// Index of the first slice that is not fully sent; `sent` is the number of its bytes already sent.
-    at: usize,
-    sent: usize,
-    bytes_left: usize,
-}
-
-enum Slice {
-    Head { start: usize, end: usize },
-    Data(Buf),
-}
-
 impl Sender {
     pub fn negotiated(&mut self, header_digest: bool, data_digest: bool, hpda: u8) {
         self.header_digest = header_digest;
@@ -73,8 +58,7 @@ impl Sender {
         self.queue_entries = entries;
         self.no_flow_control = no_flow_control;
         self.queue.reserve(usize::from(entries));
-        self.batch.heads.reserve(BATCH_REPLIES * 64);
-        self.batch.slices.reserve(BATCH_SLICES);
+        self.batch.reserve(BATCH_REPLIES * 64, BATCH_SLICES);
     }
 
     /// Advances the submission queue head by one command.
@@ -90,13 +74,13 @@ impl Sender {
     }
 
     pub fn has_pending(&self) -> bool {
-        self.batch.bytes_left > 0 || !self.queue.is_empty()
+        self.batch.bytes_left() > 0 || !self.queue.is_empty()
     }
 
     /// Returns the unsent bytes. Queued replies count with their memory size even without data, because a
     /// host could otherwise leave an unbounded number unread.
     pub fn pending_bytes(&self) -> usize {
-        self.batch.bytes_left + self.queued_bytes + self.queue.len() * size_of::<Reply>()
+        self.batch.bytes_left() + self.queued_bytes + self.queue.len() * size_of::<Reply>()
     }
 
     pub fn clear(&mut self) {
@@ -106,7 +90,7 @@ impl Sender {
     }
 
     pub fn gather<'a>(&'a mut self, slices: &mut [IoSlice<'a>]) -> usize {
-        if self.batch.bytes_left == 0 {
+        if self.batch.bytes_left() == 0 {
             self.encode_batch();
         }
         self.batch.gather(slices)
@@ -122,10 +106,10 @@ impl Sender {
         for _ in 0..most {
             let Some(reply) = self.queue.pop_front() else { break };
             match reply {
-                Reply::Initialize(response) => self.batch.head(response.as_bytes(), false),
+                Reply::Initialize(response) => self.batch.push_header(response.as_bytes(), false),
                 Reply::R2t { cid, slot, len } => self.r2t(cid, slot, len),
                 Reply::Done { cqe, data, zeroes } => self.done(cqe, data, zeroes),
-                Reply::Terminate { fatal, fei, offending } => self.batch.terminate(fatal, fei, &offending),
+                Reply::Terminate { fatal, fei, offending } => self.c2h_term_req(fatal, fei, &offending),
             }
         }
     }
@@ -152,7 +136,7 @@ impl Sender {
             length: U32::new(len),
             reserved: [0; 4],
         };
-        self.batch.head(pdu.as_bytes(), self.header_digest);
+        self.batch.push_header(pdu.as_bytes(), self.header_digest);
     }
 
     fn done(&mut self, mut cqe: Cqe, data: Option<Buf>, zeroes: usize) {
@@ -167,7 +151,7 @@ impl Sender {
         if needs_response {
             cqe.sq_head = U16::new(if self.no_flow_control { u16::MAX } else { self.queue_head });
             let pdu = CapsuleResp { header: self.header(kind::CAPSULE_RESP, 0, 0, 0), cqe };
-            self.batch.head(pdu.as_bytes(), self.header_digest);
+            self.batch.push_header(pdu.as_bytes(), self.header_digest);
         }
     }
 
@@ -189,98 +173,26 @@ impl Sender {
             length: U32::new(len as u32),
             reserved: [0; 4],
         };
-        self.batch.head(pdu.as_bytes(), self.header_digest);
-        self.batch.plain(&[0; 128][..pdo - first]);
+        self.batch.push_header(pdu.as_bytes(), self.header_digest);
+        self.batch.push_bytes(&[0; 128][..pdo - first]);
         let mut digest = self.data_digest.then(|| crc32c(&data));
-        self.batch.data(data);
+        self.batch.push_data(data);
         if zeroes > 0 {
             let zeroes = Buf::zeroes(zeroes);
             digest = digest.map(|digest| crc32c_append(digest, &zeroes));
-            self.batch.data(zeroes);
+            self.batch.push_data(zeroes);
         }
         if let Some(digest) = digest {
-            self.batch.plain(&digest.to_le_bytes());
-        }
-    }
-}
-
-impl Batch {
-    fn clear(&mut self) {
-        self.heads.clear();
-        self.slices.clear();
-        (self.at, self.sent, self.bytes_left) = (0, 0, 0);
-    }
-
-    /// Appends a header, followed by its digest if `digest` is set.
-    fn head(&mut self, bytes: &[u8], digest: bool) {
-        self.plain(bytes);
-        if digest {
-            self.plain(&crc32c(bytes).to_le_bytes());
+            self.batch.push_bytes(&digest.to_le_bytes());
         }
     }
 
-    fn plain(&mut self, bytes: &[u8]) {
-        if bytes.is_empty() {
-            return;
-        }
-        let start = self.heads.len();
-        // law: allows extend_from_slice, because data are never sent this way
-        self.heads.extend_from_slice(bytes);
-        self.bytes_left += bytes.len();
-        match self.slices.last_mut() {
-            Some(Slice::Head { end, .. }) => *end = self.heads.len(),
-            _ => self.slices.push(Slice::Head { start, end: self.heads.len() }),
-        }
-    }
-
-    fn data(&mut self, data: Buf) {
-        self.bytes_left += data.len();
-        self.slices.push(Slice::Data(data));
-    }
-
-    /// Appends a C2HTermReq (TCP, section 3.6.2.4), which never carries digests.
-    fn terminate(&mut self, fatal: FatalError, fei: u32, offending: &[u8]) {
+    /// Encodes a C2HTermReq (TCP, section 3.6.2.4), which never carries digests.
+    fn c2h_term_req(&mut self, fatal: FatalError, fei: u32, offending: &[u8]) {
         let plen = size_of::<TermReq>() + offending.len();
         let header = Header { kind: kind::C2H_TERM, flags: 0, hlen: 24, pdo: 0, plen: U32::new(plen as u32) };
         let pdu = TermReq { header, fes: U16::new(fatal as u16), fei: U32::new(fei), reserved: [0; 10] };
-        self.plain(pdu.as_bytes());
-        self.plain(offending);
-    }
-
-    fn gather<'a>(&'a self, out: &mut [IoSlice<'a>]) -> usize {
-        let mut skip = self.sent;
-        let mut count = 0;
-        for (slot, slice) in out.iter_mut().zip(&self.slices[self.at..]) {
-            *slot = IoSlice::new(&slice.bytes(&self.heads)[skip..]);
-            skip = 0;
-            count += 1;
-        }
-        count
-    }
-
-    fn advance(&mut self, mut n: usize) {
-        assert!(n <= self.bytes_left, "no more is sent than there was");
-        self.bytes_left -= n;
-        while n > 0 {
-            let left = self.slices[self.at].bytes(&self.heads).len() - self.sent;
-            if n < left {
-                self.sent += n;
-                return;
-            }
-            n -= left;
-            self.sent = 0;
-            // Release the data buffer immediately.
-            self.slices[self.at] = Slice::Head { start: 0, end: 0 };
-            self.at += 1;
-        }
-    }
-}
-
-impl Slice {
-    fn bytes<'a>(&'a self, heads: &'a [u8]) -> &'a [u8] {
-        match self {
-            Self::Head { start, end } => &heads[*start..*end],
-            Self::Data(data) => data,
-        }
+        self.batch.push_bytes(pdu.as_bytes());
+        self.batch.push_bytes(offending);
     }
 }

@@ -1,5 +1,5 @@
-//! Reliable, ordered delivery of messages to other reactors. Messages queue here while a link is full. The
-//! queue is bounded by the work outstanding: a few messages per connection and command.
+//! Lossless, ordered delivery of messages to other reactors. Messages queue here while a link is full. The
+//! queue is bounded by the outstanding work: a few messages per connection and command.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -10,15 +10,15 @@ use std::task::{Poll, Waker};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::spawn::Spawn;
 
-/// The queue of outgoing messages. Clones share the same state.
-pub struct Outbox<M, X> {
+/// The queue of messages to other reactors. Clones share the same state.
+pub(crate) struct Outbox<M, X> {
     inner: Rc<Inner<M, X>>,
 }
 
 struct Inner<M, X> {
     mesh: X,
-    waiting: RefCell<Vec<VecDeque<M>>>,
-    pump: RefCell<Option<Waker>>,
+    queues: RefCell<Vec<VecDeque<M>>>,
+    pump_waker: RefCell<Option<Waker>>,
 }
 
 impl<M, X> Clone for Outbox<M, X> {
@@ -28,16 +28,16 @@ impl<M, X> Clone for Outbox<M, X> {
 }
 
 impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
-    /// Creates an outbox for `mesh` and spawns the task that drains it.
+    /// Creates an outbox over `mesh` and spawns the task that drains it.
     pub fn new(mesh: X, spawn: &impl Spawn) -> Self {
-        let waiting = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
-        let inner = Rc::new(Inner { mesh, waiting: RefCell::new(waiting), pump: RefCell::new(None) });
+        let queues = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
+        let inner = Rc::new(Inner { mesh, queues: RefCell::new(queues), pump_waker: RefCell::new(None) });
         let outbox = Self { inner };
         spawn.spawn(outbox.clone().pump());
         outbox
     }
 
-    /// Returns the current reactor.
+    /// Returns the local reactor's ID.
     pub fn local_id(&self) -> ReactorId {
         self.inner.mesh.local_id()
     }
@@ -47,13 +47,13 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
         self.inner.mesh.reactors()
     }
 
-    /// Sends `message` to `to`, at once or as soon as the link has room.
+    /// Sends `message` to `to`, immediately or as soon as the link has capacity.
     pub fn send(&self, to: ReactorId, message: M) {
-        let queue = &mut self.inner.waiting.borrow_mut()[usize::from(to.0)];
+        let queue = &mut self.inner.queues.borrow_mut()[usize::from(to.0)];
         let message = if queue.is_empty() { self.inner.mesh.try_send(to, message) } else { Err(message) };
         if let Err(message) = message {
             queue.push_back(message);
-            if let Some(waker) = self.inner.pump.borrow_mut().take() {
+            if let Some(waker) = self.inner.pump_waker.borrow_mut().take() {
                 waker.wake();
             }
         }
@@ -61,8 +61,8 @@ impl<M: Send + 'static, X: Mesh<M>> Outbox<M, X> {
 
     async fn pump(self) {
         poll_fn(|cx| {
-            *self.inner.pump.borrow_mut() = Some(cx.waker().clone());
-            for (to, queue) in self.inner.waiting.borrow_mut().iter_mut().enumerate() {
+            *self.inner.pump_waker.borrow_mut() = Some(cx.waker().clone());
+            for (to, queue) in self.inner.queues.borrow_mut().iter_mut().enumerate() {
                 let to = ReactorId(to as u16);
                 while let Some(message) = queue.pop_front() {
                     if let Err(message) = self.inner.mesh.try_send(to, message) {

@@ -1,8 +1,14 @@
-//! I/O counters of a reactor. The reactor updates them once per batch; the metrics exporter reads them.
+//! The I/O counters of one target on one reactor.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Totals since startup.
+use ashlar_env::counts::{VolumeCounter, VolumeCounts};
+use ashlar_env::units::VolumeId;
+
+/// Totals since startup. The reactor updates them once per time slice; the metrics exporter reads them.
 #[derive(Debug, Default)]
 pub struct IoStats {
     reads: AtomicU64,
@@ -26,28 +32,29 @@ pub struct IoCounts {
     pub reads: u64,
     /// Write commands completed.
     pub writes: u64,
-    /// Other commands completed.
+    /// Other commands completed, excluding NVMe admin and Fabrics commands.
     pub others: u64,
-    /// Bytes sent to initiators by reads.
+    /// Bytes sent to hosts by reads.
     pub read_bytes: u64,
-    /// Bytes received from initiators by writes.
+    /// Bytes received from hosts by writes.
     pub written_bytes: u64,
-    /// Commands that did not end with GOOD.
+    /// Commands, among those counted above, that completed with an error status.
     pub failed: u64,
     /// Connections accepted.
     pub connections: u64,
     /// Connections refused by a limit.
     pub refused: u64,
-    /// Successful logins, for discovery or normal sessions.
+    /// Successful logins, for discovery or normal sessions (iSCSI only).
     pub logins: u64,
-    /// Logins refused.
+    /// Logins refused (iSCSI only).
     pub refused_logins: u64,
-    /// PDUs received.
+    /// PDUs received (iSCSI only).
     pub received_pdus: u64,
-    /// PDUs sent.
+    /// PDUs sent (iSCSI only).
     pub sent_pdus: u64,
 }
 
+#[inline]
 fn add(counter: &AtomicU64, n: u64) {
     if n > 0 {
         counter.fetch_add(n, Ordering::Relaxed);
@@ -56,6 +63,7 @@ fn add(counter: &AtomicU64, n: u64) {
 
 impl IoStats {
     /// Adds the counts of a batch.
+    #[inline]
     pub fn add(&self, batch: &IoCounts) {
         add(&self.reads, batch.reads);
         add(&self.writes, batch.writes);
@@ -69,16 +77,6 @@ impl IoStats {
         add(&self.refused_logins, batch.refused_logins);
         add(&self.received_pdus, batch.received_pdus);
         add(&self.sent_pdus, batch.sent_pdus);
-    }
-
-    /// Counts accepted connections.
-    pub fn accepted_connections(&self, n: u64) {
-        add(&self.connections, n);
-    }
-
-    /// Counts refused connections.
-    pub fn refused_connections(&self, n: u64) {
-        add(&self.refused, n);
     }
 
     /// Returns the current values of the counters.
@@ -99,5 +97,28 @@ impl IoStats {
             received_pdus: get(&self.received_pdus),
             sent_pdus: get(&self.sent_pdus),
         }
+    }
+}
+
+/// The per-volume counters. A detached volume retains its counters, which continue when it is attached again.
+#[derive(Default)]
+pub struct VolumeStats(RefCell<BTreeMap<VolumeId, Rc<VolumeCounter>>>);
+
+impl VolumeStats {
+    /// Returns the counters of `volume`, creating them on first use.
+    #[must_use]
+    pub fn counter(&self, volume: VolumeId) -> Rc<VolumeCounter> {
+        Rc::clone(self.0.borrow_mut().entry(volume).or_default())
+    }
+
+    /// Returns the current values for all volumes.
+    #[must_use]
+    pub fn snapshot(&self) -> Vec<(VolumeId, VolumeCounts)> {
+        self.0.borrow().iter().map(|(&id, counter)| (id, counter.get())).collect()
+    }
+
+    /// Drops the counters of a deleted volume.
+    pub fn remove(&self, volume: VolumeId) {
+        self.0.borrow_mut().remove(&volume);
     }
 }

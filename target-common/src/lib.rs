@@ -1,0 +1,18 @@
+//! The protocol-independent parts of the NVMe/TCP and iSCSI targets.
+//!
+//! * [`dispatcher`] accepts connections within the limits of [`admission`], distributes them across the
+//!   reactors, and routes messages to their [`inbox`]es.
+//! * [`connection`] is the loop that moves bytes between a socket and a sans-IO protocol state machine.
+//! * [`staging`] and [`batch`] are the receive and send buffers of such a state machine.
+//! * [`stats`] counts I/O.
+//!
+//! **Architecture invariant:** this crate makes no system calls; sockets and time come from `ashlar-env`.
+
+pub mod admission;
+pub mod batch;
+pub mod connection;
+pub mod dispatcher;
+pub mod inbox;
+mod outbox;
+pub mod staging;
+pub mod stats;
