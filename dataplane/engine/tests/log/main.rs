@@ -3,8 +3,8 @@
 mod disks;
 #[path = "../common/epochs.rs"]
 mod epochs;
+mod fault_free;
 mod faults;
-mod plain;
 #[path = "../common/seeds.rs"]
 mod seeds;
 mod support;

@@ -10,9 +10,9 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_sim::{Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
+use crate::faulty_disk::{Blow, Count, Tap};
 use crate::model::{Model, id};
-use crate::scribe::{Scribe, Store};
-use crate::tap::{Blow, Count, Tap};
+use crate::recorder::{Scribe, Store};
 use crate::{geometry, options};
 
 impl Scribe {

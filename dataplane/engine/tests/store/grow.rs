@@ -13,8 +13,8 @@ use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
+use crate::faulty_disk::{Blow, Count, Tap};
 use crate::model::id;
-use crate::tap::{Blow, Count, Tap};
 use crate::{SLOT_BYTES, SLOTS, calmly, geometry, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;

@@ -1,17 +1,17 @@
 //! The chunk store on the simulator's disk.
 
-mod backing;
+mod concurrent_writers;
+mod corruption;
 mod crash;
-mod damage;
-mod gate;
+mod delaying_disk;
+mod faulty_disk;
+mod full_file_system;
 mod grow;
 mod model;
-mod order;
+mod ordering;
 mod pool;
-mod rules;
-mod scribe;
-mod swarm;
-mod tap;
+mod recorder;
+mod semantics;
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;

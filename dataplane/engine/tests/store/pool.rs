@@ -13,8 +13,8 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
+use crate::faulty_disk::{Blow, Count, Tap};
 use crate::model::{fill, id};
-use crate::tap::{Blow, Count, Tap};
 use crate::{SLOTS, geometry, options};
 
 type Store = ChunkStore<SimEnv, Tap>;

@@ -1,0 +1,6 @@
+//! Devices that fail, hang or corrupt data.
+
+pub mod faults;
+mod hangs;
+mod io_errors;
+mod silent_corruption;

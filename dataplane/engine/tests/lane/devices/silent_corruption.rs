@@ -1,0 +1,228 @@
+//! Media that lose, misdirect or corrupt acknowledged writes, or lose existing data. With one replica, reads
+//! return correct data or an error, and recovery either opens the lane or refuses to. With two replicas, one
+//! of them on a healthy disk, hosts see no errors.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
+use ashlar_env::disk::Disk;
+use ashlar_env::{Clock, Env, Rng};
+use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, Prng, Profile, Rate, Sim};
+
+use crate::devices::faults::{seeds, work};
+use crate::harness::scenario::{self, Kind, Life, ROUNDS};
+use crate::harness::world::{SimLane, World, tiny};
+use crate::seeds::repeatable;
+use crate::volumes::semantics::{filled, id, write};
+
+/// Chooses a random mix of silent device faults and latent sector errors.
+fn draw(rng: &mut Prng, disk: DiskFaults) -> DiskFaults {
+    let mut rate = |most: u64| if rng.below(2) == 0 { Rate::NEVER } else { Rate(rng.below(most) as u32) };
+    DiskFaults {
+        latent_read_error: rate(20_000),
+        lost_write: rate(20_000),
+        misdirected_write: rate(20_000),
+        bit_rot: rate(20_000),
+        ..disk
+    }
+}
+
+impl Life {
+    /// Enables or disables the faults of the first disk.
+    fn misbehave(&self, does: bool) {
+        let world = &self.story.world;
+        world.control.set_disk_faults(world.disks[0], does.then_some(self.faults));
+    }
+
+    /// Appends a few records that are not lost. Only a later record proves that a record was acknowledged, so
+    /// a lost write at the log's tail is indistinguishable from a crash. Returns true if the lane accepts
+    /// them.
+    async fn seal_by_others(&self, lane: &SimLane) -> bool {
+        for _ in 0..3 {
+            if lane.set_compression(Compression::None).await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
+    async fn on_a_false_medium(self) {
+        let control = &self.story.world.control;
+        let disk = self.story.world.disks[0];
+        let mut lane = self.create().await;
+        for _ in 0..ROUNDS {
+            let busy = work(&self.story, &lane);
+            self.env
+                .sleep_until(self.env.now().plus(Duration::from_micros(self.env.random_below(30_000))))
+                .await;
+            self.tolerate(true);
+            self.misbehave(true);
+            self.story.rest(&self.env, &lane, &busy).await;
+            self.misbehave(false);
+            self.read_all(&lane).await;
+            if !self.seal_by_others(&lane).await {
+                self.mark("a lane took no more writes");
+                control.heal_disk(disk);
+            }
+            drop(lane);
+            self.restart();
+            lane = match self.story.world.open().await {
+                Ok((lane, _)) => lane,
+                Err(error) => {
+                    if !matches!(error, LaneError::Damaged(_) | LaneError::Store(_)) {
+                        return self.story.fail(format!("open: {error}"));
+                    }
+                    self.mark("a lane was refused");
+                    control.heal_disk(disk);
+                    self.restart();
+                    // The failed startup must not have modified anything.
+                    let Some(lane) = self.story.open().await else { return };
+                    lane
+                }
+            };
+            self.read_all(&lane).await;
+        }
+        drop(lane);
+        control.heal_disk(disk);
+        self.restart();
+        let Some(lane) = self.story.open().await else { return };
+        // Blocks that an earlier startup could not locate stay unreadable, because their relocation is
+        // recorded only with the blocks themselves.
+        self.read_all(&lane).await;
+    }
+
+    async fn beside_a_true_one(self) {
+        let mut lane = self.create().await;
+        self.misbehave(true);
+        for _ in 0..ROUNDS {
+            let busy = self.story.work(&lane);
+            if self.env.random_below(2) == 0 {
+                let time = Duration::from_micros(self.env.random_below(60_000));
+                self.env.sleep_until(self.env.now().plus(time)).await;
+            } else {
+                self.story.rest(&self.env, &lane, &busy).await;
+                self.read_all(&lane).await;
+                self.story.admin.compare(&lane, &self.env).await;
+            }
+            self.story.note(&lane);
+            drop(lane);
+            self.restart();
+            let Some(found) = self.story.open().await else { return };
+            lane = found;
+            self.story.admin.reconcile(&lane).await;
+            self.read_all(&lane).await;
+            self.story.admin.compare(&lane, &self.env).await;
+        }
+    }
+}
+
+/// Runs one seed with `copies` replicas on the same number of disks.
+fn run(seed: u64, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
+    // Use a long timeout: dropping the healthy device for being slow would leave only the faulty one.
+    let kind = Kind { name: "media", disks: copies, copies, patience: Duration::from_secs(1000) };
+    scenario::run(seed, kind, marks, draw, move |life| async move {
+        if copies == 1 { life.on_a_false_medium().await } else { life.beside_a_true_one().await }
+    })
+}
+
+/// Regression seeds.
+///
+/// * 110, 243: an unreadable sector anywhere in the next 1 MiB was mistaken for the end of the log, and the
+///   acknowledged writes after it were lost.
+/// * 147: recovery had to rebuild both replicas of the last log segment, because each lacked a record that
+///   the other had. It found no device for the first, because it avoided the device that held the new
+///   segment's other replica.
+/// * 1000006: a crash interrupted the deletion of a relocation target without live data. Its replica on the
+///   healthy disk was gone, the other was unreadable, and recovery failed.
+/// * 722: a disk with unreadable fences accepts no writes, so a map segment could not be sealed on it.
+///   Recovery failed although the other disk accepted the seal.
+/// * 813: recovery read an unacknowledged record that only the faulty disk had. A second read of it failed,
+///   and recovery did not retry without the record.
+const FAILED_ONCE: [u64; 6] = [110, 243, 147, 1_000_006, 722, 813];
+
+fn all(copies: usize) -> u64 {
+    scenario::all(FAILED_ONCE.into_iter().chain(seeds()), |seed, marks| run(seed, copies, marks)).0
+}
+
+#[test]
+fn what_a_false_medium_gives_is_right_or_an_error() {
+    assert!(all(1) > 0, "nobody noticed");
+}
+
+#[test]
+fn a_true_medium_makes_up_for_a_false_one() {
+    assert_eq!(all(2), 0);
+}
+
+/// Overwrites blocks in pairs, so that each has an older version, then cuts the power and makes sector `bad`
+/// unreadable. Returns the outcome of recovery and the sectors that hold data.
+fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
+    let sim = repeatable(Sim::new(4, Profile::fault_free()));
+    let control = sim.control();
+    let config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..tiny(3) };
+    let world = World::new(&control, config, DiskGeometry::of_bytes(2 << 20));
+    let (result, used) = (Rc::new(RefCell::new(Ok(0))), Rc::new(RefCell::new(Vec::new())));
+    let (told, seen) = (Rc::clone(&result), Rc::clone(&used));
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, move |_| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_volume(id(1), 64 << 10).await.unwrap();
+        for round in 1..=4 {
+            for at in 0..8 {
+                write(&lane, volume, at * 8192, 8192, round).await;
+            }
+        }
+        for _ in 0..3 {
+            // Append records, because only a later record proves that a write was acknowledged.
+            lane.set_compression(Compression::None).await.unwrap();
+        }
+        drop(lane);
+        world.restart(Crash::Power);
+        let image = world.control.image(world.disks[0]);
+        let is_used = |sector: &u64| image.read(sector * 512, 512).iter().any(|byte| *byte != 0);
+        seen.borrow_mut().extend((0..image.size_bytes / 512).filter(is_used));
+        if let Some(bad) = bad {
+            world.control.break_sectors(world.disks[0], bad * 512, 512);
+        }
+        let opened = world.open().await;
+        *told.borrow_mut() = match opened {
+            Err(error) => Err(error),
+            Ok((lane, _)) => {
+                let mut errors = 0;
+                for block in 0..16 {
+                    let buf = world.env().buffers().alloc(4096).await;
+                    match lane.disk(volume, 512).read(block * 4096, buf).await {
+                        Ok(data) => {
+                            let half = block as usize % 2 * 4096;
+                            let last = &filled(8192, 4)[half..half + 4096];
+                            assert!(data[..] == *last, "block {block} is what it was before");
+                        }
+                        Err(_) => errors += 1,
+                    }
+                }
+                Ok(errors)
+            }
+        };
+    });
+    sim.run().unwrap_or_else(|failure| panic!("sector {bad:?}: {failure}"));
+    (result.replace(Ok(0)), used.take())
+}
+
+#[test]
+fn one_bad_sector_anywhere_brings_nothing_old_back() {
+    let (sound, used) = with_bad_sector(None);
+    assert_eq!(sound, Ok(0));
+    let (mut whole, mut partly, mut refused) = (0, 0, 0);
+    for bad in used {
+        match with_bad_sector(Some(bad)).0 {
+            Ok(0) => whole += 1,
+            Ok(_) => partly += 1,
+            Err(LaneError::Damaged(_) | LaneError::Store(_)) => refused += 1,
+            Err(error) => panic!("sector {bad}: {error}"),
+        }
+    }
+    println!("opened {whole} times whole, {partly} times with errors, refused {refused} times");
+    assert!(whole > 0 && refused > 0, "{whole} {partly} {refused}");
+}

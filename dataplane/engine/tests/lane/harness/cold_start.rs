@@ -1,0 +1,198 @@
+//! Runs recovery on a copy of the current disks in a second simulation, so that the live lane can be compared
+//! with the recovered one. Also checks invariants that hold only when the lane is idle: replicas match, space
+//! accounting adds up, and nothing leaks after the lane is closed.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::{Chunks, Seal};
+use ashlar_engine::debug::scan::scan;
+use ashlar_engine::format::store::{
+    Content, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader, Superblock,
+};
+use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
+use ashlar_engine::segment::REPLICAS_MAX;
+use ashlar_engine::store::pool::Pool;
+use ashlar_env::Clock;
+use ashlar_sim::{DiskImage, Profile, Sim, SimEnv};
+
+use crate::epochs::check_epochs;
+use crate::harness::faulty_disk::TestDisk;
+use crate::harness::world::{LANE, SimLane, World};
+
+/// Long enough for a lane without writers to finish all background work.
+const IDLE: Duration = Duration::from_secs(20);
+
+/// The name of each volume version, and a checksum of its map.
+pub type Sums = Vec<(String, u64)>;
+
+/// Starts a node on copies of the disks, checks it, and returns the checksums of its maps.
+///
+/// # Errors
+/// Returns a description of the first check that failed.
+pub fn start(world: &World) -> Result<Sums, String> {
+    let sim = Sim::new(1, Profile::fault_free()).reproduce_by("as the run around this one");
+    let control = sim.control();
+    let copy = world.copy_to(&control);
+    let found = Rc::new(RefCell::new(None));
+    let (told, beside) = (Rc::clone(&found), control.node("beside", 1));
+    control.goal_on(beside, 0, move |env| async move {
+        *told.borrow_mut() = Some(look(&copy, &env).await);
+    });
+    sim.run().map_err(|failure| failure.to_string())?;
+    found.take().expect("the goal was reached")
+}
+
+async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
+    let pool = world.open_pool().await;
+    let (lane, _) = world.open_on(&pool).await.map_err(|error| format!("open: {error}"))?;
+    pool.delete_shadowed(LANE.key).await;
+    let report = lane.check().await.map_err(|error| format!("check: {error}"))?;
+    let maps = lane.maps().await.map_err(|error| format!("maps: {error}"))?;
+    if !report.is_sound() || !maps.miscounted.is_empty() {
+        return Err(format!("it is not sound: {report:?}; miscounted: {:?}", maps.miscounted));
+    }
+    let is_whole = world.absent.borrow().is_empty();
+    if is_whole {
+        make_whole(env, &lane).await?;
+    }
+    env.sleep_until(env.now().plus(IDLE)).await;
+    // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
+    pool.delete_shadowed(LANE.key).await;
+    replicas_are_alike(world)?;
+    space_adds_up(&lane, &pool, is_whole).await?;
+    lane.close().await.map_err(|error| format!("close: {error}"))?;
+    drop((lane, pool));
+    env.sleep_until(env.now().plus(IDLE)).await;
+    match world.control.task_count(world.node) {
+        0 => Ok(maps.checksums),
+        left => Err(format!("{left} tasks are left over")),
+    }
+}
+
+async fn make_whole(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
+    for _ in 0..4 {
+        lane.rebuild(|_, _| {}).await.map_err(|error| format!("rebuild: {error}"))?;
+        if lane.copies().segments_short == 0 {
+            return Ok(());
+        }
+        env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
+    }
+    Err(format!("not all copies were made: {:?}", lane.copies()))
+}
+
+/// A sealed chunk on a disk.
+struct Sealed {
+    id: ChunkId,
+    seal: Seal,
+    bytes: Vec<u8>,
+    align_bytes: usize,
+}
+
+impl Sealed {
+    /// Returns true if all checksums in the chunk are valid.
+    fn is_sound(&self) -> bool {
+        scan(self.id, true, self.align_bytes, &self.bytes).corrupt.is_empty()
+    }
+
+    /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
+    /// records and batches has no checksum, so a rebuilt replica holds whatever was read there.
+    fn is_like(&self, other: &Self) -> bool {
+        let is_equal = self.bytes == other.bytes || (self.is_sound() && other.is_sound());
+        self.seal.length == other.seal.length && is_equal
+    }
+}
+
+/// Returns the sealed chunks on a disk.
+fn sealed(image: &DiskImage) -> Vec<Sealed> {
+    let superblock: [u8; SUPERBLOCK_BYTES] =
+        image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
+    let geometry = Superblock::decode(&superblock).expect("it was formatted").geometry;
+    let mut chunks = Vec::new();
+    for slot in 0..geometry.slots {
+        let copies = [0, u64::from(PAGE_BYTES)].into_iter().filter_map(|at| {
+            let bytes = image.read(geometry.slot_start(slot) + at, HEADER_BYTES);
+            SlotHeader::decode(&bytes.try_into().expect("it has this length")).ok()
+        });
+        let header = copies.max_by_key(|header| header.sequence);
+        if let Some(Content::Sealed(label, seal)) = header.map(|header| header.content) {
+            let bytes = image.read(geometry.data_start(slot), seal.length as usize);
+            chunks.push(Sealed { id: label.id, seal, bytes, align_bytes: geometry.align_bytes as usize });
+        }
+    }
+    chunks
+}
+
+/// Checks that the replicas of each sealed segment match and do not exceed the replica count, and that each
+/// log segment has a single writer.
+fn replicas_are_alike(world: &World) -> Result<(), String> {
+    let mut segments: BTreeMap<SegmentId, Sealed> = BTreeMap::new();
+    for at in (0..world.disks.len()).filter(|at| !world.absent.borrow().contains(at)) {
+        let chunks = sealed(&world.control.image(world.disks[at])).into_iter();
+        for chunk in chunks.filter(|chunk| chunk.id.lane == LANE) {
+            let id = chunk.id;
+            if id.kind == SegmentKind::Log
+                && let Err(what) = check_epochs(&chunk.bytes)
+                && chunk.is_sound()
+            {
+                return Err(format!("{id:?}: {what}"));
+            }
+            if usize::from(id.replica_index) % REPLICAS_MAX >= world.copies {
+                return Err(format!("{id:?} is one replica too many"));
+            }
+            let Some(first) = segments.get(&id.segment) else {
+                segments.insert(id.segment, chunk);
+                continue;
+            };
+            if !first.is_like(&chunk) {
+                let at = first.bytes.iter().zip(&chunk.bytes).position(|(one, other)| one != other);
+                let seals = (first.seal, chunk.seal);
+                return Err(format!("{:?} and {id:?} differ at byte {at:?}, sealed {seals:?}", first.id));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks the space accounting: every slot is accounted for, live data fits into its segments, and the data
+/// exclusive to each version does not exceed the live data.
+async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: bool) -> Result<(), String> {
+    let mut chunks = 0;
+    for store in pool.stores() {
+        let (slots, free) = (store.info().slots as usize, store.free_with_reserve() as usize);
+        let (held, lost) = (store.list(None), store.lost().len());
+        if free + held.len() + lost != slots {
+            return Err(format!(
+                "of {slots} slots {free} are free, {} have chunks, {lost} are lost",
+                held.len()
+            ));
+        }
+        chunks += held.iter().filter(|stat| stat.id.lane == LANE).count() as u64;
+    }
+    let report = lane.report();
+    let chunk_bytes = u64::from(pool.info().chunk_bytes);
+    if report.physical_bytes != chunks * chunk_bytes {
+        return Err(format!("{chunks} chunks are told to take {} bytes", report.physical_bytes));
+    }
+    let mut alone = 0;
+    for volume in &report.volumes {
+        if volume.stored_bytes > volume.mapped_bytes {
+            return Err(format!("more is stored than mapped: {volume:?}"));
+        }
+        alone += lane.exclusive_bytes_of(volume.number).await.map_err(|error| error.to_string())?;
+    }
+    for snapshot in &report.snapshots {
+        alone += lane.exclusive_bytes(snapshot.number).await.map_err(|error| error.to_string())?;
+    }
+    let copies = if is_whole { u64::from(report.copies) } else { 1 };
+    if alone > report.live_bytes || report.live_bytes * copies > report.physical_bytes {
+        return Err(format!("{alone} bytes are held by one version alone, each {copies} times: {report:?}"));
+    }
+    let free: u64 = pool.stores().iter().map(|store| u64::from(store.free_with_reserve())).sum();
+    if pool.reserved_chunks() > free {
+        return Err(format!("{} chunks are promised, and {free} are free", pool.reserved_chunks()));
+    }
+    Ok(())
+}

@@ -1,0 +1,338 @@
+//! A simulated host that issues I/O to one volume and records every operation in a ledger.
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::lane::Lane;
+use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::units::ByteRange;
+use ashlar_env::{Clock, Env, Rng};
+use ashlar_sim::SimEnv;
+use ashlar_sim::check::Value;
+use ashlar_sim::check::stamp::{Corruption, value_of};
+use ashlar_sim::check::volume::{VolumeChecker, WriteEnd};
+
+use crate::harness::world::World;
+
+/// The errors that do not fail the test.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tolerance {
+    /// The disk may be full.
+    pub full: bool,
+    /// The volume may be temporarily shrunk.
+    pub range: bool,
+    /// Devices may fail.
+    pub faults: bool,
+}
+
+impl Tolerance {
+    fn forgives(self, error: &DiskError) -> bool {
+        match error {
+            DiskError::NoSpace => self.full || self.faults,
+            DiskError::OutOfRange => self.range,
+            _ => self.faults,
+        }
+    }
+}
+
+/// A volume and the model of its contents.
+#[derive(Clone)]
+pub struct Host {
+    pub world: World,
+    pub number: u32,
+    pub block: u32,
+    pub blocks: u64,
+    pub ledger: Rc<RefCell<VolumeChecker>>,
+    pub tolerance: Rc<Cell<Tolerance>>,
+    /// No new operation starts while this is set.
+    pub held: Rc<Cell<bool>>,
+    /// Number of operations in flight.
+    pub active: Rc<Cell<u32>>,
+    /// Maximum operation size in bytes.
+    pub longest: u64,
+    /// One in this many operations is cancelled in flight; 0 disables cancellation.
+    pub drops: u64,
+    /// Number of tolerated errors.
+    pub errors: Rc<Cell<u64>>,
+    pub first_writer: Rc<Cell<u32>>,
+    /// The volume to which this volume's initial data was originally written.
+    pub origin: u32,
+    /// True once the volume has been deleted.
+    pub gone: Rc<Cell<bool>>,
+}
+
+/// Maximum number of writers per host.
+const WRITERS_MAX: u32 = 16;
+
+impl Host {
+    pub fn new(world: &World, number: u32, block: u32, blocks: u64) -> Self {
+        let ledger =
+            Rc::new(RefCell::new(VolumeChecker::new(u64::from(number), block, false).with_atomic_writes()));
+        Self {
+            world: world.clone(),
+            number,
+            block,
+            blocks,
+            ledger,
+            tolerance: Rc::default(),
+            held: Rc::default(),
+            active: Rc::default(),
+            longest: 32 << 10,
+            drops: 0,
+            errors: Rc::default(),
+            first_writer: Rc::default(),
+            origin: number,
+            gone: Rc::default(),
+        }
+    }
+
+    /// Returns a host for volume `number` with the same geometry and error tolerance.
+    pub fn another(&self, number: u32) -> Self {
+        let tolerance = Rc::new(Cell::new(self.tolerance.get()));
+        Self {
+            tolerance,
+            errors: Rc::clone(&self.errors),
+            ..Self::new(&self.world, number, self.block, self.blocks)
+        }
+    }
+
+    pub fn fail(&self, what: impl std::fmt::Display) {
+        self.world.control.fail("lane", format!("volume {}: {what}", self.number));
+    }
+
+    fn range(&self, first: u64, count: u64) -> ByteRange {
+        ByteRange { start: first * u64::from(self.block), len: count * u64::from(self.block) }
+    }
+
+    /// Performs one random operation as `writer`.
+    pub async fn step(&self, lane: &Lane<SimEnv, impl Chunks>, writer: u32) {
+        let env = self.world.env();
+        while self.held.get() {
+            env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
+        }
+        if self.gone.get() {
+            return;
+        }
+        self.active.set(self.active.get() + 1);
+        let longest = self.longest / u64::from(self.block);
+        let first = env.random_below(self.blocks);
+        let count = 1 + env.random_below((self.blocks - first).min(longest));
+        match env.random_below(12) {
+            0..4 => self.read(lane, first, count).await,
+            4..9 => self.write(lane, writer, first, count, 0..0).await,
+            9 => {
+                let hole = first + env.random_below(count);
+                let end = hole + 1 + env.random_below(first + count - hole);
+                // The hole must not cover the whole write, because that is a different command.
+                let end = if end - hole == count { hole } else { end };
+                self.write(lane, writer, first, count, hole..end).await;
+            }
+            10 => self.clear(lane, first, count, false).await,
+            _ => self.clear(lane, first, count, true).await,
+        }
+        self.active.set(self.active.get() - 1);
+    }
+
+    /// Waits until no operation is in flight, and blocks new ones until [`Self::release`].
+    pub async fn hold(&self) {
+        let env = self.world.env();
+        self.held.set(true);
+        while self.active.get() > 0 {
+            env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
+        }
+    }
+
+    /// Resumes I/O after [`Self::hold`].
+    pub fn release(&self) {
+        self.held.set(false);
+    }
+
+    pub async fn read(&self, lane: &Lane<SimEnv, impl Chunks>, first: u64, count: u64) {
+        let range = self.range(first, count);
+        let pool = self.world.env().buffers().clone();
+        let mut done = 0;
+        // Simulated buffer pools may be tiny, but have at least one buffer of each size.
+        while done < range.len {
+            let len = (range.len - done).min(16 << 10);
+            let (first, count) = ((range.start + done) / u64::from(self.block), len / u64::from(self.block));
+            let buf = pool.alloc(len as usize).await;
+            let ticket = self.ledger.borrow_mut().begin_read(first, count);
+            match lane.disk(self.number, self.block).read(range.start + done, buf).await {
+                Ok(data) => {
+                    if let Err(wrong) = self.ledger.borrow_mut().end_read(ticket, &data) {
+                        self.fail(wrong);
+                    }
+                }
+                Err(error) => {
+                    self.ledger.borrow_mut().drop_read(ticket);
+                    self.erred(&format!("read of {count} blocks from {first}"), &error);
+                }
+            }
+            done += len;
+        }
+    }
+
+    fn erred(&self, what: &str, error: &DiskError) {
+        if self.tolerance.get().forgives(error) {
+            self.errors.set(self.errors.get() + 1);
+        } else {
+            self.fail(format!("{what}: {error}"));
+        }
+    }
+
+    /// Writes `count` blocks starting at `first`. The blocks in `holes` are filled with zeros.
+    pub async fn write(
+        &self,
+        lane: &Lane<SimEnv, impl Chunks>,
+        writer: u32,
+        first: u64,
+        count: u64,
+        holes: Range<u64>,
+    ) {
+        let range = self.range(first, count);
+        let mut data = self.world.env().buffers().alloc(range.len as usize).await;
+        let writer = self.first_writer.get() + writer;
+        let ticket = self.ledger.borrow_mut().begin_sparse_write(writer, first, &mut data, holes, true);
+        let disk = lane.disk(self.number, self.block);
+        let result = self.perhaps_dropped(disk.write(range.start, data.freeze(), Durability::Fua)).await;
+        self.end(ticket, result);
+    }
+
+    pub async fn clear(&self, lane: &Lane<SimEnv, impl Chunks>, first: u64, count: u64, unmap: bool) {
+        let range = self.range(first, count);
+        let ticket = self.ledger.borrow_mut().begin_zeroes(first, count, true);
+        let disk = lane.disk(self.number, self.block);
+        let result = if unmap {
+            self.perhaps_dropped(disk.discard(range)).await
+        } else {
+            self.perhaps_dropped(disk.write_zeroes(range, true, Durability::Fua)).await
+        };
+        self.end(ticket, result);
+    }
+
+    /// Runs `operation`, but sometimes drops it early and returns `None`. It may then still take effect.
+    async fn perhaps_dropped<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+        let env = self.world.env();
+        if self.drops == 0 || env.random_below(self.drops) > 0 {
+            return Some(operation.await);
+        }
+        let time = Duration::from_micros(env.random_below(3000));
+        let mut timer = pin!(env.sleep_until(env.now().plus(time)));
+        let mut operation = pin!(operation);
+        std::future::poll_fn(|cx| match operation.as_mut().poll(cx) {
+            Poll::Ready(done) => Poll::Ready(Some(done)),
+            Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+        })
+        .await
+    }
+
+    fn end(&self, ticket: ashlar_sim::check::volume::WriteTicket, result: Option<Result<(), DiskError>>) {
+        let end = match result {
+            None => {
+                self.world.control.marks().hit("a write was dropped on its way");
+                WriteEnd::Unknown
+            }
+            Some(Ok(())) => WriteEnd::Done,
+            // A large write may be partly applied, and a device may persist a write that it reported as
+            // failed.
+            Some(Err(error)) => {
+                self.erred("write", &error);
+                if error == DiskError::NoSpace {
+                    self.world.control.marks().hit("a write found no space");
+                    WriteEnd::Fenced
+                } else {
+                    WriteEnd::Unknown
+                }
+            }
+        };
+        if let Err(violation) = self.ledger.borrow_mut().end_write(ticket, end) {
+            self.fail(violation);
+        }
+    }
+
+    /// Reads the whole volume and checks it against the ledger.
+    pub async fn read_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
+        let step = (16 << 10) / u64::from(self.block);
+        for first in (0..self.blocks).step_by(step as usize) {
+            self.read(lane, first, step.min(self.blocks - first)).await;
+        }
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.blocks * u64::from(self.block)
+    }
+
+    /// Returns the contents of volume `number`, which must have this volume's size and no writers.
+    pub async fn bytes_of(&self, lane: &Lane<SimEnv, impl Chunks>, number: u32) -> Option<Vec<u8>> {
+        let (pool, disk) = (self.world.env().buffers().clone(), lane.disk(number, 512));
+        let size = self.size_bytes();
+        let mut bytes = Vec::new();
+        while (bytes.len() as u64) < size {
+            let len = (size - bytes.len() as u64).min(16 << 10);
+            let buf = pool.alloc(len as usize).await;
+            match disk.read(bytes.len() as u64, buf).await {
+                Ok(data) => bytes.extend_from_slice(&data),
+                Err(error) => {
+                    self.erred(&format!("read of volume {number} at byte {}", bytes.len()), &error);
+                    return None;
+                }
+            }
+        }
+        Some(bytes)
+    }
+
+    /// Returns the position, originally written position and value of each nonzero block in `bytes`. A copied
+    /// block keeps the stamp of its source.
+    fn stamps(&self, origin: u32, bytes: &[u8]) -> Vec<(u64, u64, Value)> {
+        let sectors = u64::from(self.block / 512);
+        let mut stamps = Vec::new();
+        for (unit, block) in (0..).zip(bytes.chunks(self.block as usize)) {
+            let volume = u64::from(origin);
+            let (from, value) = match value_of(volume, unit * sectors, block) {
+                Err(Corruption::Misdirected { of, .. }) => (of / sectors, value_of(volume, of, block)),
+                value => (unit, value),
+            };
+            match value {
+                Ok(Value::ZERO) => {}
+                Ok(value) => stamps.push((unit, from, value)),
+                Err(damage) => self.fail(damage),
+            }
+        }
+        stamps
+    }
+
+    /// Resets the ledger to the contents `bytes`, which were written by hosts of volume `origin`.
+    pub fn begin_with(&self, origin: u32, bytes: &[u8]) {
+        let mut ledger = VolumeChecker::new(u64::from(origin), self.block, false).with_atomic_writes();
+        for (unit, from, value) in self.stamps(origin, bytes) {
+            let ticket = ledger.begin_copy(&[(from, value)], unit, true);
+            ledger.end_write(ticket, WriteEnd::Done).expect("it was not refused");
+        }
+        *self.ledger.borrow_mut() = ledger;
+        // Write sequence numbers restart, so new writer ids are needed.
+        self.world.next_writer.set(self.world.next_writer.get() + WRITERS_MAX);
+        self.first_writer.set(self.world.next_writer.get());
+    }
+
+    /// Copies `count` blocks from `from` to `to`. The volume must have no concurrent writers, and `bytes`
+    /// must be its full contents.
+    pub async fn copy(&self, lane: &Lane<SimEnv, impl Chunks>, bytes: &[u8], from: u64, to: u64, count: u64) {
+        let mut values: Vec<_> = (from..from + count).map(|unit| (unit, Value::ZERO)).collect();
+        for (unit, stamped, value) in self.stamps(self.origin, bytes) {
+            if (from..from + count).contains(&unit) {
+                values[(unit - from) as usize] = (stamped, value);
+            }
+        }
+        let ticket = self.ledger.borrow_mut().begin_copy(&values, to, true);
+        let copy =
+            lane.disk(self.number, self.block).copy(self.range(from, count), to * u64::from(self.block));
+        let result = copy.await;
+        self.end(ticket, Some(result));
+    }
+}

@@ -1,0 +1,425 @@
+//! The test environment: a simulated node with one or more disks, and lanes on them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::{Chunks, StoreError};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
+use ashlar_engine::lane_set::reserve_slots;
+use ashlar_engine::log::{
+    CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
+};
+use ashlar_engine::map::Shape;
+use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
+use ashlar_engine::store::pool::Pool;
+use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_env::mesh::{Mesh, ReactorId};
+use ashlar_env::{Clock, Rng, Spawn};
+use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, SimEnv};
+use uuid::Uuid;
+
+use crate::harness::faulty_disk::{Fate, TestDisk, Trouble};
+
+pub type Store = AnyStore<SimEnv, TestDisk>;
+pub type SimLane = Lane<SimEnv, Store>;
+
+/// Number of reactors per node. Reactor 0 owns the disks.
+pub const REACTORS: u16 = 3;
+
+thread_local! {
+    static PLACE: Cell<u16> = const { Cell::new(0) };
+}
+
+/// Runs `test` with the lanes of every `World` placed on `reactor`.
+pub fn on_reactor<T>(reactor: u16, test: impl FnOnce() -> T) -> T {
+    PLACE.set(reactor);
+    let result = test();
+    PLACE.set(0);
+    result
+}
+
+const CLUSTER: Uuid = Uuid::from_u128(99);
+
+fn device_of(disk: u16) -> Uuid {
+    Uuid::from_u128(1 + u128::from(disk))
+}
+
+pub const LANE: LaneId = LaneId { key: LaneKey(0x11), index: 0 };
+
+/// Allocates all slots, including the reserve, to another group.
+pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
+    let other = LaneId { key: LaneKey(0x99), index: 0 };
+    let mut taken = Vec::new();
+    for segment in (1..).map(SegmentId) {
+        let id = ChunkId { lane: other, segment, kind: SegmentKind::Map, replica_index: 0 };
+        let created = chunks.create_reserved(id, Epoch(1)).await.map(drop);
+        if created == Err(StoreError::Full) {
+            break;
+        }
+        created.unwrap();
+        taken.push(id);
+    }
+    taken
+}
+
+/// Returns a configuration with sizes so small that checkpoints, compaction and eviction happen often.
+pub fn tiny(seed: u64) -> LaneConfig {
+    let log = LogConfig {
+        window: 1 + (seed % 4) as usize,
+        record_bytes_max: 12 << 10,
+        zero_copy_bytes_min: 8 << 10,
+        ..LogConfig::default()
+    };
+    LaneConfig {
+        log,
+        shape: Shape::new(2 + (seed % 3) as u32).unwrap(),
+        checkpoint_bytes: 48 << 10,
+        checkpoint_bytes_max: 160 << 10,
+        leaves_max: 4,
+        scratch_bytes: 8 << 20,
+        batch_bytes: 16 << 10,
+        digest_bytes_max: [400, 4 << 10, 64 << 10][(seed % 3) as usize],
+        slots_per_stream: 32,
+        hosted_part: (seed % 2) as usize * 2,
+        table_bytes_max: [1500, 4 << 20][(seed / 2 % 2) as usize],
+        free_part: 64,
+        victims_max: 4,
+        ..LaneConfig::default()
+    }
+}
+
+/// A coordinator with random latency, whose decisions survive crashes.
+struct Committee {
+    env: SimEnv,
+    kept: LocalCoordinator,
+}
+
+async fn think(env: SimEnv) {
+    let time = Duration::from_micros(env.random_below(2000));
+    env.sleep_until(env.now().plus(time)).await;
+}
+
+type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
+
+impl Coordinator for Committee {
+    fn commit_seal(&self, decision: Decision) -> Committed {
+        let (env, kept) = (self.env.clone(), self.kept.clone());
+        Box::pin(async move {
+            think(env.clone()).await;
+            let done = kept.commit_seal(decision).await;
+            think(env).await;
+            done
+        })
+    }
+
+    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
+        self.kept.decision(lane, segment)
+    }
+
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Committed {
+        let (env, kept) = (self.env.clone(), self.kept.clone());
+        Box::pin(async move {
+            think(env.clone()).await;
+            let done = kept.commit_checkpoint(checkpoint).await;
+            think(env).await;
+            done
+        })
+    }
+
+    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
+        self.kept.checkpoint(lane)
+    }
+
+    fn inventory(&self) -> Inventory {
+        self.kept.inventory()
+    }
+}
+
+#[derive(Clone)]
+pub struct World {
+    pub control: Control,
+    pub node: NodeId,
+    pub disks: Vec<DiskId>,
+    pub fate: Rc<Fate>,
+    /// The injected faults of each disk.
+    pub troubles: Vec<Rc<Trouble>>,
+    /// Disks that are missing when the stores are opened.
+    pub absent: Rc<RefCell<BTreeSet<usize>>>,
+    /// Replacement disks that have not been formatted yet.
+    blank: Rc<RefCell<BTreeSet<usize>>>,
+    /// The identity of the device on each disk.
+    devices: Rc<RefCell<Vec<Uuid>>>,
+    /// Number of replicas of each segment.
+    pub copies: usize,
+    pub decisions: LocalCoordinator,
+    pub config: LaneConfig,
+    pub slot_bytes: u32,
+    /// If true, an unreadable store is skipped, as on a real node.
+    pub may_be_unreadable: bool,
+    /// True if the lane is verified concurrently with its writers.
+    pub verifies: bool,
+    /// Counter for allocating writer ids.
+    pub next_writer: Rc<Cell<u32>>,
+    /// The reactor that runs lanes and hosts.
+    pub reactor: u16,
+    /// The remote pool handle of each reactor other than 0, once the pool is shared.
+    remotes: Rc<RefCell<Vec<RemotePool>>>,
+}
+
+impl World {
+    pub fn new(control: &Control, config: LaneConfig, geometry: DiskGeometry) -> Self {
+        Self::with_disks(control, config, &[geometry])
+    }
+
+    pub fn with_disks(control: &Control, config: LaneConfig, disks: &[DiskGeometry]) -> Self {
+        let node = control.node("node", REACTORS);
+        let disks: Vec<_> = disks.iter().map(|geometry| control.disk("disk", *geometry)).collect();
+        Self {
+            control: control.clone(),
+            node,
+            fate: Rc::default(),
+            troubles: disks.iter().map(|_| Rc::default()).collect(),
+            absent: Rc::default(),
+            blank: Rc::default(),
+            devices: Rc::new(RefCell::new(disks.iter().map(|disk| device_of(disk.0)).collect())),
+            copies: 1,
+            decisions: LocalCoordinator::default(),
+            disks,
+            config,
+            slot_bytes: 64 << 10,
+            may_be_unreadable: false,
+            verifies: false,
+            next_writer: Rc::default(),
+            reactor: PLACE.get(),
+            remotes: Rc::default(),
+        }
+    }
+
+    /// Copies this world into another simulation: a node that has not started, with the current disk
+    /// contents.
+    pub fn copy_to(&self, control: &Control) -> Self {
+        let mut copy = Self::with_disks(control, self.config, &[]);
+        for (disk, device) in self.disks.iter().zip(&*self.devices.borrow()) {
+            let image = self.control.image(*disk);
+            copy.disks.push(control.disk_from("disk", DiskGeometry::of_bytes(image.size_bytes), &image));
+            copy.troubles.push(Rc::default());
+            copy.devices.borrow_mut().push(*device);
+        }
+        copy.absent.borrow_mut().clone_from(&self.absent.borrow());
+        copy.copies = self.copies;
+        copy.may_be_unreadable = self.may_be_unreadable;
+        let known = self.decisions.checkpoint(LANE).into_iter().collect();
+        copy.decisions = LocalCoordinator::with_commits(self.decisions.decisions(), known);
+        copy.reactor = 0;
+        copy
+    }
+
+    /// Returns the environment of the reactor that runs lanes and hosts.
+    pub fn env(&self) -> SimEnv {
+        self.control.env(self.node, self.reactor)
+    }
+
+    /// Returns the environment of the reactor that owns the disks.
+    fn disk_env(&self) -> SimEnv {
+        self.control.env(self.node, 0)
+    }
+
+    /// Returns a view of this node with lanes and hosts on `reactor`.
+    pub fn on(&self, reactor: u16) -> Self {
+        Self { reactor, ..self.clone() }
+    }
+
+    fn disk(&self, at: usize) -> TestDisk {
+        self.disk_on(at, self.disk_env())
+    }
+
+    fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
+        let (control, fate, trouble) =
+            (self.control.clone(), Rc::clone(&self.fate), Rc::clone(&self.troubles[at]));
+        TestDisk { disk: env.open_disk(self.disks[at]), control, node: self.node, env, fate, trouble }
+    }
+
+    /// Crashes the node if it is still up, and restarts it.
+    pub fn restart(&self, how: Crash) {
+        if self.control.is_up(self.node) {
+            self.control.crash(self.node, how);
+        }
+        self.control.restart(self.node);
+        self.fate.blow.set(None);
+        self.fate.is_dead.set(false);
+    }
+
+    pub fn coordinator(&self) -> Rc<dyn Coordinator> {
+        Rc::new(Committee { env: self.env(), kept: self.decisions.clone() })
+    }
+
+    /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
+    async fn reach(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
+        self.remotes.borrow_mut().clear();
+        if self.reactor == 0 {
+            return AnyPool::Local(pool).enter(LANE, Some(self.copies)).await;
+        }
+        self.share(pool);
+        self.enter(LANE).await
+    }
+
+    /// Makes the pool accessible from the node's other reactors.
+    pub fn share(&self, pool: Pool<SimEnv, TestDisk>) {
+        let ends = self.control.mesh::<StoreMessage>(self.node);
+        let server = PoolServer::start(&self.disk_env(), &ends[0], pool);
+        let end = ends[0].clone();
+        self.disk_env().spawn(async move {
+            loop {
+                let (from, message) = std::future::poll_fn(|cx| end.poll_recv(cx)).await;
+                server.handle_message(from, message);
+            }
+        });
+        let remote = |at: u16| {
+            let (env, end) = (self.control.env(self.node, at), ends[usize::from(at)].clone());
+            let remote = RemotePool::new(&env, &end, ReactorId(0));
+            let receiver = remote.clone();
+            env.spawn(async move {
+                loop {
+                    receiver.handle_message(std::future::poll_fn(|cx| end.poll_recv(cx)).await.1);
+                }
+            });
+            remote
+        };
+        *self.remotes.borrow_mut() = (1..REACTORS).map(remote).collect();
+    }
+
+    /// Returns the pool handle for lanes on a different reactor than the disks.
+    pub fn remote(&self) -> AnyPool<SimEnv, TestDisk> {
+        let near = ReadHandles::default();
+        for at in (0..self.disks.len()).filter(|at| !self.absent.borrow().contains(at)) {
+            near.insert(self.devices.borrow()[at], self.disk_on(at, self.env()));
+        }
+        AnyPool::Remote(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), near)
+    }
+
+    async fn enter(&self, lane: LaneId) -> Vec<Store> {
+        self.remote().enter(lane, Some(self.copies)).await
+    }
+
+    /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the
+    /// latter.
+    async fn beside(&self, stores: &[Store], lane: LaneId) -> Vec<Store> {
+        if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.enter(lane).await }
+    }
+
+    /// Formats all disks and returns the stores of [`LANE`].
+    pub async fn format(&self) -> Vec<Store> {
+        self.reach(self.format_pool().await).await
+    }
+
+    pub async fn format_pool(&self) -> Pool<SimEnv, TestDisk> {
+        let pool = Pool::new(&self.disk_env(), CLUSTER);
+        for at in 0..self.disks.len() {
+            self.add(&pool, self.format_disk(at).await).await;
+        }
+        pool
+    }
+
+    async fn format_disk(&self, at: usize) -> ChunkStore<SimEnv, TestDisk> {
+        let device = self.devices.borrow()[at];
+        let options = FormatOptions {
+            slot_bytes: self.slot_bytes,
+            fence_entries: 4,
+            ..FormatOptions::new(device, CLUSTER)
+        };
+        let store = ChunkStore::format(self.disk_env(), self.disk(at), options).await;
+        store.expect("the disk is blank")
+    }
+
+    /// Replaces disk `at` with a blank device, which the next startup formats.
+    pub fn replace(&self, at: usize) {
+        self.control.replace_disk(self.disks[at]);
+        self.blank.borrow_mut().insert(at);
+        let mut devices = self.devices.borrow_mut();
+        devices[at] = Uuid::from_u128(devices[at].as_u128() + 1000);
+    }
+
+    async fn add(&self, pool: &Pool<SimEnv, TestDisk>, store: ChunkStore<SimEnv, TestDisk>) {
+        store.set_reserve(reserve_slots(store.info().slots));
+        pool.add(store).await.expect("disks are alike");
+    }
+
+    pub async fn create(&self, stores: &[Store]) -> SimLane {
+        self.create_lane(stores, LANE).await
+    }
+
+    pub async fn create_lane(&self, stores: &[Store], lane: LaneId) -> SimLane {
+        let stores = self.beside(stores, lane).await;
+        let made = Lane::create_with(self.env(), stores, lane, self.coordinator(), self.config).await;
+        made.expect("there is space")
+    }
+
+    pub async fn open_lane(&self, stores: &[Store], lane: LaneId) -> Result<SimLane, LaneError> {
+        let stores = self.beside(stores, lane).await;
+        Lane::open(self.env(), stores, lane, self.config).await.map(|(lane, _)| lane)
+    }
+
+    /// Opens the disks as at startup and returns the stores of [`LANE`].
+    pub async fn stores(&self) -> Vec<Store> {
+        self.reach(self.open_pool().await).await
+    }
+
+    pub async fn open_pool(&self) -> Pool<SimEnv, TestDisk> {
+        let pool = Pool::new(&self.disk_env(), CLUSTER);
+        for at in 0..self.disks.len() {
+            if self.blank.borrow_mut().remove(&at) {
+                self.add(&pool, self.format_disk(at).await).await;
+            } else if !self.absent.borrow().contains(&at) {
+                match ChunkStore::open(self.disk_env(), self.disk(at)).await {
+                    Ok(store) => self.add(&pool, store).await,
+                    Err(_) if self.may_be_unreadable => self.control.marks().hit("a store was unreadable"),
+                    Err(error) => panic!("the store was formatted: {error}"),
+                }
+            }
+        }
+        let is_partial = pool.stores().len() < self.disks.len();
+        self.decisions.set_inventory(if is_partial { Inventory::Partial } else { Inventory::Complete });
+        pool
+    }
+
+    /// Returns disk `at`, which was absent, to `pool` while [`LANE`] is open.
+    pub async fn rejoin(&self, pool: &Pool<SimEnv, TestDisk>, at: usize) {
+        self.absent.borrow_mut().remove(&at);
+        let store = ChunkStore::open(self.disk_env(), self.disk(at)).await.expect("the store was formatted");
+        pool.delete_obsolete(&store, &BTreeSet::from([LANE.key])).await.expect("the disk works");
+        self.add(pool, store).await;
+    }
+
+    pub async fn open(&self) -> Result<(SimLane, Recovery), LaneError> {
+        let pool = self.open_pool().await;
+        self.open_on(&pool).await
+    }
+
+    /// Opens the lane on the stores of `pool`.
+    pub async fn open_on(&self, pool: &Pool<SimEnv, TestDisk>) -> Result<(SimLane, Recovery), LaneError> {
+        let mut tries = 0;
+        loop {
+            let stores = self.reach(pool.clone()).await;
+            match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
+                // A device failed during recovery. Retry without it, as [`ashlar_engine::groups`] does.
+                Err(LaneError::Store(error))
+                    if self.may_be_unreadable && self.copies > 1 && error.is_device_error() && tries < 3 =>
+                {
+                    tries += 1;
+                }
+                opened => {
+                    if opened.is_ok() && self.copies > 1 {
+                        // `LaneSet` also deletes these chunks, because they would block rebuilds.
+                        pool.delete_shadowed(LANE.key).await;
+                    }
+                    return opened;
+                }
+            }
+        }
+    }
+}

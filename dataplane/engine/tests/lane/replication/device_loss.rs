@@ -1,0 +1,242 @@
+//! Devices fail permanently one after another, with time to rebuild replicas in between. The group must stay
+//! complete on the remaining devices. It must not open from a stale device alone.
+
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::remote::AnyPool;
+use ashlar_engine::store::pool::Pool;
+use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::units::ByteRange;
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
+
+use crate::harness::faulty_disk::TestDisk;
+use crate::harness::world::{LANE, SimLane, World, take_all_slots, tiny};
+use crate::seeds::repeatable;
+use crate::volumes::semantics::{filled, id, read, write};
+
+const BLOCKS: u64 = 100;
+
+/// Runs `body` on a separate node, against a `World` with two replicas on `devices` devices.
+pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(World, SimEnv) -> F) {
+    let sim = repeatable(Sim::new(3, Profile::fault_free()));
+    let control = sim.control();
+    let mut world = World::with_disks(&control, tiny(1), &vec![DiskGeometry::of_bytes(8 << 20); devices]);
+    world.copies = 2;
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, |env| body(world, env));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+/// Restarts the node without the given devices and opens the lane.
+async fn restart(world: &World, without: &[usize]) -> Result<SimLane, LaneError> {
+    world.restart(Crash::Power);
+    *world.absent.borrow_mut() = without.iter().copied().collect::<BTreeSet<_>>();
+    world.open().await.map(|(lane, _)| lane)
+}
+
+/// Makes all writes to the device fail. On return its store has detected the failure, but the lane has not.
+pub async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
+    world.troubles[device].failing.set(true);
+    assert!(pool.stores()[device].fence(LaneKey(0x99), Epoch(1)).await.is_err());
+}
+
+/// Rebuilds replicas until none is missing, as a node does.
+pub async fn make_whole(env: &SimEnv, lane: &SimLane) {
+    for _ in 0..4 {
+        lane.rebuild(|_, _| {}).await.unwrap();
+        env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
+        if lane.copies().segments_to_make == 0 {
+            break;
+        }
+    }
+    let copies = lane.copies();
+    assert_eq!((copies.segments_short, copies.segments_to_make), (0, 0));
+}
+
+async fn fill(lane: &SimLane) -> u32 {
+    let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
+    for block in 0..BLOCKS {
+        write(lane, volume, block * 4096, 4096, block as u8).await;
+    }
+    volume
+}
+
+async fn check(lane: &SimLane, volume: u32) {
+    for block in 0..BLOCKS {
+        assert_eq!(read(lane, volume, block * 4096, 4096).await, &filled(4096, block as u8)[..], "{block}");
+    }
+}
+
+#[test]
+fn a_start_without_a_device_leaves_nothing_on_a_single_one() {
+    run(3, |world, env| async move {
+        drop(world.format().await);
+        world.absent.borrow_mut().insert(2);
+        let lane = world.create(&world.stores().await).await;
+        let volume = fill(&lane).await;
+        drop(lane);
+        let lane = restart(&world, &[1]).await.unwrap();
+        make_whole(&env, &lane).await;
+        drop(lane);
+        let lane = restart(&world, &[0, 1]).await.unwrap();
+        check(&lane, volume).await;
+    });
+}
+
+#[test]
+fn a_group_at_rest_is_made_whole_when_a_device_fails() {
+    for (first, second) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
+        run(3, move |world, env| async move {
+            let pool = world.format_pool().await;
+            let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+            let volume = fill(&lane).await;
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            fail(&world, &pool, first).await;
+            make_whole(&env, &lane).await;
+            drop((lane, pool));
+            let lane = restart(&world, &[first, second]).await.unwrap();
+            check(&lane, volume).await;
+        });
+    }
+}
+
+#[test]
+fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
+    run(2, |world, env| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        let volume = fill(&lane).await;
+        fail(&world, &pool, 1).await;
+        // Closing writes nothing to the log.
+        lane.close().await.unwrap();
+        drop((lane, pool));
+        world.troubles[1].failing.set(false);
+        let lane = restart(&world, &[]).await.unwrap();
+        make_whole(&env, &lane).await;
+        drop(lane);
+        let lane = restart(&world, &[0]).await.unwrap();
+        check(&lane, volume).await;
+    });
+}
+
+#[test]
+fn copies_are_made_again_though_devices_that_failed_are_still_there() {
+    for first in 0..4 {
+        for second in (0..4).filter(|second| *second != first) {
+            run(4, move |world, env| async move {
+                let pool = world.format_pool().await;
+                let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+                let volume = fill(&lane).await;
+                for device in [first, second] {
+                    fail(&world, &pool, device).await;
+                    make_whole(&env, &lane).await;
+                }
+                check(&lane, volume).await;
+                drop((lane, pool));
+                let third = (0..4).find(|third| ![first, second].contains(third)).unwrap();
+                let lane = restart(&world, &[first, second, third]).await.unwrap();
+                check(&lane, volume).await;
+            });
+        }
+    }
+}
+
+#[test]
+fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
+    run(3, |world, _| async move {
+        drop(world.format().await);
+        world.absent.borrow_mut().insert(2);
+        let lane = world.create(&world.stores().await).await;
+        let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
+        write(&lane, volume, 0, 4096, 1).await;
+        drop(lane);
+        let lane = restart(&world, &[1]).await.unwrap();
+        write(&lane, volume, 0, 4096, 2).await;
+        drop(lane);
+        let refused = restart(&world, &[0, 2]).await.err();
+        assert!(matches!(refused, Some(LaneError::Absent(_))), "{refused:?}");
+        for without in [0, 1, 2] {
+            let lane = restart(&world, &[without]).await.unwrap();
+            assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);
+        }
+    });
+}
+
+/// After the power failure one replica of the open log segment may be shorter, and only the reserve has a
+/// slot for its replacement.
+#[test]
+fn a_full_group_is_opened_after_power_failed_while_it_gave_space_back() {
+    const PIECE: u64 = 16 << 10;
+    const WRITERS: u64 = 4;
+    run(2, |world, env| async move {
+        let mut lane = world.create(&world.format().await).await;
+        let volume = fill(&lane).await;
+        let large = lane.create_volume(id(2), 1 << 40).await.unwrap();
+        let (mut first, mut end) = (0, 0);
+        for _ in 0..30 {
+            let disk = lane.disk(large, 4096);
+            loop {
+                match disk.write(end * PIECE, filled(PIECE as usize, 1), Durability::Fua).await {
+                    Ok(()) => end += 1,
+                    Err(DiskError::NoSpace) => break,
+                    Err(error) => panic!("{error}"),
+                }
+            }
+            for writer in 0..WRITERS {
+                let disk = lane.disk(large, 4096);
+                world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                    for piece in (first + writer..end).step_by(WRITERS as usize) {
+                        let range = ByteRange { start: piece * PIECE, len: PIECE };
+                        if disk.discard(range).await.is_err() {
+                            return;
+                        }
+                    }
+                });
+            }
+            first += 20;
+            drop((disk, lane));
+            env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(3000)))).await;
+            lane = restart(&world, &[]).await.unwrap();
+            check(&lane, volume).await;
+        }
+    });
+}
+
+#[test]
+fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
+    run(2, |world, env| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        let volume = fill(&lane).await;
+        let mut taken = take_all_slots(&pool).await;
+        // This write reaches only the first device before the power fails.
+        world.troubles[1].slow.set(Duration::from_secs(1));
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            write(&lane, volume, 0, 4096, 0).await;
+        });
+        env.sleep_until(env.now().plus(Duration::from_millis(100))).await;
+        world.troubles[1].slow.set(Duration::ZERO);
+        world.restart(Crash::Power);
+        let pool = world.open_pool().await;
+        // Free one slot on each device, so that the log can continue.
+        for id in taken.split_off(taken.len() - 2) {
+            pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        let lane = world.open_on(&pool).await.unwrap().0;
+        check(&lane, volume).await;
+        assert!(lane.copies().segments_short > 0);
+        for id in taken {
+            pool.delete(id, Epoch(1)).await.unwrap();
+        }
+        make_whole(&env, &lane).await;
+        drop((lane, pool));
+        let lane = restart(&world, &[0]).await.unwrap();
+        check(&lane, volume).await;
+    });
+}

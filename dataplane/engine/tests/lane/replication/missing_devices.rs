@@ -1,0 +1,320 @@
+//! Any subset of the devices is missing for any number of startups and then returns untouched.
+//!
+//! A lane may refuse to open while devices are missing. If it opens, all of its data is readable. Once all
+//! devices are back, it opens and has every acknowledged write.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use ashlar_engine::lane::LaneError;
+use ashlar_engine::log::Inventory;
+use ashlar_engine::remote::AnyPool;
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, SimEnv};
+
+use crate::harness::faulty_disk::Blow;
+use crate::harness::scenario::{self, Kind, Life};
+use crate::harness::world::{LANE, SimLane, World};
+use crate::replication::device_loss;
+use crate::replication::replicas::{keep, make_whole};
+use crate::seeds::seeds;
+use crate::volumes::semantics::{filled, id, read, write};
+
+/// Outages per seed.
+const OUTAGES: u32 = 4;
+
+/// No device is slow in these runs, so none is dropped from a segment for its latency.
+const NO_TIMEOUT: Duration = Duration::from_secs(1000);
+
+/// Returns the devices whose bits are set in `mask`.
+fn subset(mask: u64) -> BTreeSet<usize> {
+    (0..u64::BITS as usize).filter(|device| mask >> device & 1 == 1).collect()
+}
+
+async fn sleep_below(env: &SimEnv, micros: u64) {
+    env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(micros)))).await;
+}
+
+impl Life {
+    /// Runs random work, optionally with a concurrent rebuild, and crashes during or after it.
+    async fn work_and_crash(&self, lane: SimLane) {
+        let (story, env) = (&self.story, &self.env);
+        let busy = story.work(&lane);
+        if env.random_below(2) == 0 {
+            keep(story, &lane);
+        }
+        match env.random_below(2) {
+            0 => sleep_below(env, 60_000).await,
+            _ => story.rest(env, &lane, &busy).await,
+        }
+        story.note(&lane);
+        drop(lane);
+        self.restart();
+    }
+
+    /// Starts once without a random, non-empty subset of the devices. `has_all_replicas` is true if no
+    /// segment lacked a replica when the node stopped. Returns true if the lane opened.
+    async fn start_with_missing_devices(&self, has_all_replicas: bool) -> bool {
+        let (story, env) = (&self.story, &self.env);
+        let world = &story.world;
+        let devices = world.disks.len() as u64;
+        // Small subsets are as likely as all others together, because the lane opens with those.
+        let missing = match env.random_below(2) {
+            0 => subset(1 << env.random_below(devices) | 1 << env.random_below(devices)),
+            _ => subset(1 + env.random_below((1 << devices) - 1)),
+        };
+        let must_open = has_all_replicas && missing.len() < world.copies;
+        let exceeds_redundancy = missing.len() >= world.copies;
+        *world.absent.borrow_mut() = missing;
+        let pool = world.open_pool().await;
+        let lane = match world.open_on(&pool).await {
+            Ok((lane, _)) => lane,
+            Err(error) => {
+                if must_open {
+                    story.fail(format!("refused although every segment has a replica: {error}"));
+                }
+                self.mark("refused to open");
+                self.restart();
+                return false;
+            }
+        };
+        self.mark(if exceeds_redundancy { "opened beyond its redundancy" } else { "opened degraded" });
+        if env.random_below(4) == 0 {
+            // Recovery's own changes are the only trace of this startup.
+            drop(lane);
+            self.restart();
+            return true;
+        }
+        story.admin.reconcile(&lane).await;
+        self.read_all(&lane).await;
+        if env.random_below(3) == 0 {
+            let busy = story.work(&lane);
+            keep(story, &lane);
+            sleep_below(env, 60_000).await;
+            assert!(!lane.has_unreachable_data().await);
+            let missing = world.absent.borrow().clone();
+            for device in missing {
+                world.rejoin(&pool, device).await;
+            }
+            story.rest(env, &lane, &busy).await;
+            self.mark("devices rejoined an open lane");
+        }
+        drop(pool);
+        self.work_and_crash(lane).await;
+        true
+    }
+
+    async fn through_outages(self) {
+        let (story, env) = (&self.story, &self.env);
+        let mut lane = self.create().await;
+        let mut has_all_replicas = true;
+        for _ in 0..OUTAGES {
+            self.work_and_crash(lane).await;
+            for _ in 0..=env.random_below(4) {
+                has_all_replicas &= !self.start_with_missing_devices(has_all_replicas).await;
+            }
+            story.world.absent.borrow_mut().clear();
+            let Some(opened) = story.open().await else { return };
+            lane = opened;
+            story.admin.reconcile(&lane).await;
+            story.audit(&lane, env).await;
+            has_all_replicas = env.random_below(4) > 0;
+            if has_all_replicas {
+                make_whole(story, env, &lane).await;
+            }
+        }
+    }
+}
+
+/// Runs `regressions`, which are seeds that once failed, and the usual seeds.
+fn campaign(devices: usize, replicas: usize, regressions: &[u64], wanted: &[&str]) {
+    let seeds = seeds(0..6);
+    let kind = Kind { name: "missing", disks: devices, copies: replicas, patience: NO_TIMEOUT };
+    let all = regressions.iter().copied().filter(|_| seeds.end - seeds.start > 1).chain(seeds.clone());
+    let (errors, marks) = scenario::all(all, |seed, marks| {
+        scenario::run(seed, kind, marks, |_, faults| faults, Life::through_outages)
+    });
+    assert_eq!(errors, 0, "hosts saw I/O errors");
+    if seeds.end - seeds.start >= 6 {
+        assert_eq!(marks.missing(wanted), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn one_replica_on_three_devices() {
+    campaign(3, 1, &[], &["refused to open"]);
+}
+
+#[test]
+fn two_replicas_on_two_devices() {
+    campaign(2, 2, &[], &["refused to open", "opened degraded"]);
+}
+
+#[test]
+fn two_replicas_on_four_devices() {
+    campaign(4, 2, &[], &["refused to open", "opened degraded", "compaction moved"]);
+}
+
+/// Seed 204: an empty, unsealed segment without replicas stayed in the table, so the lane stayed degraded.
+#[test]
+fn three_replicas_on_five_devices() {
+    campaign(5, 3, &[204], &["refused to open", "opened degraded"]);
+}
+
+/// Restarts without the devices in `missing`, and opens the lane.
+async fn restart(world: &World, missing: &BTreeSet<usize>) -> Result<SimLane, LaneError> {
+    world.restart(Crash::Power);
+    world.absent.borrow_mut().clone_from(missing);
+    world.open().await.map(|(lane, _)| lane)
+}
+
+/// Asserts that block `n` of `volume` was last written with pattern `patterns[n]`.
+async fn verify(lane: &SimLane, volume: u32, patterns: &[u8]) {
+    for (block, pattern) in (0..).zip(patterns) {
+        assert!(read(lane, volume, block * 4096, 4096).await == filled(4096, *pattern)[..], "block {block}");
+    }
+}
+
+/// Overwrites `count` random blocks, and records their new patterns.
+async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, patterns: &mut [u8], count: usize) {
+    for _ in 0..count {
+        let block = env.random_below(patterns.len() as u64);
+        let pattern = &mut patterns[block as usize];
+        *pattern = pattern.wrapping_add(1);
+        write(lane, volume, block * 4096, 4096, *pattern).await;
+    }
+}
+
+/// Creates a volume, fills it with pattern 1 and returns its number and patterns.
+async fn fill(lane: &SimLane, blocks: u64) -> (u32, Vec<u8>) {
+    let volume = lane.create_volume(id(1), blocks * 4096).await.unwrap();
+    for block in 0..blocks {
+        write(lane, volume, block * 4096, 4096, 1).await;
+    }
+    (volume, vec![1; blocks as usize])
+}
+
+#[test]
+fn relocated_blocks_survive_a_startup_without_both_of_their_devices() {
+    relocated_blocks_survive(Inventory::Partial);
+}
+
+#[test]
+fn relocated_blocks_survive_a_startup_with_unreadable_slot_headers() {
+    relocated_blocks_survive(Inventory::UnidentifiedSlots);
+}
+
+/// Only relocation targets record where compaction moved blocks. A startup that does not see the chunks of
+/// two devices, for the reason that `inventory` gives, must not conclude that a target is empty.
+fn relocated_blocks_survive(inventory: Inventory) {
+    device_loss::run(4, move |world, env| async move {
+        let mut lane = world.create(&world.format().await).await;
+        let (volume, mut patterns) = fill(&lane, 600).await;
+        overwrite(&env, &lane, volume, &mut patterns, 600).await;
+        let pairs = (0..16u64).filter(|mask| mask.count_ones() == 2).map(subset);
+        for missing in pairs.cycle().take(24) {
+            overwrite(&env, &lane, volume, &mut patterns, 30).await;
+            lane.make_space().await.unwrap();
+            assert!(lane.activity().moved > 0);
+            lane.close().await.unwrap();
+            drop(lane);
+            world.restart(Crash::Power);
+            *world.absent.borrow_mut() = missing;
+            let pool = world.open_pool().await;
+            world.decisions.set_inventory(inventory);
+            if let Ok((lane, _)) = world.open_on(&pool).await {
+                // Closing writes a full checkpoint.
+                let _ = lane.close().await;
+            }
+            drop(pool);
+            lane = restart(&world, &BTreeSet::new()).await.unwrap();
+            verify(&lane, volume, &patterns).await;
+        }
+    });
+}
+
+/// A crash leaves the newest checkpoint, or a new log segment, on one device only. A startup without that
+/// device recovers from the older state and cleans up. The leftovers must not count when the device returns.
+#[test]
+fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
+    for device in 0..2 {
+        for delay_us in (0..60).map(|step| step * 100) {
+            device_loss::run(2, move |world, env| async move {
+                let lane = world.create(&world.format().await).await;
+                let (volume, mut patterns) = fill(&lane, 10).await;
+                // The other device falls behind, and loses what it has not written when the power fails.
+                world.troubles[1 - device].slow.set(Duration::from_micros(400));
+                world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                    let _ = lane.roll().await;
+                });
+                env.sleep_until(env.now().plus(Duration::from_micros(delay_us))).await;
+                let next = world.fate.issued.get() + 1 + delay_us / 100 % 2;
+                world.fate.blow.set(Some((next, Blow::Crash(Crash::Power))));
+                env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+                world.troubles[1 - device].slow.set(Duration::ZERO);
+
+                let lane = restart(&world, &BTreeSet::from([device])).await.unwrap();
+                overwrite(&env, &lane, volume, &mut patterns, 2).await;
+                drop(lane);
+                let lane = restart(&world, &BTreeSet::new()).await.unwrap();
+                verify(&lane, volume, &patterns).await;
+                assert!(lane.check().await.unwrap().is_sound());
+            });
+        }
+    }
+}
+
+#[test]
+fn a_lane_notices_when_all_replicas_of_a_segment_leave_the_pool() {
+    device_loss::run(2, |world, _| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        fill(&lane, 40).await;
+        let devices: Vec<_> = pool.stores().iter().map(|store| store.device()).collect();
+        pool.remove(devices[0], true).unwrap();
+        assert!(!lane.has_unreachable_data().await);
+        // The lane does not read the returned replicas until they have been rebuilt.
+        world.rejoin(&pool, 0).await;
+        pool.remove(devices[1], true).unwrap();
+        assert!(lane.has_unreachable_data().await);
+    });
+}
+
+/// The wrong disk is pulled for a replacement. Its chunks must not be treated as obsolete when it returns.
+#[test]
+fn a_replica_on_a_failed_device_is_no_substitute_for_a_removed_one() {
+    device_loss::run(2, |world, _| async move {
+        let pool = world.format_pool().await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        fill(&lane, 40).await;
+        device_loss::fail(&world, &pool, 1).await;
+        assert!(!lane.has_unreachable_data().await);
+        pool.remove(pool.stores()[0].device(), true).unwrap();
+        assert!(lane.has_unreachable_data().await);
+        assert_eq!(lane.lost_segments(), 0);
+        pool.remove(pool.stores()[0].device(), true).unwrap();
+        assert!(lane.lost_segments() > 0);
+    });
+}
+
+#[test]
+fn a_lane_continues_when_one_of_its_devices_is_removed_and_rejoins() {
+    for (device, writes_while_removed) in [(0, 0), (1, 0), (0, 100), (1, 100)] {
+        device_loss::run(2, move |world, env| async move {
+            let pool = world.format_pool().await;
+            let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+            let (volume, mut patterns) = fill(&lane, 100).await;
+            // The removed store must have finished its background work before the disk is opened again.
+            env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
+            pool.remove(pool.stores()[device].device(), true).unwrap();
+            overwrite(&env, &lane, volume, &mut patterns, writes_while_removed).await;
+            world.rejoin(&pool, device).await;
+            device_loss::make_whole(&env, &lane).await;
+            overwrite(&env, &lane, volume, &mut patterns, 100).await;
+            assert_eq!(lane.failure(), None);
+            drop((lane, pool));
+            let lane = restart(&world, &BTreeSet::from([1 - device])).await.unwrap();
+            verify(&lane, volume, &patterns).await;
+        });
+    }
+}

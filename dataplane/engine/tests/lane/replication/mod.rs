@@ -1,0 +1,6 @@
+//! Replicated lanes whose devices or nodes fail or are missing.
+
+pub mod device_loss;
+mod missing_devices;
+mod multi_node;
+pub mod replicas;

@@ -1,0 +1,446 @@
+//! A lane on one of three nodes, with a replica of each segment on every node. Each node has a chunk store on
+//! its own disk, reached over the simulated network.
+//!
+//! One node at a time crashes, is partitioned, pauses or has disk errors, and hosts see only added latency.
+//! If the lane's own node crashes, any node recovers all acknowledged writes, even with one node offline. The
+//! same holds if another node takes the lane over from a live owner, which can then no longer write.
+
+mod remote_store;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::{Chunks, StoreInfo};
+use ashlar_engine::ids::Epoch;
+use ashlar_engine::lane::{Lane, LaneError};
+use ashlar_engine::log::Planted;
+use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::units::VolumeId;
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, Profile, Rate, Sim, SimEnv};
+use uuid::Uuid;
+
+use self::remote_store::{Far, Wire, serve};
+use crate::devices::faults::seeds;
+use crate::harness::host::{Host, Tolerance};
+use crate::harness::scenario;
+use crate::harness::world::{LANE, World, tiny};
+use crate::seeds::repeatable;
+use crate::volumes::semantics::filled;
+
+type FarLane = Lane<SimEnv, Far>;
+
+const ROUNDS: u32 = 5;
+const WRITERS: u32 = 3;
+const STEPS: u64 = 12;
+
+/// Maximum duration of a fault. Exceeds the timeout for a node.
+const TROUBLE: Duration = Duration::from_secs(5);
+
+/// A duration below that timeout, so that no replica is dropped.
+const SHORT: Duration = Duration::from_secs(1);
+
+struct Cluster {
+    env: SimEnv,
+    /// `world.node` is the node that owns the lane.
+    world: World,
+    nodes: [NodeId; 3],
+    /// Index in `nodes` of the lane's owner.
+    home: usize,
+    hosts: Vec<Host>,
+    wire: Rc<Wire>,
+    info: Cell<Option<StoreInfo>>,
+}
+
+impl Cluster {
+    fn fail(&self, what: impl std::fmt::Display) {
+        self.world.control.fail("nodes", what.to_string());
+    }
+
+    fn mark(&self, what: &str) {
+        self.world.control.marks().hit(what);
+    }
+
+    async fn pause(&self, most: Duration) {
+        let time = Duration::from_nanos(self.env.random_below(most.as_nanos() as u64));
+        self.env.sleep_until(self.env.now().plus(time)).await;
+    }
+
+    async fn format(&self) {
+        for (at, node) in self.nodes.into_iter().enumerate() {
+            let env = self.world.control.env(node, 0);
+            let options = FormatOptions {
+                slot_bytes: self.world.slot_bytes,
+                fence_entries: 4,
+                ..FormatOptions::new(Uuid::from_u128(1 + at as u128), Uuid::from_u128(99))
+            };
+            let disk = env.open_disk(self.world.disks[at]);
+            let store = ChunkStore::format(env, disk, options).await.expect("the disk is blank");
+            self.info.set(Some(store.info()));
+        }
+    }
+
+    /// Starts the store server on a freshly started node.
+    fn start(&self, at: usize) {
+        let (wire, disk) = (Rc::clone(&self.wire), self.world.disks[at]);
+        self.world.control.spawn_on(self.nodes[at], 0, |env| serve(env, wire, disk));
+    }
+
+    fn crash(&self, at: usize) {
+        let how = if self.env.random_below(2) == 0 { Crash::Power } else { Crash::Process };
+        self.world.control.crash(self.nodes[at], how);
+    }
+
+    fn restart(&self, at: usize) {
+        self.world.control.restart(self.nodes[at]);
+        self.start(at);
+    }
+
+    /// Connects the lane's node to all stores, and waits until all except `away` are up.
+    async fn stores(&self, away: Option<usize>) -> Vec<Far> {
+        let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
+        let stores = self.nodes.map(|node| Far::new(&env, &self.wire, node, info));
+        while (0..3).any(|at| Some(at) != away && !stores[at].is_up()) {
+            self.pause(Duration::from_millis(10)).await;
+        }
+        stores.into()
+    }
+
+    async fn open(&self, away: Option<usize>) -> Result<FarLane, LaneError> {
+        let stores = self.stores(away).await;
+        // The previous owner may still be alive. End its epoch at the coordinator and at all reachable stores
+        // first, so that the lane cannot change while it is read. Opening a lane fences the stores only
+        // later, because it must not write to a corrupt lane.
+        let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.key)));
+        let next = Epoch(chunks.map(|stat| stat.epoch.0).max().unwrap_or(0) + 1);
+        self.world.decisions.take(LANE, next);
+        for store in &stores {
+            let _ = store.fence(LANE.key, next).await;
+        }
+        let (env, coordinator) = (self.world.env(), self.world.coordinator());
+        Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
+    }
+
+    /// Spawns writers on every volume. Returns a counter of those still running.
+    fn work(&self, lane: &FarLane) -> Rc<Cell<u32>> {
+        let busy = Rc::new(Cell::new(0));
+        for host in &self.hosts {
+            for writer in 0..WRITERS {
+                busy.set(busy.get() + 1);
+                let (host, lane, busy) = (host.clone(), lane.clone(), Rc::clone(&busy));
+                self.world.control.spawn_on(self.world.node, 0, move |_| async move {
+                    for _ in 0..STEPS {
+                        host.step(&lane, writer).await;
+                    }
+                    busy.set(busy.get() - 1);
+                });
+            }
+        }
+        busy
+    }
+
+    async fn rest(&self, busy: &Cell<u32>) {
+        let end = self.env.now().plus(Duration::from_secs(600));
+        while busy.get() > 0 {
+            if self.env.now() > end {
+                return self.fail(format!("{} writers wait for ever", busy.get()));
+            }
+            self.pause(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// Injects a random fault on node `at`, which does not own the lane.
+    async fn trouble(&self, at: usize) {
+        let control = &self.world.control;
+        match self.env.random_below(5) {
+            0 => {
+                self.mark("a node crashed");
+                self.crash(at);
+                self.pause(TROUBLE).await;
+                self.restart(at);
+            }
+            1 => {
+                self.mark("a node was cut off");
+                control.set_partition(self.world.node, self.nodes[at], true);
+                self.pause(TROUBLE).await;
+                control.set_partition(self.world.node, self.nodes[at], false);
+            }
+            2 => {
+                self.mark("a node stood still");
+                control.pause(self.nodes[at], TROUBLE / 2);
+                self.pause(TROUBLE).await;
+            }
+            3 => {
+                self.mark("a disk erred");
+                control.set_disk_faults(self.world.disks[at], Some(errors()));
+                self.pause(TROUBLE).await;
+                control.set_disk_faults(self.world.disks[at], None);
+                control.heal_disk(self.world.disks[at]);
+                // A failed store is usable only after it is reopened. It gets no requests until then, so the
+                // other nodes must be notified.
+                control.crash(self.nodes[at], Crash::Process);
+                self.restart(at);
+            }
+            _ => {}
+        }
+    }
+
+    async fn audit(&self, lane: &FarLane) {
+        for host in &self.hosts {
+            host.read_all(lane).await;
+        }
+        match lane.check().await {
+            Ok(report) if report.is_sound() => {}
+            other => self.fail(format!("the lane is not sound: {other:?}")),
+        }
+    }
+
+    /// Rebuilds all missing replicas. All nodes must be up.
+    async fn make_whole(&self, lane: &FarLane) {
+        for _ in 0..50 {
+            if lane.copies().segments_short == 0 {
+                return;
+            }
+            if lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0) {
+                self.mark("copies were made again");
+            }
+            self.pause(Duration::from_millis(200)).await;
+        }
+        self.fail(format!("not all copies were made: {:?}", lane.copies()));
+    }
+
+    /// Returns a random node other than `but`.
+    fn any_but(&self, but: Option<usize>) -> usize {
+        let nodes: Vec<_> = (0..3).filter(|at| Some(*at) != but).collect();
+        nodes[self.env.random_below(nodes.len() as u64) as usize]
+    }
+
+    /// Partitions a node from the other two, or heals the partition.
+    fn cut_off(&self, at: usize, is_cut: bool) {
+        for by in [1, 2] {
+            self.world.control.set_partition(self.nodes[at], self.nodes[(at + by) % 3], is_cut);
+        }
+    }
+
+    /// Makes node `home` the owner of the lane.
+    fn settle(&mut self, home: usize) {
+        self.home = home;
+        self.world.node = self.nodes[home];
+        for host in &mut self.hosts {
+            host.world.node = self.world.node;
+        }
+    }
+
+    /// Tells the ledgers that each operation in flight has either taken effect by now or never will.
+    fn begin_anew(&self) {
+        for host in &self.hosts {
+            host.ledger.borrow_mut().power_failed();
+            host.active.set(0);
+        }
+    }
+
+    /// Crashes the lane's node and reopens the lane on a random node. Node `away` is offline meanwhile, and
+    /// must not hold the only replica of any needed data.
+    async fn move_on(&mut self, away: Option<usize>) -> Option<FarLane> {
+        if self.env.random_below(2) == 0 {
+            self.mark("a node was cut off before it crashed");
+            self.cut_off(self.home, true);
+            self.pause(SHORT).await;
+        }
+        self.crash(self.home);
+        self.cut_off(self.home, false);
+        if let Some(away) = away.filter(|away| *away != self.home) {
+            self.crash(away);
+        }
+        if away != Some(self.home) {
+            self.restart(self.home);
+        }
+        self.settle(self.any_but(away));
+        self.begin_anew();
+        let opened = self.open(away).await;
+        let lane = opened.map_err(|error| self.fail(format!("open without {away:?}: {error}"))).ok()?;
+        self.audit(&lane).await;
+        if let Some(away) = away {
+            self.mark("a lane was opened without a node");
+            self.restart(away);
+        }
+        Some(lane)
+    }
+
+    /// Opens the lane on another node while the old owner is alive and serving writes. All writes that the
+    /// old owner acknowledged must be present, and its later writes must be rejected.
+    async fn take_over(&mut self, old: FarLane) -> Option<FarLane> {
+        let before = self.home;
+        self.tolerate(true);
+        let busy = self.work(&old);
+        self.pause(Duration::from_millis(20)).await;
+        let away = match self.env.random_below(3) {
+            0 => {
+                self.mark("an owner was cut off and lived on");
+                self.cut_off(before, true);
+                Some(before)
+            }
+            1 => {
+                self.mark("an owner stood still and lived on");
+                self.world.control.pause(self.nodes[before], TROUBLE);
+                Some(before)
+            }
+            _ => {
+                self.mark("an owner was as well as ever");
+                None
+            }
+        };
+        self.settle(self.any_but(Some(before)));
+        let opened = self.open(away).await;
+        let lane = opened.map_err(|error| self.fail(format!("taken over from {before}: {error}"))).ok()?;
+        self.rest(&busy).await;
+        self.cut_off(before, false);
+        self.tolerate(false);
+        self.begin_anew();
+        self.audit(&lane).await;
+        let (busy, refused) = (self.work(&lane), self.write_as_before(&old, before));
+        self.rest(&busy).await;
+        self.rest(&refused).await;
+        self.audit(&lane).await;
+        drop(old);
+        self.crash(before);
+        self.restart(before);
+        Some(lane)
+    }
+
+    /// Sets whether hosts may see I/O errors.
+    fn tolerate(&self, faults: bool) {
+        for host in &self.hosts {
+            host.tolerance.set(Tolerance { full: true, faults, ..Tolerance::default() });
+        }
+    }
+
+    /// Keeps writing through the former owner, node `at`. Every write must be rejected, or hosts would read
+    /// it.
+    fn write_as_before(&self, old: &FarLane, at: usize) -> Rc<Cell<u32>> {
+        let (busy, left) = (Rc::new(Cell::new(1)), old.clone());
+        let (ends, control) = (Rc::clone(&busy), self.world.control.clone());
+        self.world.control.spawn_on(self.nodes[at], 0, move |env| async move {
+            for _ in 0..STEPS {
+                if left.disk(1, 512).write(0, filled(4096, 0xEE), Durability::Fua).await.is_ok() {
+                    control.fail("nodes", "an owner of before still writes");
+                }
+                env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+            }
+            ends.set(0);
+        });
+        busy
+    }
+
+    async fn live(mut self) {
+        self.format().await;
+        (0..3).for_each(|at| self.start(at));
+        let (env, coordinator) = (self.world.env(), self.world.coordinator());
+        let stores = self.stores(None).await;
+        let made = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
+        let mut lane = made.expect("there is space");
+        for host in &self.hosts {
+            let id = VolumeId(Uuid::from_u128(host.number.into()));
+            assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
+        }
+        for _ in 0..ROUNDS {
+            let busy = self.work(&lane);
+            self.pause(Duration::from_millis(40)).await;
+            if self.env.random_below(2) == 0 {
+                self.trouble(self.any_but(Some(self.home))).await;
+                self.rest(&busy).await;
+                self.audit(&lane).await;
+                self.make_whole(&lane).await;
+            }
+            let found = if self.env.random_below(3) == 0 {
+                self.rest(&busy).await;
+                self.take_over(lane).await
+            } else {
+                drop(lane);
+                // Acknowledged writes are on all three nodes, so any one may be offline.
+                let away = (self.env.random_below(2) == 0).then(|| self.any_but(None));
+                self.move_on(away).await
+            };
+            let Some(found) = found else { return };
+            lane = found;
+            self.make_whole(&lane).await;
+        }
+    }
+}
+
+/// Returns the error rates of a faulty disk.
+fn errors() -> DiskFaults {
+    let often = Rate::percent(2);
+    DiskFaults {
+        latent_read_error: often,
+        write_error: often,
+        flush_error: often,
+        ..Profile::fault_free().disk
+    }
+}
+
+/// Runs one seed.
+fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
+    let mut rng = Prng::split(seed, "nodes", 0);
+    let mut profile = Profile::swarm(seed);
+    profile.pool = Profile::fault_free().pool;
+    // Network faults are also injected one at a time.
+    profile.net = Profile::fault_free().net;
+    profile.net.delay_mean = Duration::from_micros(rng.below(1000));
+    let sim = repeatable(Sim::new(seed, profile));
+    let control = sim.control();
+    let geometry = DiskGeometry {
+        volatile_cache: rng.below(2) == 0,
+        ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
+    };
+    let mut config = tiny(seed);
+    config.log.planted = planted;
+    config.log.latency_floor = Duration::from_secs(1000);
+    config.log.response_timeout = TROUBLE;
+    let world = World::with_disks(&control, config, &[geometry; 3]);
+    let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
+    for host in &hosts {
+        host.first_writer.set(u32::from(host.number == 2) * 16);
+        host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
+    }
+    let nodes = [world.node, control.node("second", 1), control.node("third", 1)];
+    let chaos = control.node("chaos", 1);
+    let (wire, info) = (Rc::default(), Cell::new(None));
+    control.goal_on(chaos, 0, |env| Cluster { env, world, nodes, home: 0, hosts, wire, info }.live());
+    sim.run()?;
+    marks.merge(control.marks());
+    Ok(0)
+}
+
+/// Coverage marks that the seeds must reach.
+const WANTED: [&str; 11] = [
+    "a disk erred",
+    "a lane was opened without a node",
+    "a node crashed",
+    "a node stood still",
+    "a node was cut off",
+    "a node was cut off before it crashed",
+    "an owner stood still and lived on",
+    "an owner was as well as ever",
+    "an owner was cut off and lived on",
+    "copies were made again",
+    "disk: write error",
+];
+
+#[test]
+fn three_nodes_lose_nothing() {
+    let seeds = seeds();
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| run(seed, Planted::default(), marks));
+    if seeds.end - seeds.start >= 12 {
+        assert_eq!(marks.missing(&WANTED), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn a_lane_that_trusts_one_node_is_found_out() {
+    let planted = Planted { acknowledge_first: true, ..Planted::default() };
+    let found = (25..50).find(|seed| run(*seed, planted, &mut Marks::default()).is_err());
+    assert!(found.is_some(), "what one node alone had was lost, and nobody noticed");
+}

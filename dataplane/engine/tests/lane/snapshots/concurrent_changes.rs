@@ -1,0 +1,103 @@
+//! Concurrent volume and snapshot changes: each passes validation before the others are logged.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::lane::{LaneError, SnapshotNumber};
+use ashlar_env::Clock;
+use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::join::join;
+
+use crate::harness::world::{SimLane, World};
+use crate::volumes::semantics::{filled, id, read, run, write};
+
+type Change<'a> = Pin<Box<dyn Future<Output = Result<(), LaneError>> + 'a>>;
+
+fn delete(lane: &SimLane, number: SnapshotNumber) -> Change<'_> {
+    Box::pin(lane.delete_snapshot(number))
+}
+
+fn clone(lane: &SimLane, of: SnapshotNumber) -> Change<'_> {
+    Box::pin(async move { lane.clone_volume(id(2), of, 1).await.map(drop) })
+}
+
+/// Creates a lane with volume 1 and a checkpointed snapshot of it.
+async fn lane_with_snapshot(world: &World) -> (SimLane, SnapshotNumber) {
+    let lane = world.create(&world.format().await).await;
+    lane.create_volume(id(1), 1 << 20).await.unwrap();
+    write(&lane, 1, 0, 64 << 10, 1).await;
+    let number = lane.snapshot().await.unwrap();
+    lane.settle(number).await.unwrap();
+    (lane, number)
+}
+
+#[test]
+fn a_snapshot_is_deleted_once() {
+    run(|world| async move {
+        let (lane, first) = lane_with_snapshot(&world).await;
+        let second = lane.snapshot().await.unwrap();
+        lane.settle(second).await.unwrap();
+        let overwrite: Change<'_> = Box::pin(async {
+            let written = lane.disk(1, 512).write(0, filled(64 << 10, 2), Durability::Fua).await;
+            written.map_err(|error| panic!("{error}"))
+        });
+        let all = [delete(&lane, first), delete(&lane, second), overwrite, delete(&lane, first)];
+        let done = join(all).await;
+        assert!(done.iter().all(|done| matches!(done, Ok(()) | Err(LaneError::NoSnapshot))), "{done:?}");
+        let report = lane.check().await.unwrap();
+        assert!(report.is_sound() && report.blocks == 16, "{report:?}");
+        assert!(lane.report().snapshots.is_empty());
+        assert_eq!(read(&lane, 1, 0, 64 << 10).await, filled(64 << 10, 2)[..]);
+    });
+}
+
+/// Clones a snapshot, and deletes the snapshot after the delay `later`. Returns true if the clone was
+/// created.
+fn clone_beside_delete(later: Duration) -> bool {
+    let made = Rc::new(Cell::new(false));
+    let shown = Rc::clone(&made);
+    run(move |world| async move {
+        let (lane, number) = lane_with_snapshot(&world).await;
+        write(&lane, 1, 0, 64 << 10, 2).await;
+        let env = world.env();
+        let delete: Change<'_> = Box::pin(async {
+            env.sleep_until(env.now().plus(later)).await;
+            lane.delete_snapshot(number).await
+        });
+        let done = join([clone(&lane, number), delete]).await;
+        match &done[..] {
+            [Ok(()), Err(LaneError::InUse(_))] => shown.set(true),
+            [Err(LaneError::NoSnapshot), Ok(())] => {}
+            _ => panic!("{done:?}"),
+        }
+        assert!(lane.check().await.unwrap().is_sound());
+        assert_eq!(lane.report().volumes.len(), 1 + usize::from(shown.get()));
+        if shown.get() {
+            assert_eq!(read(&lane, 2, 0, 64 << 10).await, filled(64 << 10, 1)[..]);
+        }
+    });
+    made.get()
+}
+
+#[test]
+fn a_clone_keeps_its_snapshot_or_is_not_made() {
+    // The delays span the clone operation from request to completion.
+    let made: Vec<_> = (0..50).map(|nth| clone_beside_delete(Duration::from_micros(40 * nth))).collect();
+    assert!(made.contains(&true) && made.contains(&false), "{made:?}");
+}
+
+#[test]
+fn a_volume_is_made_once() {
+    run(|world| async move {
+        let (lane, number) = lane_with_snapshot(&world).await;
+        let create: Change<'_> = Box::pin(async { lane.create_volume(id(2), 4096).await.map(drop) });
+        let done = join([create, clone(&lane, number)]).await;
+        assert_eq!(done, [Ok(()), Err(LaneError::Exists)]);
+        assert_eq!(lane.report().volumes.len(), 2);
+        // The rejected volume's number is not reused.
+        assert_eq!(lane.create_volume(id(3), 4096).await, Ok(4));
+    });
+}

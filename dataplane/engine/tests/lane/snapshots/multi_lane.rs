@@ -1,0 +1,223 @@
+//! Atomic operations on all lanes of a group, concurrent with host writes, with a crash or an I/O error
+//! injected at each disk operation.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::lane::multi_lane::{self, Unrestored};
+use ashlar_engine::lane::{LaneError, VolumeNumber};
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
+
+use crate::harness::faulty_disk::Blow;
+use crate::harness::world::{SimLane, World, tiny};
+use crate::seeds::repeatable;
+use crate::volumes::semantics::{id, read, write};
+
+const LANES: usize = 3;
+
+fn lane_id(at: usize) -> LaneId {
+    LaneId { key: LaneKey(0x70 + at as u64), index: 0 }
+}
+
+/// Creates the lanes of a group, each with one volume.
+async fn create(world: &World) -> Vec<SimLane> {
+    let stores = world.format().await;
+    let mut lanes = Vec::new();
+    for at in 0..LANES {
+        let lane = world.create_lane(&stores, lane_id(at)).await;
+        assert_eq!(lane.create_volume(id(1), 64 << 10).await, Ok(1));
+        lanes.push(lane);
+    }
+    lanes
+}
+
+async fn open(world: &World) -> Vec<SimLane> {
+    let stores = world.stores().await;
+    let mut lanes = Vec::new();
+    for at in 0..LANES {
+        lanes.push(world.open_lane(&stores, lane_id(at)).await.expect("the disk is well"));
+    }
+    lanes
+}
+
+/// Returns the first byte of a volume in each lane.
+async fn first_bytes(lanes: &[SimLane], volume: impl Fn(&SimLane) -> VolumeNumber) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for lane in lanes {
+        bytes.push(read(lane, volume(lane), 0, 512).await[0]);
+    }
+    bytes
+}
+
+fn simulate(seed: u64, body: impl AsyncFnOnce(World, SimEnv) + 'static) {
+    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let control = sim.control();
+    let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(((200 * 64) << 10) + (64 << 10)));
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, |env| async move { body(world, env).await });
+    sim.run().unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
+}
+
+/// Writes increasing numbers to the lanes in turn, each after the previous one is durable. A consistent
+/// snapshot of all lanes therefore has no gaps.
+async fn count(lanes: Vec<SimLane>, ends: Rc<Cell<bool>>) {
+    for number in 1..=200_u8 {
+        if ends.get() {
+            return;
+        }
+        write(&lanes[usize::from(number) % LANES], 1, 0, 512, number).await;
+    }
+}
+
+#[test]
+fn a_snapshot_of_all_lanes_is_of_one_moment() {
+    for seed in 0..10 {
+        simulate(seed, async |world: World, env: SimEnv| {
+            let lanes = create(&world).await;
+            let ends = Rc::new(Cell::new(false));
+            let (writes, over) = (lanes.clone(), Rc::clone(&ends));
+            world.control.spawn_on(world.node, world.reactor, |_| count(writes, over));
+            let mut latest = 0;
+            for _ in 0..5 {
+                env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(20_000)))).await;
+                let number = multi_lane::snapshot(&lanes).await.expect("there is space");
+                let clone = id(u128::from(number) + 100);
+                for lane in &lanes {
+                    lane.clone_volume(clone, number, 1).await.expect("the snapshot is there");
+                }
+                let seen = first_bytes(&lanes, |lane| lane.number_of(clone).unwrap()).await;
+                let last = *seen.iter().max().unwrap();
+                let mut sorted = seen.clone();
+                sorted.sort_unstable();
+                let expected: Vec<_> = (0..LANES as u8).rev().map(|back| last.saturating_sub(back)).collect();
+                if sorted != expected {
+                    world.control.fail("group", format!("snapshot {number} has {seen:?}"));
+                }
+                assert!(last >= latest);
+                latest = last;
+            }
+            ends.set(true);
+            if latest == 0 {
+                world.control.fail("group", "nothing was written");
+            }
+        });
+    }
+}
+
+/// The outcome of restoring all lanes from pattern 2 to pattern 1.
+#[derive(Clone, Debug, Default)]
+struct Outcome {
+    issued: u64,
+    /// The result returned to the caller, if the call completed.
+    told: Option<Result<(), Unrestored>>,
+}
+
+fn restore(blow: Option<(u64, Blow)>) -> Outcome {
+    let outcome = Rc::new(RefCell::new(Outcome::default()));
+    let shown = Rc::clone(&outcome);
+    simulate(5, async move |world: World, env: SimEnv| {
+        let lanes = create(&world).await;
+        for lane in &lanes {
+            write(lane, 1, 0, 512, 1).await;
+        }
+        let number = multi_lane::snapshot(&lanes).await.expect("there is space");
+        for lane in &lanes {
+            write(lane, 1, 0, 512, 2).await;
+        }
+        world.fate.issued.set(0);
+        world.fate.blow.set(blow);
+        let told = Rc::new(RefCell::new(None));
+        let (all, tell) = (lanes.clone(), Rc::clone(&told));
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            let restored = multi_lane::restore(&all, number).await;
+            *tell.borrow_mut() = Some(restored);
+        });
+        while told.borrow().is_none() && world.control.is_up(world.node) {
+            env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
+        }
+        let told = told.take();
+        *shown.borrow_mut() = Outcome { issued: world.fate.issued.get(), told: told.clone() };
+        drop(lanes);
+        // Also crash the first startup, while it completes the restore.
+        for again in [true, false] {
+            world.restart(if again { Crash::Power } else { Crash::Process });
+            let lanes = open(&world).await;
+            if again && let Some((k, _)) = blow {
+                world.fate.issued.set(0);
+                world.fate.blow.set(Some((1 + k % 7, Blow::Crash(Crash::Power))));
+            }
+            let (all, over) = (lanes.clone(), Rc::new(Cell::new(false)));
+            let (ended, fate) = (Rc::clone(&over), Rc::clone(&world.fate));
+            world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                multi_lane::finish(&all).await.expect("the disk is well");
+                fate.blow.set(None);
+                ended.set(true);
+            });
+            while !over.get() && world.control.is_up(world.node) {
+                env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
+            }
+            if !over.get() {
+                world.control.marks().hit("crashed again while it was finished");
+                continue;
+            }
+            let seen = first_bytes(&lanes, |_| 1).await;
+            let allowed = match &told {
+                Some(Ok(())) => seen == [1; LANES],
+                Some(Err(Unrestored::Untouched(_))) => seen == [2; LANES],
+                _ => seen == [1; LANES] || seen == [2; LANES],
+            };
+            if !allowed {
+                world.control.fail("group", format!("{blow:?}, {told:?}: {seen:?}"));
+            }
+            // The lanes accept writes, and the restore is not repeated.
+            for lane in &lanes {
+                write(lane, 1, 0, 512, 3).await;
+            }
+            multi_lane::finish(&lanes).await.expect("the disk is well");
+            assert_eq!(first_bytes(&lanes, |_| 1).await, [3; LANES]);
+            return;
+        }
+    });
+    outcome.take()
+}
+
+#[test]
+fn all_lanes_are_restored_or_none_through_a_crash_at_every_operation() {
+    let whole = restore(None);
+    assert_eq!(whole.told, Some(Ok(())));
+    assert!(whole.issued > 10, "{whole:?}");
+    for k in 1..=whole.issued {
+        restore(Some((k, Blow::Crash(if k % 2 == 0 { Crash::Power } else { Crash::Process }))));
+    }
+}
+
+#[test]
+fn a_lane_that_fails_leaves_the_others_to_be_finished() {
+    let mut halfway = 0;
+    for k in 1..=restore(None).issued {
+        let told = restore(Some((k, Blow::Fail { done: k % 2 == 0 }))).told;
+        halfway += u64::from(matches!(told, Some(Err(Unrestored::Halfway(_)))));
+    }
+    assert!(halfway > 0);
+}
+
+#[test]
+fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
+    simulate(3, async |world: World, _| {
+        let lanes = create(&world).await;
+        let number = multi_lane::snapshot(&lanes).await.expect("there is space");
+        // One lane has a later snapshot.
+        let later = lanes[1].snapshot().await.expect("there is space");
+        let refused = multi_lane::restore(&lanes, number).await;
+        assert!(matches!(refused, Err(Unrestored::Untouched(LaneError::InUse(_)))), "{refused:?}");
+        for lane in &lanes {
+            write(lane, 1, 0, 512, 7).await;
+        }
+        assert_eq!(first_bytes(&lanes, |_| 1).await, [7; LANES]);
+        // A group snapshot's number exceeds the snapshot numbers of every lane.
+        assert!(multi_lane::snapshot(&lanes).await.unwrap() > later);
+    });
+}

@@ -1,0 +1,7 @@
+//! Space accounting, reservations and out-of-space handling.
+
+mod accounting;
+mod capacity;
+mod cross_lane_gc;
+mod full_file_system;
+pub mod thick;

@@ -1,0 +1,404 @@
+//! Writes to thick volumes never fail for lack of space, regardless of other volumes, snapshots and crashes.
+
+use std::cell::{Cell, RefCell};
+use std::future::Future;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
+use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::units::{ByteRange, VolumeId};
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, DiskGeometry, Marks, Prng, Profile, Sim, SimEnv};
+
+use crate::harness::admin::{Admin, Books, Pending};
+use crate::harness::host::{Host, Tolerance};
+use crate::harness::world::{LANE, SimLane, World, tiny};
+use crate::seeds::{repeatable, seeds};
+use crate::volumes::semantics::{filled, id, read, write};
+use crate::workload::random::Story;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+
+/// The lane of another group in the same pool.
+const NEIGHBOUR: LaneId = LaneId { key: LaneKey(0x77), index: 0 };
+
+/// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
+fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
+    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let control = sim.control();
+    let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(16 << 20));
+    world.slot_bytes = 128 << 10;
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, |_| body(world));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+/// Writes a volume until space runs out or the volume ends. Returns the bytes written.
+async fn fill(lane: &SimLane, volume: u32, size_bytes: u64) -> u64 {
+    let disk = lane.disk(volume, 4096);
+    for start in (0..size_bytes).step_by(8 << 10) {
+        match disk.write(start, filled(8 << 10, 3), Durability::Fua).await {
+            Ok(()) => {}
+            Err(DiskError::NoSpace) => return start,
+            Err(error) => panic!("{error}"),
+        }
+    }
+    size_bytes
+}
+
+/// Overwrites a whole volume in permuted order. One piece in seven is discarded first.
+async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, size_bytes: u64, with: u8) {
+    let disk = lane.disk(volume, 4096);
+    let pieces = size_bytes / (8 * KIB);
+    let first = env.random_below(pieces);
+    for at in 0..pieces {
+        // This visits every piece, because 7 is coprime to the number of pieces, a power of two.
+        let start = ((first + at * 7) % pieces) * 8 * KIB;
+        if at % 7 == 0 {
+            disk.discard(ByteRange { start, len: 8 * KIB }).await.unwrap();
+        }
+        write(lane, volume, start, 8 << 10, with).await;
+    }
+    for start in (0..size_bytes).step_by(1 << 20) {
+        assert_eq!(read(lane, volume, start, 8 << 10).await, &filled(8 << 10, with)[..]);
+    }
+}
+
+/// Asserts that the reservation of each thick volume covers everything except its exclusive data.
+async fn books_are_right(lane: &SimLane) {
+    let report = lane.check().await.unwrap();
+    assert!(report.is_sound(), "{report:?}");
+    for volume in lane.report().volumes {
+        let alone = lane.exclusive_bytes_of(volume.number).await.unwrap();
+        if volume.thick {
+            let all = volume.size_bytes.next_multiple_of(4096);
+            assert!(volume.reserved_bytes + alone >= all, "{volume:?} alone holds {alone} bytes");
+        } else {
+            assert_eq!(volume.reserved_bytes, 0);
+        }
+    }
+}
+
+#[test]
+fn snapshots_that_are_asked_for_at_once_have_numbers_of_their_own() {
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        lane.create_thick_volume(id(1), MIB).await.unwrap();
+        let (env, numbers) = (world.env(), Rc::new(RefCell::new(Vec::new())));
+        for _ in 0..4 {
+            let (lane, numbers) = (lane.clone(), Rc::clone(&numbers));
+            world.control.spawn_on(world.node, world.reactor, move |_| async move {
+                for _ in 0..4 {
+                    let number = lane.snapshot().await.unwrap();
+                    numbers.borrow_mut().push(number);
+                }
+            });
+        }
+        while numbers.borrow().len() < 16 {
+            env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+        }
+        let mut numbers = numbers.take();
+        numbers.sort_unstable();
+        numbers.dedup();
+        assert_eq!(numbers.len(), 16, "{numbers:?}");
+        assert_eq!(lane.report().snapshots.len(), 16);
+        drop(lane);
+        world.restart(Crash::Process);
+        // Recovery would fail unless the snapshots were taken in the order of their numbers.
+        let (lane, _) = world.open().await.unwrap();
+        assert_eq!(lane.report().snapshots.len(), 16);
+    });
+}
+
+#[test]
+fn a_thick_volume_is_written_and_overwritten_beside_neighbours_that_take_all_they_get() {
+    run(|world| async move {
+        let stores = world.format().await;
+        let lane = world.create(&stores).await;
+        let env = world.env();
+        let size = 4 * MIB;
+        let thick = lane.create_thick_volume(id(1), size).await.unwrap();
+        let beside = lane.create_volume(id(2), 16 * MIB).await.unwrap();
+        let other = world.create_lane(&stores, NEIGHBOUR).await;
+        let thin = other.create_volume(id(3), 64 * MIB).await.unwrap();
+        assert!(fill(&other, thin, 64 * MIB).await > MIB);
+        assert!(fill(&lane, beside, 16 * MIB).await < 2 * MIB);
+        for round in 0..3 {
+            overwrite(&env, &lane, thick, size, round).await;
+            // Space that was freed meanwhile must not go to the other volumes.
+            fill(&other, thin, 64 * MIB).await;
+            fill(&lane, beside, 16 * MIB).await;
+        }
+        books_are_right(&lane).await;
+        let volumes = lane.report().volumes;
+        assert!(volumes[0].thick && volumes[0].reserved_bytes == 0, "{volumes:?}");
+        // The volume keeps its reservation when it is discarded.
+        lane.disk(thick, 4096).discard(ByteRange { start: 0, len: size }).await.unwrap();
+        books_are_right(&lane).await;
+        assert_eq!(lane.report().volumes[0].reserved_bytes, size);
+        fill(&other, thin, 64 * MIB).await;
+        overwrite(&env, &lane, thick, size, 9).await;
+
+        // The reservation also survives a crash.
+        drop((lane, other, stores));
+        world.restart(Crash::Power);
+        let stores = world.stores().await;
+        let lane = world.open_lane(&stores, LANE).await.unwrap();
+        let other = world.open_lane(&stores, NEIGHBOUR).await.unwrap();
+        fill(&other, thin, 64 * MIB).await;
+        overwrite(&world.env(), &lane, thick, size, 10).await;
+        books_are_right(&lane).await;
+        other.delete_volume(thin).await.unwrap();
+        lane.delete_volume(thick).await.unwrap();
+        books_are_right(&lane).await;
+        assert!(fill(&lane, beside, 16 * MIB).await > 4 * MIB);
+    });
+}
+
+#[test]
+fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        let refused = |result: Result<_, LaneError>| match result {
+            Err(LaneError::Unreserved { bytes, bytes_max, .. }) => (bytes, bytes_max),
+            other => panic!("{other:?}"),
+        };
+        let (bytes, largest) = refused(lane.create_thick_volume(id(1), 15 * MIB).await.map(|_| ()));
+        assert!(bytes == 15 * MIB && (8 * MIB..15 * MIB).contains(&largest), "{largest} of {bytes} bytes");
+        // The reported maximum fits, and a larger size does not.
+        let most = lane.create_thick_volume(id(1), largest).await.unwrap();
+        assert_eq!(refused(lane.resize_volume(most, largest + MIB).await).0, MIB);
+        lane.delete_volume(most).await.unwrap();
+        let thick = lane.create_thick_volume(id(1), 4 * MIB).await.unwrap();
+        let (bytes, more) = refused(lane.resize_volume(thick, 16 * MIB).await);
+        assert!(
+            bytes == 12 * MIB && (4 * MIB + more).abs_diff(largest) < MIB,
+            "{more} more, {largest} in all"
+        );
+        lane.resize_volume(thick, 5 * MIB).await.unwrap();
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 1).await;
+        let first = lane.snapshot().await.unwrap();
+        assert_eq!(lane.report().volumes[0].reserved_bytes, 5 * MIB);
+        let thin = lane.create_volume(id(2), 16 * MIB).await.unwrap();
+        fill(&lane, thin, 16 * MIB).await;
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 2).await;
+        // A snapshot would need the whole volume's space twice. Blocks not yet known to be overwritten are
+        // already reserved.
+        let (bytes, _) = refused(lane.snapshot().await.map(|_| ()));
+        assert!((3 * MIB..=4 * MIB).contains(&bytes), "{bytes}");
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 3).await;
+        books_are_right(&lane).await;
+        lane.delete_snapshot(first).await.unwrap();
+        books_are_right(&lane).await;
+        assert_eq!(lane.report().volumes[0].reserved_bytes, MIB);
+        lane.delete_volume(thin).await.unwrap();
+        books_are_right(&lane).await;
+        let second = lane.snapshot().await.unwrap();
+        // After the restore, the volume shares all its blocks with the snapshot.
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 4).await;
+        lane.restore(second).await.unwrap();
+        books_are_right(&lane).await;
+        assert_eq!(lane.report().volumes[0].reserved_bytes, 5 * MIB);
+        lane.delete_snapshot(second).await.unwrap();
+        books_are_right(&lane).await;
+        assert_eq!(lane.report().volumes[0].reserved_bytes, MIB);
+        lane.resize_volume(thick, MIB).await.unwrap();
+        books_are_right(&lane).await;
+        assert_eq!(lane.report().volumes[0].reserved_bytes, 0);
+    });
+}
+
+/// Deletes the first of two snapshots and immediately takes a third, concurrently with a write. If
+/// `overwritten`, the volume was overwritten after the second snapshot, so the third fits only once the first
+/// is reclaimed.
+fn rotate(overwritten: bool) {
+    run(move |world| async move {
+        let lane = world.create(&world.format().await).await;
+        let Err(LaneError::Unreserved { bytes_max, .. }) = lane.create_thick_volume(id(1), 15 * MIB).await
+        else {
+            panic!("there is no space for that");
+        };
+        // The volume fits into the pool three times, but not four.
+        let size = bytes_max * 2 / 7 / (8 * KIB) * (8 * KIB);
+        let thick = lane.create_thick_volume(id(1), size).await.unwrap();
+        fill(&lane, thick, size).await;
+        let first = lane.snapshot().await.unwrap();
+        fill(&lane, thick, size).await;
+        lane.snapshot().await.unwrap();
+        if overwritten {
+            fill(&lane, thick, size).await;
+        }
+        lane.roll().await.unwrap();
+
+        lane.delete_snapshot(first).await.unwrap();
+        let made = Rc::new(Cell::new(false));
+        let (rotated, over) = (lane.clone(), Rc::clone(&made));
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            rotated.snapshot().await.unwrap();
+            over.set(true);
+        });
+        let env = world.env();
+        env.sleep_until(env.now().plus(Duration::from_micros(1))).await;
+        write(&lane, thick, 0, 4096, 9).await;
+        assert_eq!(lane.activity().departed, 0, "the write has waited until the first was let go of");
+        while !made.get() {
+            env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+        }
+        assert_eq!(lane.activity().departed, u64::from(overwritten));
+        overwrite(&env, &lane, thick, MIB, 4).await;
+        books_are_right(&lane).await;
+    });
+}
+
+#[test]
+fn hosts_write_while_a_snapshot_waits_for_another_to_be_let_go_of() {
+    rotate(true);
+}
+
+#[test]
+fn a_snapshot_waits_for_no_other_to_be_let_go_of_where_there_is_space() {
+    rotate(false);
+}
+
+#[test]
+fn compression_is_not_counted_on() {
+    run(|world| async move {
+        let stores = world.format().await;
+        let lane = world.create(&stores).await;
+        lane.set_compression(Compression::Lz4).await.unwrap();
+        let thick = lane.create_thick_volume(id(1), 4 * MIB).await.unwrap();
+        // Start with compressed data.
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 1).await;
+        let other = world.create_lane(&stores, NEIGHBOUR).await;
+        let thin = other.create_volume(id(3), 64 * MIB).await.unwrap();
+        fill(&other, thin, 64 * MIB).await;
+        lane.set_compression(Compression::None).await.unwrap();
+        overwrite(&world.env(), &lane, thick, 4 * MIB, 2).await;
+        books_are_right(&lane).await;
+    });
+}
+
+/// Issues I/O to a neighbouring group until `stop` is set.
+async fn push(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
+    let env = world.env();
+    for writer in (0..3).cycle() {
+        if stop.get() {
+            return;
+        }
+        host.step(&lane, writer).await;
+        env.sleep_until(env.now().plus(Duration::from_micros(100))).await;
+    }
+}
+
+/// Runs random I/O, snapshots, clones, restores and crashes on a thick and a thin volume of one group, while
+/// another group fills the pool.
+async fn live(story: Story, neighbour: Host, env: SimEnv) {
+    let world = story.world.clone();
+    let stores = world.format().await;
+    let mut lane = world.create(&stores).await;
+    let hosts = story.admin.hosts();
+    let id = |number: u32| VolumeId(uuid::Uuid::from_u128(u128::from(number)));
+    assert_eq!(lane.create_thick_volume(id(1), hosts[0].size_bytes()).await, Ok(1));
+    assert_eq!(lane.create_volume(id(2), hosts[1].size_bytes()).await, Ok(2));
+    let mut other = world.create_lane(&stores, NEIGHBOUR).await;
+    assert_eq!(other.create_volume(id(9), neighbour.size_bytes()).await, Ok(1));
+    drop(stores);
+    for _ in 0..4 {
+        let stop = Rc::new(Cell::new(false));
+        let (pusher, ended) = (
+            push(world.clone(), other.clone(), neighbour.clone(), Rc::clone(&stop)),
+            Rc::new(Cell::new(false)),
+        );
+        let over = Rc::clone(&ended);
+        world.control.spawn_on(world.node, world.reactor, move |_| async move {
+            pusher.await;
+            over.set(true);
+        });
+        let busy = story.work(&lane);
+        if env.random_below(2) == 0 {
+            env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(60_000)))).await;
+            story.note(&lane);
+            drop((lane, other));
+            world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
+            for host in story.admin.hosts().iter().chain([&neighbour]) {
+                host.ledger.borrow_mut().power_failed();
+            }
+            let stores = world.stores().await;
+            lane = world.open_lane(&stores, LANE).await.expect("the disk is well");
+            other = world.open_lane(&stores, NEIGHBOUR).await.expect("the disk is well");
+            neighbour.active.set(0);
+            story.admin.reconcile(&lane).await;
+        } else {
+            story.rest(&env, &lane, &busy).await;
+            stop.set(true);
+            while !ended.get() {
+                env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+            }
+            story.note(&lane);
+        }
+        story.audit(&lane, &env).await;
+        books_are_right(&lane).await;
+        neighbour.read_all(&other).await;
+    }
+}
+
+pub fn random(seed: u64, marks: &mut Marks) {
+    let mut rng = Prng::split(seed, "thick", 0);
+    let mut profile = Profile::swarm(seed);
+    profile.pool = Profile::fault_free().pool;
+    let sim = repeatable(Sim::new(seed, profile));
+    let control = sim.control();
+    let slots = 72 + rng.below(40);
+    let mut world = World::new(
+        &control,
+        LaneConfig { checkpoint_bytes: 96 << 10, ..tiny(seed) },
+        DiskGeometry::of_bytes(slots * (64 << 10)),
+    );
+    world.slot_bytes = 64 << 10;
+    let chaos = control.node("chaos", 1);
+    let (thick, thin) = (Host::new(&world, 1, 512, 8 * 96), Host::new(&world, 2, 4096, 90));
+    thin.first_writer.set(16);
+    let neighbour = Host::new(&world, 1, 4096, 4000);
+    neighbour.first_writer.set(60_000);
+    for host in [&thin, &neighbour] {
+        host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
+    }
+    world.next_writer.set(32);
+    let books = Books {
+        hosts: vec![thick, thin],
+        kept: Vec::new(),
+        next_id: 1000,
+        pending: Pending::None,
+        may_fill: true,
+        may_fail: false,
+        snapshots_max: 2,
+        resizes: false,
+        mirror: None,
+    };
+    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
+    let story = Story { world, admin, steps: 30 };
+    control.goal_on(chaos, 0, |env| live(story, neighbour, env));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+    marks.merge(control.marks());
+}
+
+#[test]
+fn thick_volumes_never_fail_at_random() {
+    let (seeds, mut marks) = (seeds(0..4), Marks::default());
+    // Regression seed: a snapshot was taken while the exclusive bytes of thick volumes were being counted.
+    let failed_once = [45];
+    for seed in failed_once.into_iter().chain(seeds.clone().take(200)) {
+        println!("seed {seed}");
+        random(seed, &mut marks);
+    }
+    for (name, count) in marks.all() {
+        println!("{count:6} {name}");
+    }
+    if seeds.end - seeds.start >= 15 {
+        let wanted = ["a write found no space", "snapshot found no space", "volumes were restored"];
+        assert_eq!(marks.missing(&wanted), [""; 0], "never reached");
+    }
+}

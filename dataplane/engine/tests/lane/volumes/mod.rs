@@ -1,0 +1,9 @@
+//! Volume I/O, on one lane and on several that share a pool.
+
+mod atomic_writes;
+mod buffer_exhaustion;
+mod reflink;
+mod remote_lanes;
+pub mod semantics;
+mod shared_store;
+mod unwritten;

@@ -1,0 +1,240 @@
+//! Lanes on a different reactor than their disks. They must give the same guarantees as local lanes, also
+//! when several share a pool through crashes and device faults.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::remote::AnyPool;
+use ashlar_engine::store::pool::Pool;
+use ashlar_env::units::VolumeId;
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::{Crash, DiskGeometry, Failure, Marks, Profile, Sim, SimEnv};
+
+use crate::devices::faults::Fault;
+use crate::harness::faulty_disk::TestDisk;
+use crate::harness::host::{Host, Tolerance};
+use crate::harness::world::{SimLane, World, on_reactor, tiny};
+use crate::replication::replicas;
+use crate::seeds::{repeatable, seeds};
+use crate::space::thick;
+use crate::workload::random;
+use crate::workload::random::{Acts, Tally};
+
+/// The reactor of each lane: one is local to the disks, and three are on two other reactors.
+const PLACES: [u16; 4] = [0, 1, 2, 1];
+const WRITERS: u32 = 2;
+const ROUNDS: u32 = 4;
+const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Rot];
+
+type SimPool = Pool<SimEnv, TestDisk>;
+
+/// A lane, its host, and their view of the node.
+struct Seat {
+    world: World,
+    id: LaneId,
+    lane: Option<SimLane>,
+    host: Host,
+}
+
+impl Seat {
+    fn new(world: &World, at: usize) -> Self {
+        let world = world.on(PLACES[at]);
+        let host = Host::new(&world, 1, if at.is_multiple_of(2) { 512 } else { 4096 }, 40);
+        host.first_writer.set(16 * at as u32);
+        Self { world, id: LaneId { key: LaneKey(0x70 + at as u64), index: 0 }, lane: None, host }
+    }
+
+    fn pool(&self, pool: &SimPool) -> AnyPool<SimEnv, TestDisk> {
+        if self.world.reactor == 0 { AnyPool::Local(pool.clone()) } else { self.world.remote() }
+    }
+
+    fn lane(&self) -> &SimLane {
+        self.lane.as_ref().expect("it is open")
+    }
+
+    async fn create(&mut self, pool: &SimPool) {
+        let stores = self.pool(pool).enter(self.id, Some(self.world.copies)).await;
+        let lane = self.world.create_lane(&stores, self.id).await;
+        let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
+        assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
+        self.lane = Some(lane);
+    }
+
+    async fn open(&mut self, pool: &SimPool) {
+        let stores = self.pool(pool).enter(self.id, Some(self.world.copies)).await;
+        self.host.ledger.borrow_mut().power_failed();
+        self.host.active.set(0);
+        match self.world.open_lane(&stores, self.id).await {
+            Ok(lane) => self.lane = Some(lane),
+            Err(error) => self.host.fail(format!("open: {error}")),
+        }
+    }
+
+    /// Spawns the writers. `busy` counts those still running.
+    fn work(&self, busy: &Rc<Cell<u32>>) {
+        for writer in 0..WRITERS {
+            busy.set(busy.get() + 1);
+            let (host, lane, busy) = (self.host.clone(), self.lane().clone(), Rc::clone(busy));
+            self.world.control.spawn_on(self.world.node, self.world.reactor, move |_| async move {
+                for _ in 0..12 {
+                    host.step(&lane, writer).await;
+                }
+                busy.set(busy.get() - 1);
+            });
+        }
+    }
+
+    async fn audit(&self) {
+        self.host.read_all(self.lane()).await;
+        match self.lane().check().await {
+            Ok(report) if report.is_sound() => {}
+            other => self.host.fail(format!("the lane is not sound: {other:?}")),
+        }
+    }
+}
+
+async fn live(world: World, env: SimEnv) {
+    let pool = world.format_pool().await;
+    world.share(pool.clone());
+    let mut seats: Vec<_> = (0..PLACES.len()).map(|at| Seat::new(&world, at)).collect();
+    for seat in &mut seats {
+        seat.create(&pool).await;
+    }
+    drop(pool);
+    for _ in 0..ROUNDS {
+        let fault = FAULTS[env.random_below(FAULTS.len() as u64) as usize];
+        let faulty = env.random_below(2) == 0;
+        let tolerance = Tolerance { full: true, faults: faulty && fault.shows(), ..Tolerance::default() };
+        let busy = Rc::new(Cell::new(0));
+        for seat in &seats {
+            seat.host.tolerance.set(tolerance);
+            seat.work(&busy);
+        }
+        env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(60_000)))).await;
+        if faulty {
+            fault.begin(&world.troubles[0], &env);
+            world.control.marks().hit(&format!("{fault:?}"));
+            env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(3_000_000)))).await;
+        }
+        if env.random_below(2) == 0 {
+            if !fault.shows() {
+                Fault::end(&world.troubles[0]);
+            }
+            rest(&env, &seats, &busy).await;
+        }
+        Fault::end(&world.troubles[0]);
+        for seat in &mut seats {
+            seat.lane = None;
+        }
+        world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
+        let pool = world.open_pool().await;
+        world.share(pool.clone());
+        for seat in &mut seats {
+            seat.host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
+            seat.open(&pool).await;
+            if seat.lane.is_none() {
+                return;
+            }
+            seat.audit().await;
+        }
+        if seats.len() == PLACES.len() && env.random_below(3) == 0 {
+            remove(&env, &pool, seats.remove(1 + env.random_below(3) as usize)).await;
+            world.control.marks().hit("a group was deleted");
+        }
+    }
+}
+
+/// Waits for all writers to finish, and fails the test if any hangs.
+async fn rest(env: &SimEnv, seats: &[Seat], busy: &Cell<u32>) {
+    let end = env.now().plus(Duration::from_secs(600));
+    while busy.get() > 0 {
+        if env.now() > end {
+            return seats[0].host.fail(format!("{} tasks wait for ever", busy.get()));
+        }
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+}
+
+/// Deletes a group from its own reactor and checks that none of its chunks remain.
+async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
+    seat.lane().abandon().await;
+    let reach = seat.pool(pool);
+    let (world, id) = (seat.world.clone(), seat.id);
+    drop(seat);
+    if let Err(error) = reach.discard(id).await {
+        world.control.fail("away", format!("discard: {error}"));
+    }
+    // A segment that was being created is deleted once its creation completes.
+    let end = env.now().plus(Duration::from_secs(2));
+    while !pool.list(Some(id.key)).is_empty() {
+        if env.now() > end {
+            return world.control.fail("away", "chunks of a deleted group stay");
+        }
+        env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+    }
+}
+
+fn run(seed: u64, marks: &mut Marks) -> Result<(), Failure> {
+    let mut profile = Profile::swarm(seed);
+    profile.pool = Profile::fault_free().pool;
+    let sim = repeatable(Sim::new(seed, profile));
+    let control = sim.control();
+    let geometry = DiskGeometry {
+        volatile_cache: !seed.is_multiple_of(3),
+        ..DiskGeometry::of_bytes(((220 * 64) << 10) + (64 << 10))
+    };
+    let world = World::new(&control, tiny(seed), geometry);
+    let chaos = control.node("chaos", 1);
+    control.goal_on(chaos, 0, |env| live(world, env));
+    sim.run()?;
+    marks.merge(control.marks());
+    Ok(())
+}
+
+#[test]
+fn lanes_of_several_reactors_share_a_pool() {
+    let (seeds, mut marks) = (seeds(0..20), Marks::default());
+    for seed in seeds.clone() {
+        run(seed, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+    if seeds.end - seeds.start >= 20 {
+        let wanted = ["a group was deleted", "Failing", "Gone", "Hangs", "Slow", "Rot"];
+        assert_eq!(marks.missing(&wanted), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn a_lane_away_from_its_disks_does_all_that_others_do() {
+    let mut tally = Tally::default();
+    for seed in seeds(0..20) {
+        let ran = on_reactor(1, || random::run(seed, Acts::All, |_| {}, &mut tally));
+        ran.unwrap_or_else(|failure| panic!("{failure}"));
+    }
+    assert!(tally.checked > 1000, "only {} reads were checked", tally.checked);
+}
+
+#[test]
+fn copies_away_from_their_devices() {
+    let mut marks = Marks::default();
+    for seed in seeds(0..6) {
+        for (devices, copies) in [(2, 2), (3, 2), (3, 3)] {
+            let ran = on_reactor(1, || replicas::run(seed, devices, copies, &mut marks));
+            ran.unwrap_or_else(|failure| panic!("{failure}"));
+        }
+    }
+    assert_eq!(marks.missing(&["a device was away", "copies were made again"]), [""; 0]);
+}
+
+/// Regression seed: a write failed for lack of space while the log repeatedly requested space.
+const ASKED_IN_VAIN: u64 = 0x7536;
+
+#[test]
+fn thick_volumes_away_from_their_devices() {
+    let mut marks = Marks::default();
+    for seed in seeds(0..4).chain([ASKED_IN_VAIN]) {
+        on_reactor(1, || thick::random(seed, &mut marks));
+    }
+}

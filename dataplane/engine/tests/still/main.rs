@@ -1,4 +1,0 @@
-//! The cost of reads and writes, measured on a reactor whose operations never wait.
-
-mod allocations;
-mod at_once;
