@@ -326,10 +326,10 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} in {text}");
         }
-        let readme = include_str!("../../../README.md");
-        assert!(readme.contains(MULTIPATH), "the README tells something else");
-        for command in [&text, readme] {
-            // The README splits the command over two lines.
+        let manual = include_str!("../../../docs/hosts/linux.md");
+        assert!(manual.contains(MULTIPATH), "the manual has a different multipath configuration");
+        for command in [&text, include_str!("../../../docs/hosts/esxi.md")] {
+            // The manual splits the command over two lines.
             assert!(command.replace(" \\\n   ", "").contains(SATP_RULE), "{SATP_RULE} in {command}");
         }
         assert!(!text.contains("nvme connect") && !text.contains("SECRET"), "{text}");
