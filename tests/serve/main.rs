@@ -17,6 +17,7 @@ mod lanes;
 mod lifecycle;
 mod limits;
 mod log;
+mod manual;
 mod node;
 mod orchestrators;
 mod qos;

@@ -1,0 +1,27 @@
+//! Checks the manual (`docs/`) against the built binary.
+
+mod commands;
+mod reference;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use super::node::{Node, Place};
+
+/// Returns the absolute path of a file of the manual.
+fn docs(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(path)
+}
+
+/// Runs a command that needs no node. The environment is empty, so the terminal cannot affect the output.
+fn ashlar(arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_ashlar")).args(arguments).env_clear().output().unwrap()
+}
+
+/// Starts a node with one device file, like `ashlar serve` without options, but on free ports.
+fn start_node(place: &Place) -> Node {
+    let config = std::fs::read_to_string(place.config()).unwrap();
+    let device = format!("[[device]]\nfile = {:?}\nsize = \"4GiB\"\n", place.path("disk0"));
+    std::fs::write(place.config(), config + &device).unwrap();
+    place.start()
+}
