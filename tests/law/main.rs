@@ -7,6 +7,7 @@
 
 mod copies;
 mod dependencies;
+mod documents;
 mod fuzzing;
 mod paths;
 mod reach;
@@ -105,4 +106,12 @@ fn every_fuzz_target_is_listed_and_has_a_corpus() {
         found.extend(fuzzing::check(&manifest.path, &manifest.text, &names));
     }
     none(found);
+}
+
+#[test]
+fn links_and_paths_in_documents_exist() {
+    let workspace = Workspace::load();
+    let pages = workspace.files.iter().filter(|file| file.path.ends_with(".md"));
+    let pages = pages.map(|file| (file.path.as_str(), file.text.as_str())).collect();
+    none(documents::check(&pages, &workspace.names_under("")));
 }

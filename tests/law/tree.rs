@@ -50,7 +50,7 @@ impl Workspace {
         let is_text = |name: &&String| {
             let in_corpus = name.contains("/corpus/");
             let is_script = name.starts_with("scripts/") || name.starts_with(".ci/");
-            !in_corpus && (name.ends_with(".rs") || name.ends_with(".toml") || is_script)
+            !in_corpus && ([".rs", ".toml", ".md"].iter().any(|end| name.ends_with(end)) || is_script)
         };
         let read = |path: &String| {
             let text = std::fs::read(root.join(path)).expect("a file of the repository");
