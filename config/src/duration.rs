@@ -3,17 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::decimal::{self, Decimal, Inexact};
-
-/// Unit names for output and their values in nanoseconds, largest first.
-const UNITS: [(&str, u64); 6] = [
-    ("h", 3_600_000_000_000),
-    ("min", 60_000_000_000),
-    ("s", 1_000_000_000),
-    ("ms", 1_000_000),
-    ("us", 1_000),
-    ("ns", 1),
-];
+use crate::decimal::{Decimal, Inexact};
 
 /// Error from parsing a duration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,38 +33,42 @@ impl fmt::Display for ParseDurationError {
 
 impl std::error::Error for ParseDurationError {}
 
-/// Reads a number with one of the units `ns`, `us`, `ms`, `s`, `min` (or `m`), `h`. The unit is required,
-/// except after `0`.
+/// Parses a number with a unit, such as `50us` or `1.5 min`, or a sum of these, such as `1m 30s`. The units
+/// are those of [`humantime`]. Only zero needs no unit.
 ///
 /// # Errors
 ///
 /// [`ParseDurationError`], which quotes the text.
 pub fn parse(text: &str) -> Result<Duration, ParseDurationError> {
-    let malformed = || ParseDurationError::Malformed(text.to_owned());
-    let number = Decimal::split(text).ok_or_else(malformed)?;
-    let wanted = match number.unit {
-        "m" => "min",
-        "" if number.times(1) == Ok(0) => "ns",
-        unit => unit,
+    let terms = match term_ns(text) {
+        None if !text.trim().is_empty() => text.split_whitespace().map(term_ns).collect(),
+        term => term.map(|term| vec![term]),
     };
-    let (_, unit_ns) = UNITS.iter().find(|(name, _)| *name == wanted).ok_or_else(malformed)?;
-    number.times(*unit_ns).map(Duration::from_nanos).map_err(|inexact| match inexact {
+    let terms = terms.ok_or_else(|| ParseDurationError::Malformed(text.to_owned()))?;
+    let sum_ns =
+        terms.into_iter().try_fold(0_u64, |sum, term| sum.checked_add(term?).ok_or(Inexact::TooLarge));
+    sum_ns.map(Duration::from_nanos).map_err(|inexact| match inexact {
         Inexact::Fraction => ParseDurationError::Fraction(text.to_owned()),
         Inexact::TooLarge => ParseDurationError::TooLarge(text.to_owned()),
     })
 }
 
-/// Writes a duration exactly, in the largest unit that needs at most two decimals: `50us`, `1.5s`.
+/// Converts one number with its unit to nanoseconds. Returns `None` if `text` is anything else.
 ///
-/// Durations above 2^64 - 1 nanoseconds are written as whole seconds, rounded down.
+/// `humantime` gets only the unit. It rejects some exact fractions (`0.001h`), and panics on some sums that
+/// overflow.
+fn term_ns(text: &str) -> Option<Result<u64, Inexact>> {
+    let number = Decimal::split(text).filter(|number| number.unit.chars().all(char::is_alphabetic))?;
+    if number.unit.is_empty() && number.times(1) == Ok(0) {
+        return Some(Ok(0));
+    }
+    let unit = humantime::parse_duration(&format!("1{}", number.unit)).ok()?;
+    Some(number.times(unit.as_nanos().try_into().ok()?))
+}
+
+/// Formats a duration exactly: `50us`, `1s 500ms`.
 pub fn display(duration: Duration) -> String {
-    let Ok(ns) = u64::try_from(duration.as_nanos()) else {
-        return format!("{}s", duration.as_secs());
-    };
-    UNITS
-        .iter()
-        .find_map(|(name, unit)| Some(format!("{}{name}", decimal::exact(ns, *unit)?)))
-        .unwrap_or_else(|| "0s".to_owned())
+    humantime::format_duration(duration).to_string()
 }
 
 #[cfg(test)]
@@ -84,11 +78,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_people_write() {
+    fn parses_numbers_with_units() {
         assert_eq!(parse("50us"), Ok(Duration::from_micros(50)));
         assert_eq!(parse("1.5 s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(parse("1m 30s"), parse("1.5min"));
+        assert_eq!(parse("0.001h"), Ok(Duration::from_millis(3600)));
+        assert_eq!(parse("1.0ns"), Ok(Duration::from_nanos(1)));
         assert_eq!(parse("0"), Ok(Duration::ZERO));
+        assert_eq!(parse(" 0.0 "), Ok(Duration::ZERO));
+        for invalid in ["", " ", "s", "1 0s", "1s 5", "18446744073709551615s 1000ms", "500y 500y"] {
+            assert!(parse(invalid).is_err(), "{invalid:?}");
+        }
         assert_eq!(parse("10"), Err(ParseDurationError::Malformed("10".into())));
         assert_eq!(parse("always"), Err(ParseDurationError::Malformed("always".into())));
         assert_eq!(parse("0.5ns"), Err(ParseDurationError::Fraction("0.5ns".into())));
@@ -96,12 +97,12 @@ mod tests {
     }
 
     #[test]
-    fn writes_the_largest_exact_unit() {
+    fn display_is_exact() {
         assert_eq!(display(Duration::from_micros(50)), "50us");
-        assert_eq!(display(Duration::from_millis(1500)), "1.5s");
-        assert_eq!(display(Duration::from_secs(90)), "1.5min");
+        assert_eq!(display(Duration::from_millis(1500)), "1s 500ms");
+        assert_eq!(display(Duration::from_secs(90)), "1m 30s");
         assert_eq!(display(Duration::ZERO), "0s");
-        assert_eq!(display(Duration::MAX), "18446744073709551615s");
+        assert_eq!(display(Duration::MAX), "584542046090years 7months 15days 17h 5m 3s 999ms 999us 999ns");
     }
 
     proptest! {

@@ -1,9 +1,12 @@
 //! Spelling suggestions.
 
+use strsim::osa_distance;
+
 /// Returns the candidate with the smallest edit distance to `word`, if it is close enough to be a typo.
 ///
-/// The distance may be up to 1/3 of the longer word's length, and 1 is always allowed. A word that equals a
-/// component of a candidate (`depth` for `queue_depth`) also matches. The first candidate wins a tie.
+/// An insertion, deletion, substitution or adjacent transposition counts as 1. The distance may be up to 1/3
+/// of the longer word's length, and 1 is always allowed. A word that equals a component of a candidate
+/// (`depth` for `queue_depth`) also matches. The first candidate wins a tie.
 pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     // A longer key is not a typo, and computing the distance takes quadratic time.
     const WORD_LEN_MAX: usize = 64;
@@ -15,31 +18,12 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
         .into_iter()
         .filter_map(|candidate| {
             let allowed = (word.chars().count().max(candidate.chars().count()) / 3).max(1);
-            let distance = distance(&word, candidate);
+            let distance = osa_distance(&word, candidate);
             let part = candidate.split('_').any(|part| part == word);
             (distance <= allowed || part).then_some((distance, candidate))
         })
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
-}
-
-/// Returns the edit distance. An insertion, deletion, substitution or adjacent transposition counts as 1.
-fn distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().collect(), b.chars().collect());
-    let mut before_previous = vec![0; b.len() + 1];
-    let mut previous: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i; b.len() + 1];
-        for j in 1..=b.len() {
-            let replace = previous[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = replace.min(previous[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(before_previous[j - 2] + 1);
-            }
-        }
-        before_previous = std::mem::replace(&mut previous, row);
-    }
-    previous[b.len()]
 }
 
 #[cfg(test)]
@@ -48,11 +32,11 @@ mod tests {
 
     #[test]
     fn counts_edits() {
-        assert_eq!(distance("listen", "listen"), 0);
-        assert_eq!(distance("lisen", "listen"), 1);
-        assert_eq!(distance("lsiten", "listen"), 1);
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("kitten", "sitting"), 3);
+        assert_eq!(osa_distance("listen", "listen"), 0);
+        assert_eq!(osa_distance("lisen", "listen"), 1);
+        assert_eq!(osa_distance("lsiten", "listen"), 1);
+        assert_eq!(osa_distance("", "abc"), 3);
+        assert_eq!(osa_distance("kitten", "sitting"), 3);
     }
 
     #[test]

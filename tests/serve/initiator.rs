@@ -58,12 +58,11 @@ fn pairs(data: &[u8]) -> BTreeMap<String, String> {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}"))
+    format!("0x{}", hex::encode(bytes))
 }
 
 fn unhex(text: &str) -> Vec<u8> {
-    let digits = text.strip_prefix("0x").unwrap();
-    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
+    hex::decode(text.strip_prefix("0x").unwrap()).unwrap()
 }
 
 /// Computes the CHAP response with MD5.

@@ -98,7 +98,7 @@ fn session_view(state: &State, session: &super::LiveSession) -> SessionView {
     let host = state.hosts().values().find(|host| is_initiator(host, &session.initiator));
     SessionView {
         tsih: session.tsih,
-        isid: session.isid.iter().map(|byte| format!("{byte:02x}")).collect(),
+        isid: hex::encode(session.isid),
         initiator: session.initiator.clone(),
         host: host.map(|host| host.name.to_string()),
         portal: session.portal,

@@ -1,5 +1,7 @@
 //! The single entry point for state changes.
 
+use strsim::levenshtein;
+
 use super::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
 
 /// Result of a rule: the events of its change, or the reason for rejecting it.
@@ -125,25 +127,10 @@ fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'
         .take(COMPARED_MAX)
         .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
         .take(STEPS_MAX / name.len().pow(2).max(1))
-        .map(|candidate| (edit_distance(name, candidate), candidate))
+        .map(|candidate| (levenshtein(name, candidate), candidate))
         .filter(|(distance, _)| *distance <= limit)
         .min()
         .map(|(_, candidate)| candidate)
-}
-
-/// Returns the Levenshtein distance between `a` and `b`.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, letter_a) in a.bytes().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, letter_b) in b.bytes().enumerate() {
-            let replaced = diagonal + usize::from(letter_a != letter_b);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(row[j + 1] + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]
@@ -168,8 +155,8 @@ mod tests {
 
     #[test]
     fn advice_names_the_nearest_object() {
-        assert_eq!(edit_distance("kitten", "sitting"), 3);
-        assert_eq!(edit_distance("", "abc"), 3);
+        assert_eq!(levenshtein("kitten", "sitting"), 3);
+        assert_eq!(levenshtein("", "abc"), 3);
         assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
         assert_eq!(nearest("db", ["vmware"].into_iter()), None);
         assert!(no_such("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));

@@ -431,7 +431,7 @@ pub enum Action {
         /// From 1. Must be larger than the saved one; equal is accepted when the blob is equal, too.
         generation: u64,
         /// The target's encoding.
-        #[serde(with = "super::hex")]
+        #[serde(with = "hex")]
         blob: Vec<u8>,
     },
     /// Change a volume's QoS limits, which all hosts share.

@@ -17,7 +17,6 @@ mod error;
 mod event;
 mod group;
 mod growth;
-mod hex;
 mod host;
 mod lane;
 mod limits;
@@ -81,7 +80,7 @@ pub struct StateHash(pub [u8; 32]);
 
 impl std::fmt::Display for StateHash {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&hex::encode(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 

@@ -161,7 +161,7 @@ pub struct Reservation {
     /// Increases with each change, so that a delayed save cannot overwrite a newer one.
     pub generation: u64,
     /// The target's own encoding; opaque here. At most [`RESERVATION_BYTES_MAX`].
-    #[serde(with = "super::hex")]
+    #[serde(with = "hex")]
     pub blob: Vec<u8>,
 }
 

@@ -72,19 +72,17 @@ pub fn number(value: &str) -> Option<u32> {
 pub fn binary(value: &str, max: usize) -> Option<Vec<u8>> {
     let (prefix, digits) = value.split_at_checked(2)?;
     match prefix {
-        "0x" | "0X" => hex(digits, max),
+        "0x" | "0X" => base16(digits, max),
         "0b" | "0B" => base64(digits, max),
         _ => None,
     }
 }
 
-fn hex(digits: &str, max: usize) -> Option<Vec<u8>> {
-    if digits.is_empty() || !digits.len().is_multiple_of(2) || digits.len() / 2 > max {
+fn base16(digits: &str, max: usize) -> Option<Vec<u8>> {
+    if digits.is_empty() || digits.len() / 2 > max {
         return None;
     }
-    let nibble = |digit: u8| char::from(digit).to_digit(16).map(|nibble| nibble as u8);
-    let (pairs, _) = digits.as_bytes().as_chunks::<2>();
-    pairs.iter().map(|&[high, low]| Some(nibble(high)? << 4 | nibble(low)?)).collect()
+    hex::decode(digits).ok()
 }
 
 fn base64(digits: &str, max: usize) -> Option<Vec<u8>> {
@@ -124,14 +122,7 @@ fn sextet(digit: u8) -> Option<u8> {
 /// Encodes bytes as hexadecimal with prefix `0x`.
 #[must_use]
 pub fn to_hex(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(2 + 2 * bytes.len());
-    text.push_str("0x");
-    for byte in bytes {
-        for nibble in [byte >> 4, byte & 15] {
-            text.extend(char::from_digit(nibble.into(), 16));
-        }
-    }
-    text
+    format!("0x{}", hex::encode(bytes))
 }
 
 #[cfg(test)]

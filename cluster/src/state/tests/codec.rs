@@ -160,6 +160,18 @@ fn commands_survive_the_log() {
     }
 }
 
+#[test]
+fn reservation_blobs_are_stored_as_lower_case_hex() {
+    let decode =
+        |blob: &str| serde_json::from_str::<Reservation>(&format!(r#"{{"generation":1,"blob":"{blob}"}}"#));
+    let all = Reservation { generation: 1, blob: (0..=255).collect() };
+    assert_eq!(serde_json::from_slice::<Reservation>(&serde_json::to_vec(&all).unwrap()).unwrap(), all);
+    assert_eq!(serde_json::to_string(&decode("0FA0").unwrap()).unwrap(), r#"{"generation":1,"blob":"0fa0"}"#);
+    for invalid in ["0", "0g", "\u{e4}"] {
+        assert!(decode(invalid).is_err(), "{invalid:?}");
+    }
+}
+
 /// A state written by a release that supported only format version 1.
 pub const VERSION_1: &str = include_str!("version1.json");
 

@@ -52,11 +52,10 @@ fn in_folder(folder: &Path) -> String {
 
 /// Returns the identity of a namespace on a VFIO controller.
 pub(super) fn of_namespace(controller: &ControllerInfo, nsid: u32, info: &NamespaceInfo) -> String {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let mut names = vec![format!("{} {}", controller.model, controller.serial), format!("namespace {nsid}")];
     for (name, bytes) in [("NGUID", &info.nguid[..]), ("EUI-64", &info.eui64[..])] {
         if bytes.iter().any(|byte| *byte != 0) {
-            names.push(format!("{name} {}", hex(bytes)));
+            names.push(format!("{name} {}", hex::encode(bytes)));
         }
     }
     names.join(", ")

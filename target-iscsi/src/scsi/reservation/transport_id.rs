@@ -16,7 +16,7 @@ const NAME_BYTES_MIN: usize = 20;
 /// Builds the TransportID of a nexus's initiator port.
 #[must_use]
 pub fn of_nexus(nexus: &Nexus) -> Vec<u8> {
-    let isid: String = nexus.isid().iter().map(|byte| format!("{byte:02x}")).collect();
+    let isid = hex::encode(nexus.isid());
     named(OF_PORT, &format!("{}{SEPARATOR}{isid}", nexus.initiator()))
 }
 
@@ -67,12 +67,7 @@ pub fn nexus(bytes: &[u8], port: u16) -> Option<Nexus> {
 
 /// Parses an ISID of exactly 12 hexadecimal digits.
 fn isid(digits: &str) -> Option<[u8; 6]> {
-    if digits.len() != 12 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    let value = u64::from_str_radix(digits, 16).ok()?;
-    let [_, _, isid @ ..] = value.to_be_bytes();
-    Some(isid)
+    hex::FromHex::from_hex(digits).ok()
 }
 
 #[cfg(test)]
