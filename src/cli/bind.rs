@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use ashlar_runtime::{BindError, BindStep, PciAddress, Sysfs};
 use clap::Args;
 
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 
 #[derive(Args, Debug)]
 pub(crate) struct Bind {
@@ -20,47 +20,47 @@ pub(crate) struct Bind {
 
 impl Bind {
     /// Binds the controller to vfio-pci.
-    pub(crate) fn bind(self) -> Result<(), Failure> {
+    pub(crate) fn bind(self) -> Result<(), CliError> {
         let sysfs = Sysfs::default();
-        let steps = sysfs.bind_steps(self.pci).map_err(|error| failed("bind", self.pci, &error))?;
-        let next = format!("add it to the node with: ashlar device add pci:{}", self.pci);
-        self.finish(
+        let steps = sysfs.bind_steps(self.pci).map_err(|error| bind_error("bind", self.pci, &error))?;
+        let hint = format!("add it to the node with: ashlar device add pci:{}", self.pci);
+        self.apply(
             &sysfs,
             &steps,
             "bind",
-            &format!("{} is bound to vfio-pci until the next boot; {next}", self.pci),
+            &format!("{} is bound to vfio-pci until the next boot; {hint}", self.pci),
         )
     }
 
     /// Rebinds the controller to the kernel's NVMe driver.
-    pub(crate) fn unbind(self) -> Result<(), Failure> {
+    pub(crate) fn unbind(self) -> Result<(), CliError> {
         let sysfs = Sysfs::default();
-        let steps = sysfs.unbind_steps(self.pci).map_err(|error| failed("unbind", self.pci, &error))?;
-        self.finish(&sysfs, &steps, "unbind", &format!("{} is bound to the kernel driver", self.pci))
+        let steps = sysfs.unbind_steps(self.pci).map_err(|error| bind_error("unbind", self.pci, &error))?;
+        self.apply(&sysfs, &steps, "unbind", &format!("{} is bound to the kernel driver", self.pci))
     }
 
-    fn finish(&self, sysfs: &Sysfs, steps: &[BindStep], verb: &str, done: &str) -> Result<(), Failure> {
+    fn apply(&self, sysfs: &Sysfs, steps: &[BindStep], verb: &str, done: &str) -> Result<(), CliError> {
         if self.dry_run {
             for BindStep { file, text } in steps {
                 println!("echo {} > {}", text.trim(), file.display());
             }
             return Ok(());
         }
-        sysfs.apply(self.pci, steps).map_err(|error| failed(verb, self.pci, &error))?;
+        sysfs.apply(self.pci, steps).map_err(|error| bind_error(verb, self.pci, &error))?;
         println!("{done}");
         Ok(())
     }
 }
 
-fn failed(verb: &str, pci: PciAddress, error: &BindError) -> Failure {
+fn bind_error(verb: &str, pci: PciAddress, error: &BindError) -> CliError {
     let (exit, help) = exit_and_help(error);
-    Failure::new(exit, format_args!("cannot {verb} {pci}: {error}"), help)
+    CliError::new(exit, format_args!("cannot {verb} {pci}: {error}"), help)
 }
 
 fn exit_and_help(error: &BindError) -> (Exit, &'static str) {
     match error {
         BindError::NotFound(_) => (Exit::NotFound, "list the PCI devices with `lspci -D`"),
-        BindError::InUse { .. } => (Exit::Refused, "nothing was changed; stop using the disk first"),
+        BindError::InUse { .. } => (Exit::InUse, "nothing was changed; stop using the disk first"),
         BindError::CheckFailed { source, .. } => {
             let help = match source.kind() {
                 ErrorKind::PermissionDenied => "nothing was changed; run the command as root",

@@ -11,7 +11,7 @@ use ashlar_cluster::client::ClientError;
 use ashlar_cluster::state::{CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_USUAL_MAX, ChapSecret};
 use serde::Serialize;
 
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 use super::output::{self, Format};
 
 /// Alphabet of generated secrets: 64 characters (6 bits each) that need no quoting in a shell or URL.
@@ -36,50 +36,50 @@ impl FromStr for SecretSource {
 
 impl SecretSource {
     /// Fails if both secrets would be read from standard input.
-    pub fn check_both(chap: Option<&Self>, mutual: Option<&Self>) -> Result<(), Failure> {
+    pub fn check_single_stdin(chap: Option<&Self>, mutual: Option<&Self>) -> Result<(), CliError> {
         if chap == Some(&Self::Stdin) && mutual == Some(&Self::Stdin) {
             let why = "cannot read both secrets from standard input";
-            return Err(Failure::new(Exit::Usage, why, "pass one of them in a file"));
+            return Err(CliError::new(Exit::Usage, why, "pass one of them in a file"));
         }
         Ok(())
     }
 
-    fn read(&self) -> Result<ChapSecret, Failure> {
+    fn read(&self) -> Result<ChapSecret, CliError> {
         match self {
             Self::Stdin => read_from(&mut io::stdin().lock(), "standard input"),
             Self::File(path) => {
                 let name = path.display().to_string();
-                let mut file = File::open(path).map_err(|error| unreadable(&name, &error))?;
+                let mut file = File::open(path).map_err(|error| read_error(&name, &error))?;
                 read_from(&mut file, &name)
             }
         }
     }
 }
 
-fn unreadable(name: &str, error: &io::Error) -> Failure {
+fn read_error(name: &str, error: &io::Error) -> CliError {
     let exit = if error.kind() == io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
-    Failure::new(exit, format_args!("cannot read a CHAP secret from {name}: {error}"), "")
+    CliError::new(exit, format_args!("cannot read a CHAP secret from {name}: {error}"), "")
 }
 
 /// Reads a secret, which is the whole input except for a trailing newline. Errors never quote it.
-fn read_from(source: &mut impl Read, name: &str) -> Result<ChapSecret, Failure> {
+fn read_from(source: &mut impl Read, name: &str) -> Result<ChapSecret, CliError> {
     // Read just enough to detect an overlong secret.
     let bound = CHAP_SECRET_CHARS_MAX as u64 + 16;
     let mut bytes = Vec::new();
-    source.take(bound).read_to_end(&mut bytes).map_err(|error| unreadable(name, &error))?;
+    source.take(bound).read_to_end(&mut bytes).map_err(|error| read_error(name, &error))?;
     let text = String::from_utf8(bytes).unwrap_or_else(|_| "\u{fffd}".to_owned());
     let text = text.strip_suffix('\n').unwrap_or(&text);
     let text = text.strip_suffix('\r').unwrap_or(text);
     ChapSecret::parse(text).map_err(|error| {
-        Failure::new(Exit::Usage, format_args!("invalid CHAP secret in {name}: {error}"), "")
+        CliError::new(Exit::Usage, format_args!("invalid CHAP secret in {name}: {error}"), "")
     })
 }
 
 /// Generates a secret of 16 characters (6 bits each) with the operating system's random number generator.
-fn draw() -> Result<ChapSecret, Failure> {
+fn generate() -> Result<ChapSecret, CliError> {
     let mut bytes = [0; CHAP_SECRET_CHARS_USUAL_MAX];
     getrandom::fill(&mut bytes).map_err(|error| {
-        Failure::new(Exit::Failed, format_args!("cannot generate a CHAP secret: {error}"), "")
+        CliError::new(Exit::Failed, format_args!("cannot generate a CHAP secret: {error}"), "")
     })?;
     let text: String = bytes.iter().map(|byte| char::from(ALPHABET[usize::from(byte & 63)])).collect();
     Ok(ChapSecret::parse(&text).expect("a generated secret is valid"))
@@ -87,35 +87,35 @@ fn draw() -> Result<ChapSecret, Failure> {
 
 /// The secret of one direction.
 #[derive(Debug)]
-pub(crate) enum Direction {
+pub(crate) enum Secret {
     /// No secret.
     None,
     /// A secret supplied by the user.
     Given(ChapSecret),
     /// A generated secret that has not been shown yet.
-    Drawn(ChapSecret),
+    Generated(ChapSecret),
 }
 
-impl Direction {
-    pub fn secret(&self) -> Option<ChapSecret> {
+impl Secret {
+    pub fn value(&self) -> Option<ChapSecret> {
         match self {
             Self::None => None,
-            Self::Given(secret) | Self::Drawn(secret) => Some(secret.clone()),
+            Self::Given(secret) | Self::Generated(secret) => Some(secret.clone()),
         }
     }
 
-    fn make(wanted: Option<Option<&SecretSource>>) -> Result<Self, Failure> {
-        Ok(match wanted {
+    fn resolve(source: Option<Option<&SecretSource>>) -> Result<Self, CliError> {
+        Ok(match source {
             None => Self::None,
-            Some(None) => Self::Drawn(draw()?),
+            Some(None) => Self::Generated(generate()?),
             Some(Some(source)) => Self::Given(source.read()?),
         })
     }
 
     /// Returns the secret if it was generated and must therefore be shown.
-    fn to_show(&self) -> Option<&str> {
+    fn generated(&self) -> Option<&str> {
         match self {
-            Self::Drawn(secret) => Some(secret.expose()),
+            Self::Generated(secret) => Some(secret.expose()),
             Self::None | Self::Given(_) => None,
         }
     }
@@ -123,44 +123,44 @@ impl Direction {
 
 /// The secrets of both directions.
 #[derive(Debug)]
-pub(crate) struct Drawn {
+pub(crate) struct SecretPair {
     /// The secret that authenticates the host.
-    pub chap: Direction,
+    pub chap: Secret,
     /// The secret that authenticates the target.
-    pub mutual: Direction,
+    pub mutual: Secret,
 }
 
-impl Drawn {
+impl SecretPair {
     /// Reads each requested secret from its source, or generates it if there is no source.
-    pub fn make(
+    pub fn resolve(
         chap: Option<Option<&SecretSource>>,
         mutual: Option<Option<&SecretSource>>,
-    ) -> Result<Self, Failure> {
-        let drawn = Self { chap: Direction::make(chap)?, mutual: Direction::make(mutual)? };
-        for direction in [&drawn.chap, &drawn.mutual] {
-            let chars = direction.secret().map_or(0, |secret| secret.expose().len());
+    ) -> Result<Self, CliError> {
+        let secrets = Self { chap: Secret::resolve(chap)?, mutual: Secret::resolve(mutual)? };
+        for secret in [&secrets.chap, &secrets.mutual] {
+            let chars = secret.value().map_or(0, |value| value.expose().len());
             if chars > CHAP_SECRET_CHARS_USUAL_MAX {
-                output::note(&format!(
+                output::print_stderr(&format!(
                     "warning: the CHAP secret has {chars} characters; Windows and ESXi accept at most \
                      {CHAP_SECRET_CHARS_USUAL_MAX}"
                 ));
             }
         }
-        Ok(drawn)
+        Ok(secrets)
     }
 
     /// Converts the error of a request that carried the secrets. If the change may have been applied anyway,
     /// the message includes the generated secrets, because they cannot be retrieved later.
-    pub fn not_taken(&self, error: ClientError) -> Failure {
+    pub fn request_error(&self, error: ClientError) -> CliError {
         let outcome_unknown = error.outcome_unknown;
-        let failure = Failure::from(error);
-        let (chap, mutual) = (self.chap.to_show(), self.mutual.to_show());
+        let failure = CliError::from(error);
+        let (chap, mutual) = (self.chap.generated(), self.mutual.generated());
         if !outcome_unknown || chap.or(mutual).is_none() {
             return failure;
         }
         let chap = chap.map_or_else(String::new, chap_line);
         let mutual = mutual.map_or_else(String::new, mutual_line);
-        failure.with(&format!(
+        failure.append(&format!(
             "The change may have been applied, so save these credentials now:\n{chap}{mutual}"
         ))
     }
@@ -176,7 +176,7 @@ fn mutual_line(secret: &str) -> String {
 
 /// A host with its newly generated secrets.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct HostWithSecrets<'a> {
     #[serde(flatten)]
     host: &'a HostView,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -186,9 +186,14 @@ struct Shown<'a> {
 }
 
 /// Prints the message `done` for `host`, and the generated secrets. They are never shown again.
-pub(crate) fn show_once(format: Format, host: &HostView, done: String, drawn: &Drawn) -> Result<(), Failure> {
-    let (chap, mutual) = (drawn.chap.to_show(), drawn.mutual.to_show());
-    let shown = Shown { host, chap_secret: chap, mutual_chap_secret: mutual };
+pub(crate) fn show_once(
+    format: Format,
+    host: &HostView,
+    done: String,
+    secrets: &SecretPair,
+) -> Result<(), CliError> {
+    let (chap, mutual) = (secrets.chap.generated(), secrets.mutual.generated());
+    let shown = HostWithSecrets { host, chap_secret: chap, mutual_chap_secret: mutual };
     output::show(format, &shown, |_| {
         let mut text = done + "\n";
         if chap.is_some() || mutual.is_some() {
@@ -211,8 +216,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drawn_secrets_are_16_characters_that_differ() {
-        let secrets: Vec<_> = (0..64).map(|_| draw().unwrap()).collect();
+    fn generated_secrets_are_distinct_and_16_characters_long() {
+        let secrets: Vec<_> = (0..64).map(|_| generate().unwrap()).collect();
         for (at, secret) in secrets.iter().enumerate() {
             assert_eq!(secret.expose().len(), 16);
             assert!(secret.expose().bytes().all(|byte| ALPHABET.contains(&byte)));
@@ -226,15 +231,15 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_a_secret_with_or_without_a_line_end() {
+    fn secret_file_may_end_in_a_newline() {
         for text in ["twelve-chars", "twelve-chars\n", "twelve-chars\r\n"] {
             assert_eq!(read_from(&mut text.as_bytes(), "f").unwrap().expose(), "twelve-chars");
         }
         let long = "y".repeat(300);
         for bad in ["elevenchars", "two lines of\ntext", "", &long, "\u{fffd}twelve-chars"] {
-            let said = read_from(&mut bad.as_bytes(), "f").unwrap_err().to_string();
-            assert!(said.contains("invalid CHAP secret in f"), "{said}");
-            assert!(bad.is_empty() || !said.contains(bad), "{said}");
+            let message = read_from(&mut bad.as_bytes(), "f").unwrap_err().to_string();
+            assert!(message.contains("invalid CHAP secret in f"), "{message}");
+            assert!(bad.is_empty() || !message.contains(bad), "{message}");
         }
     }
 }

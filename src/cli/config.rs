@@ -8,7 +8,7 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use super::Global;
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 use super::output::{self, Format};
 
 #[derive(Debug, Subcommand)]
@@ -27,31 +27,31 @@ pub(crate) enum ConfigCommand {
 struct Report {
     file: String,
     valid: bool,
-    errors: Vec<Mistake>,
+    errors: Vec<Diagnostic>,
     warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
-struct Mistake {
+struct Diagnostic {
     line: usize,
     column: usize,
     message: String,
     help: Option<String>,
 }
 
-pub(crate) fn run(command: ConfigCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: ConfigCommand, global: &Global) -> Result<(), CliError> {
     match command {
         ConfigCommand::Check { file } => check(&file, global),
         ConfigCommand::Defaults => output::print(DEFAULTS),
     }
 }
 
-fn check(file: &Path, global: &Global) -> Result<(), Failure> {
+fn check(file: &Path, global: &Global) -> Result<(), CliError> {
     if global.output == Format::Json
         && let Err(LoadError::Refused(error)) = Config::load(file)
     {
         output::show(Format::Json, &report(file, &error), |_| String::new())?;
-        return Err(refused(&error, "nothing was changed"));
+        return Err(invalid_config(&error, "nothing was changed"));
     }
     let warnings = load(file, "nothing was changed")?.warnings();
     let report = Report { file: file.display().to_string(), valid: true, errors: Vec::new(), warnings };
@@ -62,33 +62,32 @@ fn check(file: &Path, global: &Global) -> Result<(), Failure> {
 }
 
 fn report(file: &Path, error: &ConfigError) -> Report {
-    let mistakes = error.diagnostics.iter().map(|found| Mistake {
+    let errors = error.diagnostics.iter().map(|found| Diagnostic {
         line: found.line,
         column: found.column,
         message: found.message.clone(),
         help: found.help.clone(),
     });
-    let errors = mistakes.collect();
-    Report { file: file.display().to_string(), valid: false, errors, warnings: Vec::new() }
+    Report { file: file.display().to_string(), valid: false, errors: errors.collect(), warnings: Vec::new() }
 }
 
-/// Loads a configuration. On failure, the message lists all errors, followed by `not_lost`, which states what
+/// Loads a configuration. On failure, the message lists all errors, followed by `impact`, which states what
 /// was not done as a result.
-pub(crate) fn load(file: &Path, not_lost: &str) -> Result<Config, Failure> {
+pub(crate) fn load(file: &Path, impact: &str) -> Result<Config, CliError> {
     Config::load(file).map_err(|error| match error {
-        LoadError::Refused(error) => refused(&error, not_lost),
+        LoadError::Refused(error) => invalid_config(&error, impact),
         LoadError::Unreadable(_, ref cause) => {
             let exit = match cause.kind() {
                 io::ErrorKind::NotFound => Exit::NotFound,
                 _ => Exit::Failed,
             };
             let help = "`ashlar config defaults` prints a template";
-            Failure::shown(exit, format_args!("{error}\n  {not_lost}\n  help: {help}"))
+            CliError::preformatted(exit, format_args!("{error}\n  {impact}\n  help: {help}"))
         }
     })
 }
 
-fn refused(error: &ConfigError, not_lost: &str) -> Failure {
-    let mistakes = output::count(error.diagnostics.len() as u64, "error");
-    Failure::shown(Exit::Usage, format_args!("{error}\n\n{}: {mistakes}; {not_lost}", error.file))
+fn invalid_config(error: &ConfigError, impact: &str) -> CliError {
+    let errors = output::count(error.diagnostics.len() as u64, "error");
+    CliError::preformatted(Exit::Usage, format_args!("{error}\n\n{}: {errors}; {impact}", error.file))
 }

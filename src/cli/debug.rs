@@ -18,7 +18,7 @@ use ashlar_runtime::{
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 use super::output::{self, count};
 use super::{Global, operation, volume};
 
@@ -64,7 +64,7 @@ pub(crate) struct Dump {
     #[arg(long, value_name = "PATH")]
     device: PathBuf,
     #[command(subcommand)]
-    what: Structure,
+    structure: Structure,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
@@ -83,19 +83,19 @@ enum Structure {
     /// The contents of a segment
     Segment {
         /// The segment, as listed by `dump slots`
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
+        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
     },
     /// The newest checkpoint of a group's lane, with all its parts
     Checkpoint {
         /// The group and lane
-        #[arg(value_name = "GROUP/LANE", value_parser = lane)]
+        #[arg(value_name = "GROUP/LANE", value_parser = parse_lane)]
         lane: (LaneKey, u16),
     },
     /// A page of a volume's map, with its entries
     Page {
         /// The segment that a root or an entry points to
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
+        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
         /// The byte offset of the page in the segment
         byte: u32,
@@ -103,7 +103,7 @@ enum Structure {
     /// A record, batch or checkpoint with all its fields
     Record {
         /// The segment, as listed by `dump slots`
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = segment)]
+        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
         /// The byte offset in the segment, as shown by `dump segment`
         byte: u32,
@@ -111,19 +111,19 @@ enum Structure {
 }
 
 /// Parses `GROUP/LANE`, with the group in hexadecimal.
-fn lane(text: &str) -> Result<(LaneKey, u16), String> {
-    let wrong = || format!("`{text}` is not GROUP/LANE, such as 00c0ffee00c0ffee/0");
-    let (group, lane) = text.split_once('/').ok_or_else(wrong)?;
-    let group = u64::from_str_radix(group, 16).map_err(|_| wrong())?;
-    Ok((LaneKey(group), lane.parse().map_err(|_| wrong())?))
+fn parse_lane(text: &str) -> Result<(LaneKey, u16), String> {
+    let invalid = || format!("`{text}` is not GROUP/LANE, such as 00c0ffee00c0ffee/0");
+    let (group, lane) = text.split_once('/').ok_or_else(invalid)?;
+    let group = u64::from_str_radix(group, 16).map_err(|_| invalid())?;
+    Ok((LaneKey(group), lane.parse().map_err(|_| invalid())?))
 }
 
 /// Parses `GROUP/LANE/SEGMENT`, with the group in hexadecimal.
-fn segment(text: &str) -> Result<(LaneKey, u16, SegmentId), String> {
-    let wrong = || format!("`{text}` is not GROUP/LANE/SEGMENT, such as 00c0ffee00c0ffee/0/7");
-    let (of, number) = text.rsplit_once('/').ok_or_else(wrong)?;
-    let (group, lane) = lane(of).map_err(|_| wrong())?;
-    Ok((group, lane, SegmentId(number.parse().map_err(|_| wrong())?)))
+fn parse_segment(text: &str) -> Result<(LaneKey, u16, SegmentId), String> {
+    let invalid = || format!("`{text}` is not GROUP/LANE/SEGMENT, such as 00c0ffee00c0ffee/0/7");
+    let (prefix, number) = text.rsplit_once('/').ok_or_else(invalid)?;
+    let (group, lane) = parse_lane(prefix).map_err(|_| invalid())?;
+    Ok((group, lane, SegmentId(number.parse().map_err(|_| invalid())?)))
 }
 
 impl From<Structure> for What {
@@ -145,7 +145,7 @@ impl From<Structure> for What {
     }
 }
 
-pub(crate) fn run(command: DebugCommand, global: &Global) -> Result<ExitCode, Failure> {
+pub(crate) fn run(command: DebugCommand, global: &Global) -> Result<ExitCode, CliError> {
     match command {
         DebugCommand::Check(check) => check.run(global),
         DebugCommand::Dump(dump) => dump.run().map(|()| ExitCode::SUCCESS),
@@ -153,27 +153,27 @@ pub(crate) fn run(command: DebugCommand, global: &Global) -> Result<ExitCode, Fa
 }
 
 /// Opens a device read-only. No node can open it at the same time.
-fn open(path: &Path) -> Result<OpenDevice, Failure> {
+fn open(path: &Path) -> Result<OpenDevice, CliError> {
     let options = OpenOptions { read_only: true, ..OpenOptions::default() };
     OpenDevice::open(path, options).map_err(|error| {
         let exit = match &error {
             OpenError::NotFound { .. } => Exit::NotFound,
-            OpenError::InUse { .. } => Exit::Refused,
+            OpenError::InUse { .. } => Exit::InUse,
             _ => Exit::Failed,
         };
         let help = match exit {
-            Exit::Refused => "stop the node first; this command needs exclusive access to the device",
+            Exit::InUse => "stop the node first; this command needs exclusive access to the device",
             _ => "",
         };
-        Failure::new(exit, format!("cannot read {error}"), help)
+        CliError::new(exit, format!("cannot read {error}"), help)
     })
 }
 
-/// Runs `act` on a reactor of its own.
+/// Runs `task` on a reactor of its own.
 fn on_reactor<T: Send + 'static, F: Future<Output = T> + 'static>(
-    act: impl FnOnce(ReactorEnv) -> F + Send + 'static,
-) -> Result<T, Failure> {
-    let failed = |error: String| Failure::new(Exit::Failed, error, "");
+    task: impl FnOnce(ReactorEnv) -> F + Send + 'static,
+) -> Result<T, CliError> {
+    let failed = |error: String| CliError::new(Exit::Failed, error, "");
     let core = usable_cores().first().copied().unwrap_or(0);
     let config = RuntimeConfig {
         cores: vec![core],
@@ -182,7 +182,7 @@ fn on_reactor<T: Send + 'static, F: Future<Output = T> + 'static>(
         ..RuntimeConfig::default()
     };
     let runtime = Runtime::<()>::start(config).map_err(|error| failed(error.to_string()))?;
-    let done = runtime.reactors()[0].call(move |env, _| act(env)).wait();
+    let done = runtime.reactors()[0].call(move |env, _| task(env)).wait();
     done.map_err(|error| failed(error.to_string()))
 }
 
@@ -192,11 +192,11 @@ fn attach(devices: Vec<(String, OpenDevice)>, env: &ReactorEnv) -> std::io::Resu
 }
 
 impl Check {
-    fn run(mut self, global: &Global) -> Result<ExitCode, Failure> {
+    fn run(mut self, global: &Global) -> Result<ExitCode, CliError> {
         if self.device.is_empty() && self.data.is_none() {
-            return ask_node(self.group, global);
+            return check_online(self.group, global);
         }
-        let state = self.data.as_deref().map(state_in).transpose()?;
+        let state = self.data.as_deref().map(load_state).transpose()?;
         if self.device.is_empty() {
             let devices = state.iter().flat_map(|state| state.devices().values());
             self.device =
@@ -204,31 +204,31 @@ impl Check {
         }
         let mut devices = Vec::new();
         for path in &self.device {
-            devices.push((volume::absolute(path, "device")?, open(path)?));
+            devices.push((volume::absolute_path(path, "device")?, open(path)?));
         }
-        let known = state.as_ref().map(known_of_groups).unwrap_or_default();
+        let known = state.as_ref().map(recovery_metadata).unwrap_or_default();
         let checked = on_reactor(move |env| async move {
             let devices = attach(devices, &env)?;
             Ok::<_, std::io::Error>(debug::check_with(&env, devices, known).await)
         })?;
-        let report = checked.map_err(|error| Failure::new(Exit::Failed, error, ""))?;
-        output::show(global.output, &as_json(&report), |_| as_text(&report))?;
+        let report = checked.map_err(|error| CliError::new(Exit::Failed, error, ""))?;
+        output::show(global.output, &offline_report_json(&report), |_| offline_report_text(&report))?;
         Ok(if report.is_sound() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
 /// Runs a check on the running node and prints the results.
-fn ask_node(group: Option<String>, global: &Global) -> Result<ExitCode, Failure> {
+fn check_online(group: Option<String>, global: &Global) -> Result<ExitCode, CliError> {
     let client = global.client();
     let operation = client.start_check(&CheckRequest { group })?;
     let ended = operation::follow(operation.id, global)?;
     let view = client.check(operation.id)?;
-    output::show(global.output, &view, check_text)?;
-    operation::succeeded(&ended)?;
+    output::show(global.output, &view, online_report_text)?;
+    operation::ensure_succeeded(&ended)?;
     Ok(if view.healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn check_text(view: &CheckView) -> String {
+fn online_report_text(view: &CheckView) -> String {
     let group = |group: &CheckedGroupView| {
         format!(
             "group {}: {}, {}, {} read; space accounting of {} verified",
@@ -240,13 +240,13 @@ fn check_text(view: &CheckView) -> String {
         )
     };
     let mut lines: Vec<_> = view.groups.iter().map(group).collect();
-    lines.extend(view.corruptions.iter().map(|damage| {
-        let word = if damage.repaired { "repaired" } else { "corrupt" };
-        format!("{word}: {}", damage.description)
+    lines.extend(view.corruptions.iter().map(|corruption| {
+        let label = if corruption.repaired { "repaired" } else { "corrupt" };
+        format!("{label}: {}", corruption.description)
     }));
-    let damaged =
-        view.corruptions.iter().filter(|damage| !damage.repaired).count() as u64 + view.unlisted_corruptions;
-    lines.push(match damaged {
+    let unrepaired = view.corruptions.iter().filter(|corruption| !corruption.repaired).count() as u64
+        + view.unlisted_corruptions;
+    lines.push(match unrepaired {
         0 if view.state == OperationState::Failed => "the data that was checked is intact".to_owned(),
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number, "corruption")),
@@ -254,38 +254,38 @@ fn check_text(view: &CheckView) -> String {
     lines.join("\n")
 }
 
-/// Loads the control state in `folder`. Works on a copy of the file, because opening a store may write to it.
-fn state_in(folder: &Path) -> Result<State, Failure> {
-    let file = folder.join(FILE_NAME);
-    let cannot = |error: std::io::Error| {
+/// Loads the control state in `dir`. Works on a copy of the file, because opening a store may write to it.
+fn load_state(dir: &Path) -> Result<State, CliError> {
+    let file = dir.join(FILE_NAME);
+    let read_error = |error: std::io::Error| {
         let exit = if error.kind() == std::io::ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
-        Failure::new(exit, format!("cannot read the control state {}: {error}", file.display()), "")
+        CliError::new(exit, format!("cannot read the control state {}: {error}", file.display()), "")
     };
-    let copy = tempfile::tempdir().map_err(cannot)?;
+    let copy = tempfile::tempdir().map_err(read_error)?;
     let path = copy.path().join(FILE_NAME);
-    std::fs::copy(&file, &path).map_err(cannot)?;
+    std::fs::copy(&file, &path).map_err(read_error)?;
     // Also copy the failed-command marker. Earlier releases did not create one.
     let _ = std::fs::copy(refused_beside(&file), refused_beside(&path));
     let opened = Store::open(&path);
-    opened.map(|(_, state)| state).map_err(|error| cannot(std::io::Error::other(error.to_string())))
+    opened.map(|(_, state)| state).map_err(|error| read_error(std::io::Error::other(error.to_string())))
 }
 
 /// Collects the replica counts and lane recovery metadata from the control state.
-fn known_of_groups(state: &State) -> Known {
+fn recovery_metadata(state: &State) -> Known {
     let mut known = Known::default();
     for group in state.groups().values() {
-        let copies = group.policy.replicas.into();
-        known.copies.extend(group.lanes().map(|lane| (LaneKey(lane.0), copies)));
+        let replicas = group.policy.replicas.into();
+        known.copies.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
     }
     for (group, lanes) in state.lanes() {
         for (&lane, record) in lanes {
-            known_of(LaneId { key: LaneKey(group.0), index: lane }, record, &mut known);
+            add_lane_record(LaneId { key: LaneKey(group.0), index: lane }, record, &mut known);
         }
     }
     known
 }
 
-fn known_of(lane: LaneId, record: &LaneRecord, known: &mut Known) {
+fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut Known) {
     known.checkpoints.push(CheckpointMin {
         lane,
         epoch: Epoch(record.epoch),
@@ -304,9 +304,9 @@ fn known_of(lane: LaneId, record: &LaneRecord, known: &mut Known) {
 }
 
 impl Dump {
-    fn run(self) -> Result<(), Failure> {
+    fn run(self) -> Result<(), CliError> {
         let device = open(&self.device)?;
-        let what = What::from(self.what);
+        let what = What::from(self.structure);
         let dumped = on_reactor(move |env| async move {
             let device = device.attach(&env).map_err(|error| (Exit::Failed, error.to_string()))?;
             debug::dump(&device, what).await.map_err(|error| {
@@ -317,11 +317,11 @@ impl Dump {
                 (exit, error.to_string())
             })
         })?;
-        output::print(&dumped.map_err(|(exit, why)| Failure::new(exit, why, ""))?)
+        output::print(&dumped.map_err(|(exit, why)| CliError::new(exit, why, ""))?)
     }
 }
 
-fn as_json(report: &StoreCheck) -> Value {
+fn offline_report_json(report: &StoreCheck) -> Value {
     let devices = report.devices.iter().map(|device| {
         json!({
             "path": device.path, "device": device.device, "slots": device.slots, "chunks": device.chunks,
@@ -354,7 +354,7 @@ fn group_name(group: LaneKey) -> String {
     format!("{:016x}", group.0)
 }
 
-fn as_text(report: &StoreCheck) -> String {
+fn offline_report_text(report: &StoreCheck) -> String {
     let mut lines = Vec::new();
     for device in &report.devices {
         lines.push(format!(
@@ -378,8 +378,8 @@ fn as_text(report: &StoreCheck) -> String {
             count(group.replayed, "operation"),
         ));
     }
-    lines.extend(report.notes.iter().map(|found| format!("note: {}", found_line(found))));
-    lines.extend(report.damages.iter().map(|found| format!("corrupt: {}", found_line(found))));
+    lines.extend(report.notes.iter().map(|found| format!("note: {}", finding_line(found))));
+    lines.extend(report.damages.iter().map(|found| format!("corrupt: {}", finding_line(found))));
     lines.push(match report.damages.len() {
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number as u64, "corruption")),
@@ -388,16 +388,16 @@ fn as_text(report: &StoreCheck) -> String {
 }
 
 /// Formats one finding as its location followed by its description.
-fn found_line(found: &Found) -> String {
-    let mut places = Vec::new();
-    places.extend(found.device.clone());
-    places.extend(found.key.map(|group| format!("group {}", group_name(group))));
-    places.extend(found.volume.map(|volume| format!("volume {}", volume.0)));
-    places.extend(found.snapshot.map(|snapshot| format!("snapshot {snapshot}")));
-    places.extend(found.block.map(|block| format!("block {block}")));
-    places.extend(found.segment.map(|segment| format!("segment {segment}")));
-    places.extend(found.byte.map(|byte| format!("byte {byte}")));
-    format!("{}: {}", places.join(", "), found.what)
+fn finding_line(found: &Found) -> String {
+    let mut location = Vec::new();
+    location.extend(found.device.clone());
+    location.extend(found.key.map(|group| format!("group {}", group_name(group))));
+    location.extend(found.volume.map(|volume| format!("volume {}", volume.0)));
+    location.extend(found.snapshot.map(|snapshot| format!("snapshot {snapshot}")));
+    location.extend(found.block.map(|block| format!("block {block}")));
+    location.extend(found.segment.map(|segment| format!("segment {segment}")));
+    location.extend(found.byte.map(|byte| format!("byte {byte}")));
+    format!("{}: {}", location.join(", "), found.what)
 }
 
 #[cfg(test)]
@@ -405,11 +405,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_are_named_as_they_are_printed() {
-        assert_eq!(segment("00c0ffee/0/7"), Ok((LaneKey(0xC0_FFEE), 0, SegmentId(7))));
-        assert_eq!(lane("11/2"), Ok((LaneKey(0x11), 2)));
-        for wrong in ["", "7", "x/0/7", "1/2", "1/2/3/4", "1/70000/3"] {
-            assert!(segment(wrong).is_err(), "{wrong}");
+    fn segment_names_parse_as_printed() {
+        assert_eq!(parse_segment("00c0ffee/0/7"), Ok((LaneKey(0xC0_FFEE), 0, SegmentId(7))));
+        assert_eq!(parse_lane("11/2"), Ok((LaneKey(0x11), 2)));
+        for invalid in ["", "7", "x/0/7", "1/2", "1/2/3/4", "1/70000/3"] {
+            assert!(parse_segment(invalid).is_err(), "{invalid}");
         }
     }
 }

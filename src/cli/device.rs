@@ -9,8 +9,8 @@ use clap::{Args, Subcommand};
 use uuid::Uuid;
 
 use super::bind::Bind;
-use super::failure::Failure;
-use super::output::{age_since, bytes_or_dash, fields, or_dash};
+use super::error::CliError;
+use super::output::{bytes_or_dash, fields, or_dash, time_ago};
 use super::{Global, operation, output, volume};
 
 #[derive(Debug, Subcommand)]
@@ -58,13 +58,13 @@ pub(crate) struct Remove {
     watch: bool,
 }
 
-pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         DeviceCommand::Add(add) => add.run(global),
         DeviceCommand::List => output::show(global.output, &client.devices()?, list_table),
         DeviceCommand::Show { device } => {
-            output::show(global.output, &client.device(&named(&device)?)?, show_table)
+            output::show(global.output, &client.device(&device_key(&device)?)?, show_table)
         }
         DeviceCommand::Remove(remove) => remove.run(global),
         DeviceCommand::Bind(bind) => bind.bind(),
@@ -73,16 +73,16 @@ pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), Failure
 }
 
 /// Converts a device argument for the API: a UUID is unchanged, and a path is made absolute.
-fn named(device: &str) -> Result<String, Failure> {
+fn device_key(device: &str) -> Result<String, CliError> {
     match device.parse::<Uuid>() {
         Ok(_) => Ok(device.to_owned()),
-        Err(_) => volume::absolute(Path::new(device), "device"),
+        Err(_) => volume::absolute_path(Path::new(device), "device"),
     }
 }
 
 impl Add {
-    fn run(self, global: &Global) -> Result<(), Failure> {
-        let path = volume::absolute(&self.path, "device")?;
+    fn run(self, global: &Global) -> Result<(), CliError> {
+        let path = volume::absolute_path(&self.path, "device")?;
         if self.force {
             output::confirm(
                 global.yes,
@@ -98,21 +98,21 @@ impl Add {
 }
 
 /// Message for a device that is removed by force.
-const FORGOTTEN: &str = "will be removed; data that has no other replica will be lost";
+const FORCED_REMOVAL: &str = "will be removed; data that has no other replica will be lost";
 
 impl Remove {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
-        let device = client.device(&named(&self.device)?)?;
+        let device = client.device(&device_key(&self.device)?)?;
         let path = &device.path;
-        let fate = match device.state {
-            DeviceState::Active if self.force && device.fault.is_some() => FORGOTTEN,
+        let effect = match device.state {
+            DeviceState::Active if self.force && device.fault.is_some() => FORCED_REMOVAL,
             DeviceState::Active | DeviceState::Draining => "will be drained and closed; volumes stay online",
-            DeviceState::Failed if self.force => FORGOTTEN,
+            DeviceState::Failed if self.force => FORCED_REMOVAL,
             DeviceState::Failed => "will be drained of all readable data and closed; volumes stay online",
             DeviceState::Removed => "will be removed from the list; it holds no data",
         };
-        output::confirm(global.yes, &format!("Device {path} {fate}."))?;
+        output::confirm(global.yes, &format!("Device {path} {effect}."))?;
         let Some(started) = client.remove_device(&device.id.to_string(), self.force)? else {
             return output::show(global.output, &device, |device| format!("removed {}", device.path));
         };
@@ -148,8 +148,10 @@ fn backend(backend: Option<DeviceBackend>) -> String {
 }
 
 /// Formats an I/O backend with its fallback reason.
-pub(super) fn route(taken: Option<DeviceBackend>, fallback_reason: Option<&str>) -> String {
-    fallback_reason.iter().fold(backend(taken), |backend, why| format!("{backend}\nfallback reason: {why}"))
+pub(super) fn backend_details(selected: Option<DeviceBackend>, fallback_reason: Option<&str>) -> String {
+    fallback_reason
+        .iter()
+        .fold(backend(selected), |backend, reason| format!("{backend}\nfallback reason: {reason}"))
 }
 
 fn list_table(list: &DeviceList) -> String {
@@ -172,12 +174,12 @@ fn list_table(list: &DeviceList) -> String {
 fn fallback_reasons(devices: &[DeviceView]) -> String {
     let mut reasons: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for device in devices {
-        if let Some(why) = &device.fallback_reason {
-            reasons.entry(why).or_default().push(&device.path);
+        if let Some(reason) = &device.fallback_reason {
+            reasons.entry(reason).or_default().push(&device.path);
         }
     }
-    let line = |(why, paths): (&str, Vec<&str>)| {
-        format!("\n{}", output::printable(format!("fallback reason for {}: {why}", paths.join(", "))))
+    let line = |(reason, paths): (&str, Vec<&str>)| {
+        format!("\n{}", output::printable(format!("fallback reason for {}: {reason}", paths.join(", "))))
     };
     reasons.into_iter().map(line).collect()
 }
@@ -189,10 +191,10 @@ fn show_table(device: &DeviceView) -> String {
         ("Used", bytes_or_dash(device.space.used_bytes)),
         ("Reserved", bytes_or_dash(device.space.reserved_bytes)),
         ("Free", bytes_or_dash(device.space.free_bytes)),
-        ("Backend", route(device.backend, device.fallback_reason.as_deref())),
+        ("Backend", backend_details(device.backend, device.fallback_reason.as_deref())),
         ("State", state(device)),
         ("Fault", or_dash(device.fault.clone().unwrap_or_default())),
-        ("Added", age_since(device.added_ms)),
+        ("Added", time_ago(device.added_ms)),
         ("UUID", device.id.to_string()),
     ])
 }

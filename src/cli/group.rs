@@ -5,7 +5,7 @@ use ashlar_config::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 
-use super::failure::Failure;
+use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
 use super::{Global, output};
 
@@ -28,19 +28,19 @@ pub(crate) struct Set {
     /// The group
     group: String,
     /// Block compression: zstd compresses better than lz4, but uses more CPU for writes and reads
-    #[arg(long, value_name = "ALGORITHM", required = true, value_parser = compression())]
+    #[arg(long, value_name = "ALGORITHM", required = true, value_parser = compression_parser())]
     compress: Compression,
 }
 
 /// Returns the parser for compression algorithm names.
-pub(crate) fn compression() -> impl TypedValueParser<Value = Compression> {
+pub(crate) fn compression_parser() -> impl TypedValueParser<Value = Compression> {
     PossibleValuesParser::new(Compression::ALL.map(Compression::as_str)).map(|word| {
         let found = Compression::ALL.into_iter().find(|compression| compression.as_str() == word);
         found.expect("clap accepts only the listed values")
     })
 }
 
-pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         GroupCommand::List => output::show(global.output, &client.groups()?, list_table),

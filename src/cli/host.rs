@@ -3,10 +3,10 @@
 use ashlar_cluster::api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::chap::{Drawn, SecretSource, show_once};
-use super::failure::Failure;
-use super::limits::{self, LimitArgs};
-use super::output::{age_since, fields, or_dash};
+use super::chap::{SecretPair, SecretSource, show_once};
+use super::error::CliError;
+use super::output::{fields, or_dash, time_ago};
+use super::qos::{self, QosArgs};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -49,13 +49,13 @@ pub(crate) struct Add {
     #[arg(long)]
     iqn: Option<String>,
     #[command(flatten)]
-    secrets: Secrets,
+    secrets: SecretArgs,
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: QosArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(group(limits::group().args(["nqn", "iqn", "chap_user"])))]
+#[command(group(qos::arg_group().args(["nqn", "iqn", "chap_user"])))]
 pub(crate) struct Set {
     /// The host
     host: String,
@@ -69,7 +69,7 @@ pub(crate) struct Set {
     #[arg(long, value_name = "USER")]
     chap_user: Option<String>,
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: QosArgs,
 }
 
 #[derive(Args, Debug)]
@@ -77,7 +77,7 @@ pub(crate) struct Rotate {
     /// The host
     host: String,
     #[command(flatten)]
-    secrets: Secrets,
+    secrets: SecretArgs,
     /// Disable CHAP
     #[arg(long, conflicts_with_all = ["chap", "chap_user", "chap_secret_file", "mutual", "mutual_secret_file"])]
     no_chap: bool,
@@ -85,7 +85,7 @@ pub(crate) struct Rotate {
 
 /// Options that select CHAP secrets and their sources.
 #[derive(Args, Debug)]
-struct Secrets {
+struct SecretArgs {
     /// Require CHAP at iSCSI login, with a generated secret that is shown only once
     #[arg(long)]
     chap: bool,
@@ -105,7 +105,7 @@ struct Secrets {
     mutual_secret_file: Option<SecretSource>,
 }
 
-impl Secrets {
+impl SecretArgs {
     fn wants_chap(&self) -> bool {
         self.chap || self.chap_secret_file.is_some() || self.chap_user.is_some()
     }
@@ -115,16 +115,16 @@ impl Secrets {
     }
 
     /// Generates or reads the secrets for the requested directions.
-    fn make(&self, chap: bool, mutual: bool) -> Result<Drawn, Failure> {
-        SecretSource::check_both(self.chap_secret_file.as_ref(), self.mutual_secret_file.as_ref())?;
-        Drawn::make(
+    fn resolve(&self, chap: bool, mutual: bool) -> Result<SecretPair, CliError> {
+        SecretSource::check_single_stdin(self.chap_secret_file.as_ref(), self.mutual_secret_file.as_ref())?;
+        SecretPair::resolve(
             chap.then_some(self.chap_secret_file.as_ref()),
             mutual.then_some(self.mutual_secret_file.as_ref()),
         )
     }
 }
 
-pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         HostCommand::Add(add) => add.run(global),
@@ -139,7 +139,7 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), Failure> 
                 host = client.set_chap(&set.host, &request)?;
             }
             output::show(global.output, &host, |host| {
-                let limits = format!("limits of {}: {}", host.name, limits::words(&host.limits));
+                let limits = format!("limits of {}: {}", host.name, qos::summary(&host.limits));
                 if names { show_table(host) } else { limits }
             })
         }
@@ -154,26 +154,26 @@ pub(crate) fn run(command: HostCommand, global: &Global) -> Result<(), Failure> 
 }
 
 impl Add {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    fn run(self, global: &Global) -> Result<(), CliError> {
         let mutual = self.secrets.wants_mutual();
-        let drawn = self.secrets.make(self.secrets.wants_chap() || mutual, mutual)?;
+        let secrets = self.secrets.resolve(self.secrets.wants_chap() || mutual, mutual)?;
         let host = global.client().create_host(&CreateHostRequest {
             name: self.name,
             nqn: self.nqn,
             iqn: self.iqn,
-            chap_secret: drawn.chap.secret(),
-            mutual_chap_secret: drawn.mutual.secret(),
+            chap_secret: secrets.chap.value(),
+            mutual_chap_secret: secrets.mutual.value(),
             chap_user: self.secrets.chap_user,
             limits: self.limits.limits(),
         });
-        let host = host.map_err(|error| drawn.not_taken(error))?;
+        let host = host.map_err(|error| secrets.request_error(error))?;
         let added = format!("added {0}; grant it access with: ashlar target allow TARGET {0}", host.name);
-        show_once(global.output, &host, added, &drawn)
+        show_once(global.output, &host, added, &secrets)
     }
 }
 
 impl Rotate {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    fn run(self, global: &Global) -> Result<(), CliError> {
         let (client, name) = (global.client(), &self.host);
         if self.no_chap {
             output::confirm(global.yes, &format!("CHAP will be disabled for host {name}."))?;
@@ -186,15 +186,15 @@ impl Rotate {
             let mode = client.host(name)?.chap;
             (chap, mutual) = (true, mode == ChapMode::Mutual);
         }
-        let drawn = self.secrets.make(chap, mutual)?;
+        let secrets = self.secrets.resolve(chap, mutual)?;
         let request = ChapRequest {
-            chap_secret: drawn.chap.secret(),
-            mutual_chap_secret: drawn.mutual.secret(),
+            chap_secret: secrets.chap.value(),
+            mutual_chap_secret: secrets.mutual.value(),
             chap_user: self.secrets.chap_user,
         };
-        let host = client.set_chap(name, &request).map_err(|error| drawn.not_taken(error))?;
+        let host = client.set_chap(name, &request).map_err(|error| secrets.request_error(error))?;
         let done = format!("{} has new CHAP secrets, effective from its next login", host.name);
-        show_once(global.output, &host, done, &drawn)
+        show_once(global.output, &host, done, &secrets)
     }
 }
 
@@ -224,11 +224,11 @@ fn show_table(host: &HostView) -> String {
         ("IQN", or_dash(host.iqn.clone().unwrap_or_default())),
         ("CHAP", host.chap.as_str().to_owned()),
         ("CHAP user", or_dash(host.chap_user.clone().unwrap_or_default())),
-        limits::row(&host.limits),
+        qos::row(&host.limits),
         ("Targets", or_dash(host.targets.join("\n"))),
         ("Controllers", host.controllers.to_string()),
         ("Sessions", host.sessions.to_string()),
-        ("Added", age_since(host.created_ms)),
+        ("Added", time_ago(host.created_ms)),
         ("UUID", host.id.to_string()),
     ])
 }

@@ -6,12 +6,12 @@ mod config;
 mod connect_help;
 mod debug;
 mod device;
-mod failure;
+mod error;
 mod group;
 mod host;
-mod limits;
 mod operation;
 mod output;
+mod qos;
 mod shell;
 mod snapshot;
 mod status;
@@ -26,11 +26,11 @@ use ashlar_cluster::client::Client;
 use ashlar_config::Config;
 use clap::{Args, Parser, Subcommand};
 
-use failure::Failure;
+use error::CliError;
 use output::Format;
 
 /// Where `ashlar serve` keeps its state when neither a file nor a directory is given.
-const EMBEDDED_DATA: &str = "ashlar-data";
+const DEFAULT_DATA_DIR: &str = "ashlar-data";
 
 /// Ashlar: a software-defined block store.
 ///
@@ -140,17 +140,17 @@ pub(crate) fn main() -> ExitCode {
     let cli = Cli::parse();
     match run(cli) {
         Ok(code) => code,
-        Err(failure) => {
-            output::note(&failure.to_string());
-            failure.exit_code()
+        Err(error) => {
+            output::print_stderr(&error.to_string());
+            error.exit_code()
         }
     }
 }
 
-fn run(cli: Cli) -> Result<ExitCode, Failure> {
+fn run(cli: Cli) -> Result<ExitCode, CliError> {
     let global = cli.global;
     if !matches!(cli.command, Command::Serve(_)) {
-        report_panics_plainly();
+        install_panic_hook();
     }
     match cli.command {
         Command::Serve(serve) => {
@@ -176,9 +176,9 @@ fn run(cli: Cli) -> Result<ExitCode, Failure> {
 
 impl Serve {
     /// Returns the effective configuration.
-    fn config(self) -> Result<Config, Failure> {
+    fn config(self) -> Result<Config, CliError> {
         let Some(file) = self.config else {
-            return Ok(Config::embedded(self.data.unwrap_or_else(|| EMBEDDED_DATA.into())));
+            return Ok(Config::embedded(self.data.unwrap_or_else(|| DEFAULT_DATA_DIR.into())));
         };
         let mut config = config::load(&file, "the node was not started")?;
         if let Some(data) = self.data {
@@ -189,9 +189,9 @@ impl Serve {
 }
 
 /// Installs a panic hook for short commands that prints a brief message and exits with 1 instead of 101.
-fn report_panics_plainly() {
+fn install_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        output::note(&format!("error: this is a bug in ashlar: {panic}"));
+        output::print_stderr(&format!("error: this is a bug in ashlar: {panic}"));
         std::process::exit(1);
     }));
 }
@@ -203,12 +203,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn command_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
     #[test]
-    fn serve_takes_the_file_then_the_directory() {
+    fn data_option_overrides_the_configuration_file() {
         let config = |arguments: &[&str]| {
             let words = ["ashlar", "serve"].iter().chain(arguments);
             let Command::Serve(serve) = Cli::try_parse_from(words).unwrap().command else { panic!() };

@@ -9,12 +9,12 @@ use ashlar_config::Bytes;
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::failure::{Exit, Failure};
-use super::output::{age, age_since, bytes_or_dash, fields, or_dash};
+use super::error::{CliError, Exit};
+use super::output::{age, bytes_or_dash, fields, or_dash, time_ago};
 use super::{Global, output};
 
 /// Polling interval for a watched operation.
-const WATCH_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {
@@ -36,7 +36,7 @@ pub(crate) enum OperationCommand {
     },
 }
 
-pub(crate) fn run(command: OperationCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: OperationCommand, global: &Global) -> Result<(), CliError> {
     match command {
         OperationCommand::List => output::show(global.output, &global.client().operations()?, list_table),
         OperationCommand::Show { operation, watch: true } => watch(operation, global),
@@ -50,35 +50,35 @@ pub(crate) fn run(command: OperationCommand, global: &Global) -> Result<(), Fail
 }
 
 /// Waits for an operation to end and prints its outcome.
-pub(crate) fn watch(number: u64, global: &Global) -> Result<(), Failure> {
-    let view = follow(number, global)?;
-    output::show(global.output, &view, sentence)?;
-    succeeded(&view)
+pub(crate) fn watch(id: u64, global: &Global) -> Result<(), CliError> {
+    let view = follow(id, global)?;
+    output::show(global.output, &view, outcome)?;
+    ensure_succeeded(&view)
 }
 
 /// Returns an error if the operation has failed.
-pub(crate) fn succeeded(view: &OperationView) -> Result<(), Failure> {
+pub(crate) fn ensure_succeeded(view: &OperationView) -> Result<(), CliError> {
     match &view.failure {
         None => Ok(()),
         Some(why) => {
             let summary = format!("operation {} failed to {}: {why}", view.id, view.description);
-            Err(Failure::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
+            Err(CliError::new(Exit::Failed, summary, "data that the operation did not reach is unchanged"))
         }
     }
 }
 
 /// Waits for an operation to end. Shows a progress bar on a terminal, and otherwise prints a line whenever
 /// the percentage changes.
-pub(crate) fn follow(number: u64, global: &Global) -> Result<OperationView, Failure> {
+pub(crate) fn follow(id: u64, global: &Global) -> Result<OperationView, CliError> {
     let client = global.client();
-    let mut view = client.operation(number)?;
-    let mut shown = Shown::new(&view);
+    let mut view = client.operation(id)?;
+    let mut display = ProgressDisplay::new(&view);
     while view.state == OperationState::Running {
-        shown.show(&view);
-        sleep(WATCH_PAUSE);
-        view = client.operation(number)?;
+        display.update(&view);
+        sleep(POLL_INTERVAL);
+        view = client.operation(id)?;
     }
-    shown.end();
+    display.finish();
     Ok(view)
 }
 
@@ -101,15 +101,15 @@ fn progress(view: &OperationView) -> String {
 }
 
 /// The progress display of a running operation, on standard error.
-enum Shown {
+enum ProgressDisplay {
     Bar(ProgressBar),
-    Lines { last: Option<u64>, any: bool },
+    Lines { last: Option<u64>, printed: bool },
 }
 
-impl Shown {
+impl ProgressDisplay {
     fn new(view: &OperationView) -> Self {
         if !stderr().is_terminal() {
-            return Self::Lines { last: None, any: false };
+            return Self::Lines { last: None, printed: false };
         }
         let bar = ProgressBar::new(view.total_bytes.unwrap_or(0));
         let style = ProgressStyle::with_template(
@@ -120,30 +120,30 @@ impl Shown {
         Self::Bar(bar)
     }
 
-    fn show(&mut self, view: &OperationView) {
+    fn update(&mut self, view: &OperationView) {
         match self {
             Self::Bar(bar) => {
                 bar.set_length(view.total_bytes.unwrap_or(0));
                 bar.set_position(view.done_bytes.unwrap_or(0));
             }
-            Self::Lines { last, any } => {
+            Self::Lines { last, printed } => {
                 let now = percent(view);
-                if !*any || now != *last {
-                    output::note(&format!("{}: {}", view.description, progress(view)));
+                if !*printed || now != *last {
+                    output::print_stderr(&format!("{}: {}", view.description, progress(view)));
                 }
-                (*last, *any) = (now, true);
+                (*last, *printed) = (now, true);
             }
         }
     }
 
-    fn end(self) {
+    fn finish(self) {
         if let Self::Bar(bar) = self {
             bar.finish_and_clear();
         }
     }
 }
 
-fn sentence(view: &OperationView) -> String {
+fn outcome(view: &OperationView) -> String {
     let time = view.ended_ms.map(|ended| format!(", after {}", age(ended.saturating_sub(view.started_ms))));
     format!("{}: {}{}", view.description, view.state.as_str(), time.unwrap_or_default())
 }
@@ -154,7 +154,7 @@ fn list_table(list: &OperationList) -> String {
             view.id.to_string(),
             view.description.clone(),
             progress(view),
-            age_since(view.started_ms),
+            time_ago(view.started_ms),
             or_dash(view.failure.clone().unwrap_or_default()),
         ]
     });
@@ -168,8 +168,8 @@ fn show_table(view: &OperationView) -> String {
         ("Progress", progress(view)),
         ("Done", bytes_or_dash(view.done_bytes)),
         ("Total", bytes_or_dash(view.total_bytes)),
-        ("Started", age_since(view.started_ms)),
-        ("Ended", view.ended_ms.map_or_else(|| "-".to_owned(), age_since)),
+        ("Started", time_ago(view.started_ms)),
+        ("Ended", view.ended_ms.map_or_else(|| "-".to_owned(), time_ago)),
         ("Error", or_dash(view.failure.clone().unwrap_or_default())),
     ])
 }
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_as_far_as_it_is_known() {
+    fn progress_shows_a_percentage_if_known() {
         assert_eq!(progress(&view(Some(1 << 30), Some(3 << 30))), "33 % of 3 GiB");
         assert_eq!(progress(&view(Some(5), Some(0))), "100 % of 0 B");
         assert_eq!(progress(&view(Some(u64::MAX), Some(u64::MAX))), "100 % of 16 EiB");
@@ -200,6 +200,6 @@ mod tests {
         let done =
             OperationView { state: OperationState::Done, ended_ms: Some(61_000), ..view(Some(1), Some(1)) };
         assert_eq!(progress(&done), "done");
-        assert_eq!(sentence(&done), "drain device /dev/x: done, after 1 min 1 s");
+        assert_eq!(outcome(&done), "drain device /dev/x: done, after 1 min 1 s");
     }
 }

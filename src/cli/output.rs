@@ -8,7 +8,7 @@ use ashlar_config::Bytes;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 
 /// Output format: human-readable tables, or the API's JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -24,11 +24,11 @@ pub(crate) fn show<T: Serialize>(
     format: Format,
     value: &T,
     table: impl FnOnce(&T) -> String,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let text = match format {
         Format::Table => table(value),
         Format::Json => serde_json::to_string_pretty(value).map_err(|error| {
-            Failure::new(Exit::Failed, format_args!("cannot format the response as JSON: {error}"), "")
+            CliError::new(Exit::Failed, format_args!("cannot format the response as JSON: {error}"), "")
         })?,
     };
     print(&text)
@@ -37,34 +37,34 @@ pub(crate) fn show<T: Serialize>(
 /// Prints `text` to standard output, adding a final newline to non-empty text that lacks one.
 ///
 /// A broken pipe (`| head`) is not an error.
-pub(crate) fn print(text: &str) -> Result<(), Failure> {
+pub(crate) fn print(text: &str) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     let newline = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
     let written = write!(stdout, "{text}{newline}").and_then(|()| stdout.flush());
     match written {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::new(Exit::Failed, format_args!("cannot write to standard output: {error}"), ""))
+            Err(CliError::new(Exit::Failed, format_args!("cannot write to standard output: {error}"), ""))
         }
         _ => Ok(()),
     }
 }
 
 /// Prints a message to standard error.
-pub(crate) fn note(text: &str) {
+pub(crate) fn print_stderr(text: &str) {
     // Ignore write errors: standard error may have been closed on purpose.
     let _ = writeln!(io::stderr(), "{text}");
 }
 
 /// Succeeds only if `--yes` was given or the user confirms at a terminal. `action` is a sentence that states
 /// the consequences.
-pub(crate) fn confirm(yes: bool, action: &str) -> Result<(), Failure> {
+pub(crate) fn confirm(yes: bool, action: &str) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }
     if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
         let summary =
             format!("{action} This needs confirmation, but there is no terminal; nothing was changed");
-        return Err(Failure::new(Exit::Usage, summary, "repeat the command with --yes"));
+        return Err(CliError::new(Exit::Usage, summary, "repeat the command with --yes"));
     }
     let _ = write!(io::stderr(), "{action} Type yes to continue: ");
     let mut answer = String::new();
@@ -72,7 +72,7 @@ pub(crate) fn confirm(yes: bool, action: &str) -> Result<(), Failure> {
     if read.is_ok() && matches!(answer.trim(), "yes" | "y") {
         return Ok(());
     }
-    Err(Failure::new(Exit::Failed, "not confirmed; nothing was changed", ""))
+    Err(CliError::new(Exit::Failed, "not confirmed; nothing was changed", ""))
 }
 
 /// Formats a table with a header. Columns are left-aligned, except for those in `right`.
@@ -139,20 +139,20 @@ pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
 
 /// Formats scrub progress, the age of the last pass and the corruption count.
 pub(crate) fn scrub(scrub: ScrubView) -> String {
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     if scrub.running {
-        let part = u128::from(scrub.done_bytes) * 100 / u128::from(scrub.total_bytes.max(1));
-        said.push(format!("{part} % of {} verified", Bytes::new(scrub.total_bytes).rounded()));
+        let percent = u128::from(scrub.done_bytes) * 100 / u128::from(scrub.total_bytes.max(1));
+        parts.push(format!("{percent} % of {} verified", Bytes::new(scrub.total_bytes).rounded()));
     }
-    said.push(match scrub.last_pass_age_ms {
+    parts.push(match scrub.last_pass_age_ms {
         Some(ended) => format!("last pass ended {} ago", age(ended)),
         None => "no pass completed since startup".to_owned(),
     });
-    said.push(match scrub.corruptions {
+    parts.push(match scrub.corruptions {
         0 => "no corruption".to_owned(),
-        damaged => count(damaged, "corruption"),
+        corruptions => count(corruptions, "corruption"),
     });
-    said.join(", ")
+    parts.join(", ")
 }
 
 /// Formats a count with its noun: `1 volume`, `2 volumes`.
@@ -176,7 +176,7 @@ pub(crate) fn age(ms: u64) -> String {
 }
 
 /// Formats the time elapsed since `ms`, which is in milliseconds since 1970 UTC.
-pub(crate) fn age_since(ms: u64) -> String {
+pub(crate) fn time_ago(ms: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     // The node's clock may be ahead of this machine's.
@@ -188,19 +188,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_line_up() {
+    fn table_columns_are_aligned() {
         let rows = vec![["db".to_owned(), "10 GiB".to_owned()], ["logs\u{7}".to_owned(), "1 TB".to_owned()]];
         assert_eq!(table(["NAME", "SIZE"], &[1], rows), "NAME     SIZE\ndb     10 GiB\nlogs     1 TB");
     }
 
     #[test]
-    fn fields_line_up_and_continue() {
+    fn multi_line_fields_are_aligned() {
         let text = fields(vec![("Name", "db".to_owned()), ("Hosts", "a\nb".to_owned())]);
         assert_eq!(text, "Name   db\nHosts  a\n       b\n");
     }
 
     #[test]
-    fn ages_have_two_units_at_most() {
+    fn ages_have_at_most_two_units() {
         assert_eq!(age(0), "0 s");
         assert_eq!(age(59_999), "59 s");
         assert_eq!(age(60_000), "1 min");
@@ -210,18 +210,18 @@ mod tests {
     }
 
     #[test]
-    fn scrubbing_is_told_as_far_as_it_has_come() {
-        let rests = ScrubView { last_pass_age_ms: Some(7_200_000), ..ScrubView::default() };
-        assert_eq!(scrub(rests), "last pass ended 2 h ago, no corruption");
-        let runs =
-            ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, corruptions: 2, ..rests };
-        assert_eq!(scrub(runs), "33 % of 3 GiB verified, last pass ended 2 h ago, 2 corruptions");
+    fn scrub_summary_shows_progress_age_and_corruptions() {
+        let idle = ScrubView { last_pass_age_ms: Some(7_200_000), ..ScrubView::default() };
+        assert_eq!(scrub(idle), "last pass ended 2 h ago, no corruption");
+        let running =
+            ScrubView { running: true, done_bytes: 1 << 30, total_bytes: 3 << 30, corruptions: 2, ..idle };
+        assert_eq!(scrub(running), "33 % of 3 GiB verified, last pass ended 2 h ago, 2 corruptions");
         let first = ScrubView { running: true, ..ScrubView::default() };
         assert_eq!(scrub(first), "0 % of 0 B verified, no pass completed since startup, no corruption");
     }
 
     #[test]
-    fn counts_agree_in_number() {
+    fn counts_are_pluralized() {
         assert_eq!((count(1, "volume").as_str(), count(0, "volume").as_str()), ("1 volume", "0 volumes"));
     }
 }

@@ -3,7 +3,7 @@
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 
-use super::failure::{Exit, Failure};
+use super::error::{CliError, Exit};
 use super::{Cli, output};
 
 #[derive(Args, Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct Man {
     command: Vec<String>,
 }
 
-pub(crate) fn completions(arguments: &Completions) -> Result<(), Failure> {
+pub(crate) fn completions(arguments: &Completions) -> Result<(), CliError> {
     let shell = match arguments.shell.as_str() {
         "bash" => Shell::Bash,
         "zsh" => Shell::Zsh,
@@ -30,7 +30,7 @@ pub(crate) fn completions(arguments: &Completions) -> Result<(), Failure> {
     output::print(&String::from_utf8_lossy(&script))
 }
 
-pub(crate) fn man(arguments: &Man) -> Result<(), Failure> {
+pub(crate) fn man(arguments: &Man) -> Result<(), CliError> {
     let mut root = Cli::command();
     // Gives every subcommand its full name and the options that all commands have.
     root.build();
@@ -38,12 +38,12 @@ pub(crate) fn man(arguments: &Man) -> Result<(), Failure> {
     for word in &arguments.command {
         command = command.find_subcommand(word).ok_or_else(|| {
             let summary = format!("unknown command `ashlar {}`", arguments.command.join(" "));
-            Failure::new(Exit::Usage, summary, "`ashlar --help` lists the commands")
+            CliError::new(Exit::Usage, summary, "`ashlar --help` lists the commands")
         })?;
     }
     let mut page = Vec::new();
     clap_mangen::Man::new(command.clone()).render(&mut page).map_err(|error| {
-        Failure::new(Exit::Failed, format_args!("cannot render the manual page: {error}"), "")
+        CliError::new(Exit::Failed, format_args!("cannot render the manual page: {error}"), "")
     })?;
     output::print(&String::from_utf8_lossy(&page))
 }

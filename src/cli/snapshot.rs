@@ -7,8 +7,8 @@ use ashlar_config::Bytes;
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::failure::{Exit, Failure};
-use super::output::{age_since, bytes_or_dash, count, fields, or_dash};
+use super::error::{CliError, Exit};
+use super::output::{bytes_or_dash, count, fields, or_dash, time_ago};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -58,7 +58,7 @@ pub(crate) struct Restore {
     force: bool,
 }
 
-pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         SnapshotCommand::Create { snapshot } => {
@@ -80,16 +80,16 @@ pub(crate) fn run(command: SnapshotCommand, global: &Global) -> Result<(), Failu
 }
 
 impl Restore {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let snapshot = client.snapshot(&self.snapshot)?;
-        let volumes: Vec<&str> = snapshot.volumes.iter().map(|held| held.volume.as_str()).collect();
-        let what = format!(
+        let volumes: Vec<&str> = snapshot.volumes.iter().map(|member| member.volume.as_str()).collect();
+        let action = format!(
             "All writes to {} since the snapshot ({}) will be lost.",
             volumes.join(", "),
-            age_since(snapshot.created_ms)
+            time_ago(snapshot.created_ms)
         );
-        output::confirm(global.yes, &what)?;
+        output::confirm(global.yes, &action)?;
         let snapshot = client.restore_snapshot(&self.snapshot, self.force)?;
         output::show(global.output, &snapshot, |snapshot| {
             format!("restored {} to {}", volumes.join(", "), snapshot.name)
@@ -97,7 +97,7 @@ impl Restore {
     }
 }
 
-fn delete(name: &str, global: &Global) -> Result<(), Failure> {
+fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let snapshot = client.snapshot(name)?;
     output::confirm(global.yes, &format!("Snapshot {name} will be deleted; its volumes are not affected."))?;
@@ -110,63 +110,63 @@ fn delete(name: &str, global: &Global) -> Result<(), Failure> {
 
 /// Output of `diff --output json`.
 #[derive(Serialize)]
-struct Differences {
+struct DiffReport {
     volumes: Vec<DiffView>,
 }
 
 impl Diff {
-    fn run(self, client: &Client, global: &Global) -> Result<(), Failure> {
-        let wrong =
-            |error| Failure::new(Exit::Usage, error, "specify GROUP@SNAPSHOT or GROUP@SNAPSHOT/VOLUME");
-        let from: SnapshotVolumeName = self.from.parse().map_err(wrong)?;
+    fn run(self, client: &Client, global: &Global) -> Result<(), CliError> {
+        let usage_error =
+            |error| CliError::new(Exit::Usage, error, "specify GROUP@SNAPSHOT or GROUP@SNAPSHOT/VOLUME");
+        let from: SnapshotVolumeName = self.from.parse().map_err(usage_error)?;
         let snapshot = from.snapshot.to_string();
         let volumes = match &from.volume {
             Some(volume) => vec![volume.to_string()],
-            None => held(&client.snapshot(&snapshot)?),
+            None => volume_names(&client.snapshot(&snapshot)?),
         };
-        let mut all = Differences { volumes: Vec::new() };
+        let mut report = DiffReport { volumes: Vec::new() };
         for volume in volumes {
-            all.volumes.push(whole(client, &snapshot, self.to.as_deref(), &volume)?);
+            report.volumes.push(fetch_diff(client, &snapshot, self.to.as_deref(), &volume)?);
         }
-        output::show(global.output, &all, diff_text)
+        output::show(global.output, &report, diff_text)
     }
 }
 
 /// Returns the names of a snapshot's volumes, without the group prefix.
-fn held(snapshot: &SnapshotView) -> Vec<String> {
-    let names = snapshot.volumes.iter().filter_map(|held| VolumeName::parse(&held.volume).ok());
+fn volume_names(snapshot: &SnapshotView) -> Vec<String> {
+    let names = snapshot.volumes.iter().filter_map(|member| VolumeName::parse(&member.volume).ok());
     names.map(|name| in_group(&name).to_owned()).collect()
 }
 
 /// Fetches all pages of one volume's diff.
-fn whole(client: &Client, from: &str, to: Option<&str>, volume: &str) -> Result<DiffView, Failure> {
-    let mut whole = client.diff(from, to, Some(volume), 0)?;
-    while let Some(offset) = whole.next_offset_bytes {
-        let part = client.diff(from, to, Some(volume), offset)?;
+fn fetch_diff(client: &Client, from: &str, to: Option<&str>, volume: &str) -> Result<DiffView, CliError> {
+    let mut diff = client.diff(from, to, Some(volume), 0)?;
+    while let Some(offset) = diff.next_offset_bytes {
+        let page = client.diff(from, to, Some(volume), offset)?;
         // Stop if the offset does not advance, so that a faulty node cannot cause an endless loop.
-        whole.next_offset_bytes = part.next_offset_bytes.filter(|next| *next > offset);
-        for extent in part.extents {
-            match whole.extents.last_mut() {
+        diff.next_offset_bytes = page.next_offset_bytes.filter(|next| *next > offset);
+        for extent in page.extents {
+            match diff.extents.last_mut() {
                 // Merge an extent that was split at a page boundary.
                 Some(last) if last.offset_bytes + last.length_bytes == extent.offset_bytes => {
                     last.length_bytes += extent.length_bytes;
                 }
-                _ => whole.extents.push(extent),
+                _ => diff.extents.push(extent),
             }
         }
     }
-    Ok(whole)
+    Ok(diff)
 }
 
-fn diff_text(all: &Differences) -> String {
+fn diff_text(report: &DiffReport) -> String {
     let mut rows = Vec::new();
-    for diff in &all.volumes {
+    for diff in &report.volumes {
         for ExtentView { offset_bytes, length_bytes } in &diff.extents {
             rows.push([diff.volume.clone(), offset_bytes.to_string(), length_bytes.to_string()]);
         }
     }
     let mut text = output::table(["VOLUME", "OFFSET", "LENGTH"], &[1, 2], rows);
-    for diff in &all.volumes {
+    for diff in &report.volumes {
         let changed = diff.extents.iter().fold(0_u64, |sum, extent| sum.saturating_add(extent.length_bytes));
         let extents = count(diff.extents.len() as u64, "extent");
         text.push_str(&format!("\n{}: {} in {extents}", diff.volume, Bytes::new(changed).rounded()));
@@ -178,7 +178,7 @@ fn list_table(list: &SnapshotList) -> String {
     let rows = list.snapshots.iter().map(|snapshot| {
         [
             snapshot.name.clone(),
-            age_since(snapshot.created_ms),
+            time_ago(snapshot.created_ms),
             snapshot.volumes.len().to_string(),
             bytes_or_dash(snapshot.exclusive_bytes),
             bytes_or_dash(snapshot.shared_bytes),
@@ -193,10 +193,10 @@ fn show_table(snapshot: &SnapshotView) -> String {
     let volumes = snapshot
         .volumes
         .iter()
-        .map(|held| format!("{} ({})", held.volume, Bytes::new(held.size_bytes).rounded()));
+        .map(|member| format!("{} ({})", member.volume, Bytes::new(member.size_bytes).rounded()));
     fields(vec![
         ("Name", snapshot.name.clone()),
-        ("Created", age_since(snapshot.created_ms)),
+        ("Created", time_ago(snapshot.created_ms)),
         ("Volumes", volumes.collect::<Vec<_>>().join("\n")),
         ("Clones", or_dash(snapshot.clones.join("\n"))),
         ("Exclusive", bytes_or_dash(snapshot.exclusive_bytes)),

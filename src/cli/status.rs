@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use ashlar_cluster::api::{Phase, StatusView};
 use ashlar_config::Bytes;
 
-use super::failure::Failure;
+use super::error::CliError;
 use super::output::{age, count, fields, or_dash, scrub};
 use super::{Global, output};
 
 /// Succeeds only when the node is ready, so that scripts can wait for it.
-pub(crate) fn run(global: &Global) -> Result<ExitCode, Failure> {
+pub(crate) fn run(global: &Global) -> Result<ExitCode, CliError> {
     let status = global.client().status()?;
     output::show(global.output, &status, table)?;
     let ready = status.node.phase == Phase::Ready;

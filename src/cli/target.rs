@@ -10,8 +10,8 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::connect_help;
-use super::failure::Failure;
-use super::output::{age, age_since, fields, or_dash};
+use super::error::CliError;
+use super::output::{age, fields, or_dash, time_ago};
 use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
@@ -82,7 +82,7 @@ pub(crate) enum TargetCommand {
         /// An attached volume; the state applies to all volumes of its group
         volume: String,
         /// The state that hosts see
-        #[arg(value_parser = ana_state())]
+        #[arg(value_parser = ana_state_parser())]
         state: AnaState,
     },
 }
@@ -117,14 +117,14 @@ pub(crate) struct Access {
     any_host: bool,
 }
 
-fn ana_state() -> impl TypedValueParser<Value = AnaState> {
+fn ana_state_parser() -> impl TypedValueParser<Value = AnaState> {
     PossibleValuesParser::new(AnaState::ALL.map(AnaState::as_str)).map(|word| {
         let state = AnaState::ALL.into_iter().find(|state| state.as_str() == word);
         state.expect("clap accepts only the listed values")
     })
 }
 
-pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         TargetCommand::Create(create) => {
@@ -136,7 +136,7 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), Failure
         TargetCommand::Attach { target, volume, nsid } => {
             let request = AttachVolumeRequest { volume: volume.clone(), nsid };
             let target = client.attach_volume(&target, &request)?;
-            output::show(global.output, &target, |target| attached_sentence(target, &volume))
+            output::show(global.output, &target, |target| attached_message(target, &volume))
         }
         TargetCommand::Detach { target, volume } => {
             client.detach_volume(&target, &volume)?;
@@ -148,7 +148,7 @@ pub(crate) fn run(command: TargetCommand, global: &Global) -> Result<(), Failure
         TargetCommand::Deny(access) => access.set(false, global),
         TargetCommand::Listen { target, addresses } => {
             let request = UpdateTargetRequest { any_host: None, listen: Some(addresses) };
-            output::show(global.output, &client.update_target(&target, &request)?, offered_sentence)
+            output::show(global.output, &client.update_target(&target, &request)?, listen_message)
         }
         TargetCommand::List => output::show(global.output, &client.targets()?, list_table),
         TargetCommand::Show { target } => output::show(global.output, &client.target(&target)?, show_table),
@@ -177,7 +177,7 @@ impl Create {
 }
 
 impl Access {
-    fn set(self, allow: bool, global: &Global) -> Result<(), Failure> {
+    fn set(self, allow: bool, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let target = match (&self.host, allow) {
             (Some(host), true) => client.allow_host(&self.target, host)?,
@@ -194,12 +194,12 @@ impl Access {
                  configuration file",
                 target.name
             ),
-            false => format!("{} now allows: {}", target.name, allowed(target)),
+            false => format!("{} now allows: {}", target.name, allowed_hosts(target)),
         })
     }
 }
 
-fn delete(name: &str, force: bool, global: &Global) -> Result<(), Failure> {
+fn delete(name: &str, force: bool, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let target = client.target(name)?;
     output::confirm(global.yes, &format!("Target {name} will be deleted; its volumes are retained."))?;
@@ -209,13 +209,13 @@ fn delete(name: &str, force: bool, global: &Global) -> Result<(), Failure> {
     })
 }
 
-fn attached_sentence(target: &TargetView, volume: &str) -> String {
+fn attached_message(target: &TargetView, volume: &str) -> String {
     let nsid = target.namespaces.iter().find(|namespace| namespace.volume == volume).map(|found| found.nsid);
     let number = nsid.map(|nsid| format!(" as namespace {nsid}")).unwrap_or_default();
     format!("attached {volume} to {}{number}", target.name)
 }
 
-fn offered_sentence(target: &TargetView) -> String {
+fn listen_message(target: &TargetView) -> String {
     let all: Vec<_> =
         target.nvme_addresses.iter().chain(&target.iscsi_addresses).map(ToString::to_string).collect();
     match all.is_empty() {
@@ -225,7 +225,7 @@ fn offered_sentence(target: &TargetView) -> String {
 }
 
 /// Formats the hosts that may connect to `target`.
-pub(crate) fn allowed(target: &TargetView) -> String {
+pub(crate) fn allowed_hosts(target: &TargetView) -> String {
     match (target.any_host, target.hosts.is_empty()) {
         (true, _) => "any host".to_owned(),
         (false, true) => "no host".to_owned(),
@@ -239,7 +239,7 @@ fn list_table(list: &TargetList) -> String {
             target.name.clone(),
             target.nqn.clone(),
             target.namespaces.len().to_string(),
-            allowed(target),
+            allowed_hosts(target),
             target.controllers.len().to_string(),
             target.sessions.len().to_string(),
         ]
@@ -275,13 +275,13 @@ fn show_table(target: &TargetView) -> String {
         ("Serial", target.serial.clone()),
         ("NVMe/TCP", lines(addresses(&target.nvme_addresses))),
         ("iSCSI", lines(addresses(&target.iscsi_addresses))),
-        ("Hosts", allowed(target)),
+        ("Hosts", allowed_hosts(target)),
         ("Volumes", lines(namespaces.collect())),
         ("Paths", lines(groups.collect())),
         ("Controllers", lines(controllers.collect())),
         ("Sessions", lines(sessions.collect())),
         ("Connections", target.connections.to_string()),
-        ("Created", age_since(target.created_ms)),
+        ("Created", time_ago(target.created_ms)),
         ("UUID", target.id.to_string()),
     ])
 }

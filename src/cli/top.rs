@@ -10,7 +10,7 @@ use ashlar_config::Bytes;
 use clap::Args;
 use serde::Serialize;
 
-use super::failure::Failure;
+use super::error::CliError;
 use super::{Global, output};
 
 /// Moves to the top left corner and clears what is below it.
@@ -43,7 +43,7 @@ struct ReactorRate {
     number: u32,
     busy_percent: f64,
     polling_percent: f64,
-    asleep_percent: f64,
+    sleep_percent: f64,
     connections: u64,
 }
 
@@ -66,7 +66,7 @@ struct Latency {
     p99_us: u64,
 }
 
-pub(crate) fn run(top: &Top, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(top: &Top, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let redraws = !top.once && global.output == output::Format::Table && stdout().is_terminal();
     let mut before = client.load()?;
@@ -88,7 +88,7 @@ impl Rates {
         // The counters of a restarted node begin at 0.
         let fresh = LoadView::default();
         let before = if now.uptime_ms < before.uptime_ms { &fresh } else { before };
-        let passed_ms = (now.uptime_ms - before.uptime_ms).max(1);
+        let elapsed_ms = (now.uptime_ms - before.uptime_ms).max(1);
         let reactors = now.reactors.iter().map(|now| {
             let before = before.reactors.iter().find(|before| before.number == now.number);
             ReactorRate::between(&before.copied().unwrap_or_default(), now)
@@ -98,7 +98,7 @@ impl Rates {
             .iter()
             .map(|now| {
                 let before = before.volumes.iter().find(|before| before.name == now.name);
-                VolumeRate::between(before, now, passed_ms)
+                VolumeRate::between(before, now, elapsed_ms)
             })
             .collect();
         volumes.sort_by_key(|volume| {
@@ -117,19 +117,19 @@ impl ReactorRate {
             now.sleep_ns.saturating_sub(before.sleep_ns),
         ];
         let all = parts.iter().sum::<u64>().max(1) as f64;
-        let [busy_percent, polling_percent, asleep_percent] =
+        let [busy_percent, polling_percent, sleep_percent] =
             parts.map(|part| (part as f64 * 1000.0 / all).round() / 10.0);
         let (number, connections) = (now.number, now.connections);
-        Self { number, busy_percent, polling_percent, asleep_percent, connections }
+        Self { number, busy_percent, polling_percent, sleep_percent, connections }
     }
 }
 
 impl VolumeRate {
-    fn between(before: Option<&VolumeLoadView>, now: &VolumeLoadView, passed_ms: u64) -> Self {
+    fn between(before: Option<&VolumeLoadView>, now: &VolumeLoadView, elapsed_ms: u64) -> Self {
         let io = before.map(|before| before.io).unwrap_or_default();
         let rate = |count: fn(&IoCountersView) -> u64| {
             let done = u128::from(count(&now.io).saturating_sub(count(&io)));
-            (done * 1000 / u128::from(passed_ms)) as u64
+            (done * 1000 / u128::from(elapsed_ms)) as u64
         };
         let latency = |of: fn(&VolumeLoadView) -> &LatencyView| Latency::between(before.map(of), of(now));
         Self {
@@ -159,7 +159,7 @@ impl Latency {
             .map(|one| (one.upper_bound_us, one.count.saturating_sub(earlier(one.upper_bound_us))));
         let all: u64 = fresh.clone().map(|(_, count)| count).sum();
         // The upper bound of the bucket that contains the percentile.
-        let share = |percent: u64| {
+        let percentile = |percent: u64| {
             let mut left = (all * percent).div_ceil(100);
             let mut fresh = fresh.clone();
             let found = fresh.find(|&(_, count)| {
@@ -168,7 +168,7 @@ impl Latency {
             });
             found.map(|(upper_bound_us, _)| upper_bound_us)
         };
-        if all == 0 { None } else { Some(Self { p50_us: share(50)?, p99_us: share(99)? }) }
+        if all == 0 { None } else { Some(Self { p50_us: percentile(50)?, p99_us: percentile(99)? }) }
     }
 }
 
@@ -190,7 +190,7 @@ fn table(rates: &Rates) -> String {
             reactor.number.to_string(),
             percent(reactor.busy_percent),
             percent(reactor.polling_percent),
-            percent(reactor.asleep_percent),
+            percent(reactor.sleep_percent),
             reactor.connections.to_string(),
         ]
     });
@@ -238,8 +238,8 @@ mod tests {
     fn load(uptime_ms: u64, busy_ns: u64, reads: u64) -> LoadView {
         let volume = |name: &str, reads| {
             let io = IoCountersView { reads, read_bytes: reads * 4096, ..IoCountersView::default() };
-            let took = |upper_bound_us, count| LatencyBucketView { upper_bound_us, count };
-            let buckets = vec![took(48, reads - reads / 50), took(1536, reads / 50)];
+            let bucket = |upper_bound_us, count| LatencyBucketView { upper_bound_us, count };
+            let buckets = vec![bucket(48, reads - reads / 50), bucket(1536, reads / 50)];
             let read_latency = LatencyView { total_us: 0, buckets };
             VolumeLoadView { name: name.to_owned(), io, read_latency, write_latency: LatencyView::default() }
         };
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_a_second_and_the_busiest_come_first() {
+    fn rates_are_per_second_and_sorted_by_load() {
         let rates = Rates::between(&load(1000, 500, 100), &load(3000, 6500, 1100), 9);
         let volume = |name: &str, reads: u64| VolumeRate {
             name: name.to_owned(),
@@ -267,7 +267,7 @@ mod tests {
             number: 0,
             busy_percent: 75.0,
             polling_percent: 0.0,
-            asleep_percent: 25.0,
+            sleep_percent: 25.0,
             connections: 3,
         };
         assert_eq!(rates.reactors, [reactor]);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_started_anew_counts_from_nothing() {
+    fn counters_restart_with_the_node() {
         let rates = Rates::between(&load(50_000, 9_000_000, 100_000), &load(1000, 3000, 20), 9);
         assert_eq!((rates.volumes[0].reads, rates.volumes[1].reads), (20, 7));
     }

@@ -10,9 +10,9 @@ use ashlar_cluster::state::round_up_to_block;
 use ashlar_config::Bytes;
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::failure::{Exit, Failure};
-use super::limits::{self, LimitArgs};
-use super::output::{age_since, bytes_or_dash, fields, or_dash, space_rows};
+use super::error::{CliError, Exit};
+use super::output::{bytes_or_dash, fields, or_dash, space_rows, time_ago};
+use super::qos::{self, QosArgs};
 use super::{Global, device, group, output};
 
 #[derive(Debug, Subcommand)]
@@ -98,7 +98,7 @@ pub(crate) struct Create {
     thick: bool,
     /// Compress writes to the volume's group: zstd compresses better than lz4, but uses more CPU for writes
     /// and reads. By default the existing group's setting, otherwise none
-    #[arg(long, value_name = "ALGORITHM", conflicts_with = "backing", value_parser = group::compression())]
+    #[arg(long, value_name = "ALGORITHM", conflicts_with = "backing", value_parser = group::compression_parser())]
     compress: Option<Compression>,
     /// Number of replicas of the volume's group, each on a different device; by default that of the existing
     /// group, otherwise 1. Fixed by the group's first volume
@@ -109,22 +109,22 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
     /// Logical block size in bytes: 512 or 4096; by default the image's own, or 512
-    #[arg(long, value_name = "BYTES", value_parser = block_size)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_block_size)]
     block_size: Option<u32>,
     /// Make the volume read-only for hosts
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: QosArgs,
 }
 
 #[derive(Args, Debug)]
-#[command(group(limits::group()))]
+#[command(group(qos::arg_group()))]
 pub(crate) struct Set {
     /// The volume
     volume: String,
     #[command(flatten)]
-    limits: LimitArgs,
+    limits: QosArgs,
 }
 
 #[derive(Args, Debug)]
@@ -139,7 +139,7 @@ pub(crate) struct Resize {
     shrink: bool,
 }
 
-fn block_size(text: &str) -> Result<u32, String> {
+fn parse_block_size(text: &str) -> Result<u32, String> {
     match text.parse::<Bytes>().map(Bytes::get) {
         Ok(512) => Ok(512),
         Ok(4096) => Ok(4096),
@@ -147,18 +147,18 @@ fn block_size(text: &str) -> Result<u32, String> {
     }
 }
 
-pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
         VolumeCommand::Create(create) => {
             let volume = client.create_volume(&create.request()?)?;
             output::show(global.output, &volume, |volume| {
-                format!("created {}{}", sentence(volume), rounding(volume))
+                format!("created {}{}", describe(volume), rounding_note(volume))
             })
         }
         VolumeCommand::Clone { from, name } => {
             let clone = client.clone_volume(&from, &name)?;
-            output::show(global.output, &clone, |clone| format!("cloned {from} to {}", sentence(clone)))
+            output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
         }
         VolumeCommand::List => output::show(global.output, &client.volumes()?, list_table),
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
@@ -167,7 +167,7 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), Failure
             let request = UpdateVolumeRequest { limits: Some(set.limits.change()), ..Default::default() };
             let volume = client.update_volume(&set.volume, &request)?;
             output::show(global.output, &volume, |volume| {
-                format!("limits of {}: {}", volume.name, limits::words(&volume.limits))
+                format!("limits of {}: {}", volume.name, qos::summary(&volume.limits))
             })
         }
         VolumeCommand::Rename { volume, to } => {
@@ -181,9 +181,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), Failure
 }
 
 impl Create {
-    fn request(self) -> Result<CreateVolumeRequest, Failure> {
+    fn request(self) -> Result<CreateVolumeRequest, CliError> {
         let backing = match &self.image {
-            Some(path) => Backing::Image { path: absolute(path, "image")? },
+            Some(path) => Backing::Image { path: absolute_path(path, "image")? },
             None if self.memory => Backing::Memory,
             None if self.null => Backing::Null,
             None => Backing::Log { thick: self.thick },
@@ -192,7 +192,7 @@ impl Create {
             Some(group) if self.name.contains('/') => {
                 let summary =
                     format!("the name {} includes a group, so --group {group} cannot be used", self.name);
-                return Err(Failure::new(Exit::Usage, summary, "omit one of them"));
+                return Err(CliError::new(Exit::Usage, summary, "omit one of them"));
             }
             Some(group) => format!("{group}/{}", self.name),
             None => self.name,
@@ -214,30 +214,30 @@ impl Create {
 
 /// Makes `path` absolute, because the node has another working directory. Symbolic links are not resolved,
 /// because their targets may change (`/dev/disk/by-id`).
-pub(crate) fn absolute(path: &Path, kind: &str) -> Result<String, Failure> {
-    let refuse = |why: &dyn std::fmt::Display| {
-        Failure::new(Exit::Usage, format_args!("cannot use the {kind} {}: {why}", path.display()), "")
+pub(crate) fn absolute_path(path: &Path, kind: &str) -> Result<String, CliError> {
+    let invalid = |why: &dyn std::fmt::Display| {
+        CliError::new(Exit::Usage, format_args!("cannot use the {kind} {}: {why}", path.display()), "")
     };
     if let Some(pci) = path.to_str().filter(|text| text.starts_with(ashlar_runtime::PCI_PREFIX)) {
         let parsed: Result<ashlar_runtime::PciPath, _> = pci.parse();
-        return parsed.map(|pci| pci.to_string()).map_err(|error| refuse(&error));
+        return parsed.map(|pci| pci.to_string()).map_err(|error| invalid(&error));
     }
-    let absolute = std::path::absolute(path).map_err(|error| refuse(&error))?;
-    absolute.into_os_string().into_string().map_err(|_| refuse(&"its path is not UTF-8"))
+    let absolute = std::path::absolute(path).map_err(|error| invalid(&error))?;
+    absolute.into_os_string().into_string().map_err(|_| invalid(&"its path is not UTF-8"))
 }
 
 impl Resize {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
         let before = client.volume(&self.volume)?;
         let old = Bytes::new(before.size_bytes);
         let new = Bytes::new(round_up_to_block(self.size.get(), Some(before.block_size_bytes)));
         if self.shrink && new < old {
-            let what = format!(
+            let action = format!(
                 "Volume {} will shrink from {old} to {new}; data beyond the new end will be lost.",
                 self.volume
             );
-            output::confirm(global.yes, &what)?;
+            output::confirm(global.yes, &action)?;
         }
         let request = UpdateVolumeRequest {
             size_bytes: Some(self.size.get()),
@@ -247,14 +247,14 @@ impl Resize {
         let volume = client.update_volume(&self.volume, &request)?;
         output::show(global.output, &volume, |volume| {
             let (old, new) = (old.rounded(), Bytes::new(volume.size_bytes).rounded());
-            format!("resized {} from {old} to {new}{}", volume.name, rounding(volume))
+            format!("resized {} from {old} to {new}{}", volume.name, rounding_note(volume))
         })
     }
 }
 
-fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), Failure> {
+fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), CliError> {
     let client = global.client();
-    let image = image.map(|path| absolute(path, "image")).transpose()?;
+    let image = image.map(|path| absolute_path(path, "image")).transpose()?;
     if let Some(path) = &image {
         output::confirm(
             global.yes,
@@ -269,24 +269,24 @@ fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), Failu
         )?;
     }
     let volume = client.reopen_volume(name, &ReopenVolumeRequest { image })?;
-    output::show(global.output, &volume, |volume| format!("reopened {}", sentence(volume)))
+    output::show(global.output, &volume, |volume| format!("reopened {}", describe(volume)))
 }
 
-fn delete(name: &str, global: &Global) -> Result<(), Failure> {
+fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let volume = client.volume(name)?;
-    let fate = match &volume.backing {
+    let effect = match &volume.backing {
         Backing::Image { path } => format!("its image {path} is not modified"),
         Backing::Memory | Backing::Log { .. } => "its data is lost".to_owned(),
         Backing::Null => "it holds no data".to_owned(),
     };
-    output::confirm(global.yes, &format!("Volume {name} will be deleted; {fate}."))?;
+    output::confirm(global.yes, &format!("Volume {name} will be deleted; {effect}."))?;
     client.delete_volume(name)?;
-    output::show(global.output, &volume, |_| format!("deleted {name}; {fate}"))
+    output::show(global.output, &volume, |_| format!("deleted {name}; {effect}"))
 }
 
 /// Formats a one-line summary of a volume.
-fn sentence(volume: &VolumeView) -> String {
+fn describe(volume: &VolumeView) -> String {
     let access = if volume.read_only { ", read-only" } else { "" };
     format!(
         "{}: {}, block size {}, {}{access}",
@@ -298,7 +298,7 @@ fn sentence(volume: &VolumeView) -> String {
 }
 
 /// Returns a clause that says the requested size was rounded up, or nothing.
-fn rounding(volume: &VolumeView) -> String {
+fn rounding_note(volume: &VolumeView) -> String {
     let size_bytes = volume.size_bytes;
     volume.rounded_up_from_bytes.map_or_else(String::new, |requested| {
         format!(" (rounded up from {requested} to {size_bytes} bytes, a multiple of the block size)")
@@ -317,7 +317,7 @@ fn backing(backing: &Backing) -> String {
 
 /// Returns the volume's attachments as `target:nsid`.
 fn attached(volume: &VolumeView) -> Vec<String> {
-    volume.attached.iter().map(|place| format!("{}:{}", place.target, place.nsid)).collect()
+    volume.attached.iter().map(|attachment| format!("{}:{}", attachment.target, attachment.nsid)).collect()
 }
 
 fn state(volume: &VolumeView) -> &str {
@@ -361,14 +361,14 @@ fn show_table(volume: &VolumeView) -> String {
         ("Backing", backing(&volume.backing)),
         ("State", state(volume).to_owned()),
         ("Attached", or_dash(attached(volume).join("\n"))),
-        limits::row(&volume.limits),
+        qos::row(&volume.limits),
         ("Snapshots", volume.snapshots.to_string()),
         ("Cloned from", or_dash(volume.origin.clone().unwrap_or_default())),
-        ("Created", age_since(volume.created_ms)),
+        ("Created", time_ago(volume.created_ms)),
         ("UUID", volume.id.to_string()),
     ];
     if volume.backend.is_some() {
-        rows.push(("Backend", device::route(volume.backend, volume.fallback_reason.as_deref())));
+        rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));
     }
     rows.extend(space_rows(&volume.space));
     if let Some(fault) = &volume.fault {
@@ -390,21 +390,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn image_paths_are_made_absolute_and_links_kept() {
-        assert_eq!(absolute(Path::new("/dev/disk/by-id/x"), "image").unwrap(), "/dev/disk/by-id/x");
+    fn image_paths_become_absolute_without_resolving_links() {
+        assert_eq!(absolute_path(Path::new("/dev/disk/by-id/x"), "image").unwrap(), "/dev/disk/by-id/x");
         let here = std::env::current_dir().unwrap();
         assert_eq!(
-            absolute(Path::new("disk.raw"), "image").unwrap(),
+            absolute_path(Path::new("disk.raw"), "image").unwrap(),
             here.join("disk.raw").to_str().unwrap()
         );
-        assert!(absolute(Path::new(""), "image").is_err());
+        assert!(absolute_path(Path::new(""), "image").is_err());
     }
 
     #[test]
-    fn block_sizes_are_the_two_that_hosts_take() {
-        assert_eq!(block_size("512"), Ok(512));
-        assert_eq!(block_size("4KiB"), Ok(4096));
-        assert!(block_size("1024").is_err());
-        assert!(block_size("4KB").is_err());
+    fn block_size_is_512_or_4096() {
+        assert_eq!(parse_block_size("512"), Ok(512));
+        assert_eq!(parse_block_size("4KiB"), Ok(4096));
+        assert!(parse_block_size("1024").is_err());
+        assert!(parse_block_size("4KB").is_err());
     }
 }

@@ -23,7 +23,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(750);
 /// Number of bytes that [`Queue::flush`] retains for a slow reader.
 const TAIL_BYTES: usize = 4096;
 /// Pause before a write to a full non-blocking pipe is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Lines queued for standard error.
 #[derive(Default)]
@@ -166,7 +166,7 @@ fn write_line(sink: &mut impl Write, mut line: &[u8]) -> io::Result<()> {
         match sink.write(line) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(written) => line = &line[written..],
-            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_PAUSE),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_reader_gets_the_last_lines_and_the_number_of_the_dropped_ones() {
+    fn stalled_reader_gets_the_last_lines_and_a_drop_count() {
         const LINES: u64 = 4000;
         let (reader, writer) = io::pipe().unwrap();
         let queue = Queue::start(writer, LogFormat::Json).unwrap();

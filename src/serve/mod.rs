@@ -41,15 +41,15 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
     }
     let code = match serve(config, &resources, &log, embedded, drop_newer) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(refusal) => {
-            let mut text = format!("error: cannot {}: {}\n", refusal.request, refusal.cause);
-            for (prefix, line) in [("", &refusal.impact), ("help: ", &refusal.hint)] {
+        Err(error) => {
+            let mut text = format!("error: cannot {}: {}\n", error.request, error.cause);
+            for (prefix, line) in [("", &error.impact), ("help: ", &error.hint)] {
                 if !line.is_empty() {
                     text += &format!("  {prefix}{line}\n");
                 }
             }
             log.push(text.into());
-            ExitCode::from(refusal.kind.exit_code())
+            ExitCode::from(error.kind.exit_code())
         }
     };
     log.flush();
@@ -67,16 +67,16 @@ fn serve(
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
     let mut signals = signals.map_err(|error| failed("install signal handlers", &error))?;
     let data = &config.node.data;
-    let what = format!("create the data directory {}", data.display());
+    let request = format!("create the data directory {}", data.display());
     // An empty control state in its place would tell hosts that their targets do not exist.
     if !data.join(CONTROL_FILE).exists()
         && let Some(point) = crate::node::pending_mount(data)
     {
-        let why = format!("{} is in /etc/fstab and not mounted", point.display());
-        return Err(ApiError::new(ApiErrorKind::Unavailable, what, why)
+        let cause = format!("{} is in /etc/fstab and not mounted", point.display());
+        return Err(ApiError::new(ApiErrorKind::Unavailable, request, cause)
             .hint("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
     }
-    std::fs::create_dir_all(data).map_err(|error| failed(&what, &error))?;
+    std::fs::create_dir_all(data).map_err(|error| failed(&request, &error))?;
     let name = node_name(config)?;
     let (store, state) = service::open(&data.join(CONTROL_FILE), &name, &config.iscsi.listen)?;
     let unassigned_api = UnassignedAddress::of_api(config.api.listen);
@@ -96,11 +96,12 @@ fn serve(
     node.connect_control(plane.handle());
     // Start the control plane before opening devices, because log recovery may need to persist metadata.
     let (stop, shutdown) = http::shutdown();
-    let serving = std::thread::Builder::new().name("control".into());
+    let control_thread = std::thread::Builder::new().name("control".into());
     let names = [&config.api.names[..], &[name.to_string(), host_name()]].concat();
     let api_connections = node.api_connections();
-    let serving = serving.spawn(move || http::serve(api, plane, names, api_connections, shutdown));
-    let serving = serving.map_err(|error| failed("start the control thread", &error))?;
+    let control_thread =
+        control_thread.spawn(move || http::serve(api, plane, names, api_connections, shutdown));
+    let control_thread = control_thread.map_err(|error| failed("start the control thread", &error))?;
     let mut monitor = Monitor::new(&node, &config.devices, embedded);
     let (opened, refused) = monitor.locate_all(&opened);
     node.open_all(&opened, &refused, drop_newer);
@@ -108,28 +109,28 @@ fn serve(
         Ok(bound) => bound,
         Err(failed) => {
             stop.stop();
-            let _ = serving.join();
-            return Err(cannot_listen(failed));
+            let _ = control_thread.join();
+            return Err(listen_error(failed));
         }
     };
     if !config.is_loopback_only() {
-        tell_of_open_targets(&opened);
+        log_open_targets(&opened);
     }
     // An embedded node's file was sized to fit its file system; the default size is only an upper limit.
     let sized = if embedded { &[] } else { &config.devices[..] };
     monitor.finish_startup(bound.unassigned.into_iter().chain(unassigned_api).collect(), sized);
     node.set_phase(Phase::Ready);
     // It is not joined: it may be waiting for a disk that hangs.
-    let monitoring = std::thread::Builder::new().name("monitor".into()).spawn(move || monitor.run());
-    monitoring.map_err(|error| failed("start the monitor thread", &error))?;
+    let monitor_thread = std::thread::Builder::new().name("monitor".into()).spawn(move || monitor.run());
+    monitor_thread.map_err(|error| failed("start the monitor thread", &error))?;
     let (nvme, iscsi) = (&bound.nvme, &bound.iscsi);
     tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
 
-    let signal = wait_for_the_end(&mut signals);
+    let signal = wait_for_stop_signal(&mut signals);
     tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
     node.drain();
     stop.stop();
-    match serving.join() {
+    match control_thread.join() {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::error!(%error, "the control plane exited with an error"),
         Err(_) => tracing::error!("the control thread panicked"),
@@ -140,7 +141,7 @@ fn serve(
 }
 
 /// Logs the targets that admit any host, because that setting may have been intended for loopback only.
-fn tell_of_open_targets(state: &State) {
+fn log_open_targets(state: &State) {
     let open = state.targets().values().filter(|target| target.access.any_host);
     let open: Vec<_> = open.map(|target| target.name.as_str()).collect();
     if !open.is_empty() {
@@ -154,12 +155,12 @@ fn tell_of_open_targets(state: &State) {
 
 /// Builds the error for a listener that failed. The reactor reports only the error text, so this binds again
 /// to get the error kind.
-fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> ApiError {
-    let what = format!("listen for {protocol} on {address}");
+fn listen_error(CannotListen { protocol, address, why: cause }: CannotListen) -> ApiError {
+    let request = format!("listen for {protocol} on {address}");
     let table = protocol.table();
     match TcpListener::bind(address).map_err(|error| error.kind()) {
         Err(ErrorKind::AddrInUse) => {
-            ApiError::new(ApiErrorKind::InUse, what, "the address is in use by another process").hint(
+            ApiError::new(ApiErrorKind::InUse, request, "the address is in use by another process").hint(
                 format!(
                     "stop that process (`ss -ltnp sport = :{}` shows it), or change {table} listen",
                     address.port()
@@ -167,17 +168,17 @@ fn cannot_listen(CannotListen { protocol, address, why }: CannotListen) -> ApiEr
             )
         }
         Err(ErrorKind::AddrNotAvailable) => {
-            ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
+            ApiError::new(ApiErrorKind::Invalid, request, "this machine has no such address")
                 .hint(format!("set {table} listen to addresses that `ip address` shows"))
         }
-        Err(ErrorKind::PermissionDenied) => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
+        Err(ErrorKind::PermissionDenied) => ApiError::new(ApiErrorKind::Failed, request, "permission denied")
             .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
-        _ => ApiError::new(ApiErrorKind::Failed, what, why),
+        _ => ApiError::new(ApiErrorKind::Failed, request, cause),
     }
 }
 
 /// Waits for a signal that stops the node, and returns its name.
-fn wait_for_the_end(signals: &mut Signals) -> &'static str {
+fn wait_for_stop_signal(signals: &mut Signals) -> &'static str {
     for signal in signals.forever() {
         match signal {
             SIGTERM => return "SIGTERM",
@@ -194,8 +195,8 @@ fn wait_for_the_end(signals: &mut Signals) -> &'static str {
     "none"
 }
 
-fn failed(what: &str, error: &dyn std::error::Error) -> ApiError {
-    ApiError::new(ApiErrorKind::Failed, what, error.to_string())
+fn failed(request: &str, error: &dyn std::error::Error) -> ApiError {
+    ApiError::new(ApiErrorKind::Failed, request, error.to_string())
 }
 
 /// Returns the machine's host name.

@@ -1,8 +1,8 @@
 //! Tests of the built binary's command line: exit codes, stdout and stderr, and API requests. A mock node
 //! answers each request with a prepared reply.
 
+mod harness;
 mod host;
-mod node;
 mod storage;
 
 use std::io;
@@ -10,7 +10,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Stdio;
 
-use node::{Node, ashlar, run, run_with};
+use harness::{MockNode, ashlar, run, run_with};
 use serde_json::{Value, json};
 
 fn volume(name: &str, size: u64) -> Value {
@@ -50,7 +50,7 @@ fn status(phase: &str) -> Value {
     })
 }
 
-fn refusal(kind: &str) -> Value {
+fn api_error(kind: &str) -> Value {
     json!({ "error": {
         "kind": kind, "request": "delete volume db", "cause": "because of \u{1b}[31mred",
         "impact": "nothing was changed", "hint": "detach it first",
@@ -58,7 +58,7 @@ fn refusal(kind: &str) -> Value {
 }
 
 #[test]
-fn wrong_usage_is_2_and_names_the_word() {
+fn usage_error_exits_2_and_names_the_argument() {
     for (arguments, word) in [
         (&["volum"][..], "volume"),
         (&["volume", "create", "db"], "--size"),
@@ -98,7 +98,7 @@ fn wrong_usage_is_2_and_names_the_word() {
 }
 
 #[test]
-fn no_node_is_5_for_every_command_that_needs_one() {
+fn unreachable_node_exits_5() {
     // Use a port that was just free, on an address where no other test listens.
     let free = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap().to_string();
     for arguments in [
@@ -157,10 +157,10 @@ fn no_node_is_5_for_every_command_that_needs_one() {
 }
 
 #[test]
-fn a_refusal_has_its_own_code_and_is_told_in_full() {
+fn api_error_sets_the_exit_code_and_is_printed_in_full() {
     let kinds = [("failed", 1), ("invalid", 2), ("not_found", 3), ("in_use", 4), ("conflict", 4)];
     for (kind, code) in kinds {
-        let (stdout, stderr, _) = run_with(&["volume", "show", "db"], vec![(409, refusal(kind))], code);
+        let (stdout, stderr, _) = run_with(&["volume", "show", "db"], vec![(409, api_error(kind))], code);
         assert_eq!(stdout, "");
         let expected = "\
 error: cannot delete volume db: because of  [31mred
@@ -172,7 +172,7 @@ error: cannot delete volume db: because of  [31mred
 }
 
 #[test]
-fn an_answer_that_is_no_answer_is_1() {
+fn malformed_response_exits_1() {
     run_with(&["volume", "show", "db"], vec![(200, json!("hello"))], 1);
     run_with(&["volume", "show", "db"], vec![(500, json!({}))], 1);
 }
@@ -180,97 +180,97 @@ fn an_answer_that_is_no_answer_is_1() {
 #[test]
 fn volumes_are_listed_as_table_and_as_json() {
     let list = json!({ "volumes": [volume("db", 10 << 30), volume("logs", 1_000_204_886_016)] });
-    let (stdout, _, seen) = run_with(&["volume", "list"], vec![(200, list.clone())], 0);
+    let (stdout, _, requests) = run_with(&["volume", "list"], vec![(200, list.clone())], 0);
     let expected = "\
 NAME       SIZE  BLOCK  BACKING              LOGICAL  STORED  SHARED  SAVED  PHYSICAL  RESERVED  STATE  ATTACHED
 db       10 GiB    512  image /srv/disk.raw        -       -       -      -         -         -  ok     vm:1
 logs  931.5 GiB    512  image /srv/disk.raw        -       -       -      -         -         -  ok     vm:1
 ";
     assert_eq!(stdout, expected);
-    assert_eq!(seen[0].0, "GET /v1/volumes");
+    assert_eq!(requests[0].0, "GET /v1/volumes");
     let (stdout, _, _) = run_with(&["volume", "list", "--output", "json"], vec![(200, list.clone())], 0);
     assert_eq!(serde_json::from_str::<Value>(&stdout).unwrap(), list);
 }
 
 #[test]
-fn an_image_is_named_by_its_absolute_path() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::new(vec![(201, volume("lab", 1 << 20))]);
+fn image_path_is_sent_as_absolute() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = MockNode::new(vec![(201, volume("lab", 1 << 20))]);
     let mut command = ashlar(&["volume", "create", "lab", "--image", "disk.raw", "--api", &node.address]);
-    command.current_dir(folder.path());
+    command.current_dir(dir.path());
     let (stdout, _) = run(command, 0);
     assert_eq!(stdout, "created lab: 1 MiB, block size 512 B, image /srv/disk.raw\n");
-    let (line, body) = node.seen().remove(0);
+    let (line, body) = node.requests().remove(0);
     assert_eq!(line, "POST /v1/volumes");
-    let path = folder.path().canonicalize().unwrap().join("disk.raw");
+    let path = dir.path().canonicalize().unwrap().join("disk.raw");
     assert_eq!(body["backing"], json!({ "type": "image", "path": path }));
 }
 
 #[test]
 fn sizes_are_sent_in_bytes() {
     let arguments = ["volume", "create", "t", "--memory", "--size", "1.5TB", "--block-size", "4KiB"];
-    let (_, _, seen) = run_with(&arguments, vec![(201, volume("t", 1_500_000_000_000))], 0);
+    let (_, _, requests) = run_with(&arguments, vec![(201, volume("t", 1_500_000_000_000))], 0);
     let expected = json!({
         "name": "t", "backing": { "type": "memory" }, "size_bytes": 1_500_000_000_000u64,
         "block_size_bytes": 4096, "read_only": false,
     });
-    assert_eq!(seen[0].1, expected);
+    assert_eq!(requests[0].1, expected);
 }
 
 #[test]
-fn nothing_is_deleted_without_a_yes() {
+fn delete_requires_confirmation() {
     for (arguments, view, delete) in [
         (["volume", "delete", "db"], volume("db", 1 << 30), "DELETE /v1/volumes/db"),
         (["target", "delete", "vm"], target("vm"), "DELETE /v1/targets/vm?force=false"),
     ] {
-        let (_, stderr, seen) = run_with(&arguments, vec![(200, view.clone())], 2);
+        let (_, stderr, requests) = run_with(&arguments, vec![(200, view.clone())], 2);
         assert!(stderr.contains("--yes") && stderr.contains("nothing was changed"), "{stderr}");
-        assert_eq!(seen.len(), 1);
+        assert_eq!(requests.len(), 1);
 
-        let sure = [&arguments[..], &["--yes"]].concat();
-        let (stdout, _, seen) = run_with(&sure, vec![(200, view), (204, Value::Null)], 0);
+        let confirmed = [&arguments[..], &["--yes"]].concat();
+        let (stdout, _, requests) = run_with(&confirmed, vec![(200, view), (204, Value::Null)], 0);
         assert!(stdout.starts_with("deleted "), "{stdout}");
-        assert_eq!(seen[1].0, delete);
+        assert_eq!(requests[1].0, delete);
     }
 }
 
 #[test]
-fn a_volume_shrinks_only_when_told_twice() {
+fn shrink_requires_option_and_confirmation() {
     let view = || (200, volume("db", 2 << 30));
     // Without `--shrink`, the node decides whether to reject the resize.
     let grow = ["volume", "resize", "db", "--size", "1GiB"];
-    let (_, _, seen) = run_with(&grow, vec![view(), (409, refusal("conflict"))], 4);
-    assert_eq!(seen[1].1, json!({ "size_bytes": 1 << 30, "allow_shrink": false }));
+    let (_, _, requests) = run_with(&grow, vec![view(), (409, api_error("conflict"))], 4);
+    assert_eq!(requests[1].1, json!({ "size_bytes": 1 << 30, "allow_shrink": false }));
 
     let shrink = ["volume", "resize", "db", "--size", "1GiB", "--shrink"];
-    let (_, stderr, seen) = run_with(&shrink, vec![view()], 2);
+    let (_, stderr, requests) = run_with(&shrink, vec![view()], 2);
     assert!(stderr.contains("from 2 GiB to 1 GiB"), "{stderr}");
-    assert_eq!(seen.len(), 1);
+    assert_eq!(requests.len(), 1);
 
-    let sure = [&shrink[..], &["-y"]].concat();
-    let (_, _, seen) = run_with(&sure, vec![view(), (200, volume("db", 1 << 30))], 0);
-    assert_eq!(seen[1].1, json!({ "size_bytes": 1 << 30, "allow_shrink": true }));
+    let confirmed = [&shrink[..], &["-y"]].concat();
+    let (_, _, requests) = run_with(&confirmed, vec![view(), (200, volume("db", 1 << 30))], 0);
+    assert_eq!(requests[1].1, json!({ "size_bytes": 1 << 30, "allow_shrink": true }));
 }
 
 #[test]
-fn targets_are_given_volumes_and_hosts() {
+fn target_commands_send_the_expected_requests() {
     let ok = || (200, target("vm"));
-    let (stdout, _, seen) = run_with(&["target", "attach", "vm", "db"], vec![ok()], 0);
+    let (stdout, _, requests) = run_with(&["target", "attach", "vm", "db"], vec![ok()], 0);
     assert_eq!(stdout, "attached db to vm as namespace 1\n");
-    assert_eq!(seen[0], ("POST /v1/targets/vm/volumes".to_owned(), json!({ "volume": "db" })));
-    let (stdout, _, seen) = run_with(&["target", "allow", "vm", "esx1"], vec![ok()], 0);
+    assert_eq!(requests[0], ("POST /v1/targets/vm/volumes".to_owned(), json!({ "volume": "db" })));
+    let (stdout, _, requests) = run_with(&["target", "allow", "vm", "esx1"], vec![ok()], 0);
     assert_eq!(stdout, "vm now allows: esx1\n");
-    assert_eq!(seen[0].1, json!({ "host": "esx1" }));
-    let (_, _, seen) = run_with(&["target", "allow", "vm", "--any-host"], vec![ok()], 0);
-    assert_eq!(seen[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "any_host": true })));
-    let (_, _, seen) = run_with(&["target", "deny", "vm", "esx1"], vec![(204, Value::Null), ok()], 0);
-    assert_eq!(seen[0].0, "DELETE /v1/targets/vm/hosts/esx1");
-    let (_, _, seen) = run_with(&["target", "listen", "vm", "10.0.0.1:3260"], vec![ok()], 0);
-    assert_eq!(seen[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "listen": ["10.0.0.1:3260"] })));
+    assert_eq!(requests[0].1, json!({ "host": "esx1" }));
+    let (_, _, requests) = run_with(&["target", "allow", "vm", "--any-host"], vec![ok()], 0);
+    assert_eq!(requests[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "any_host": true })));
+    let (_, _, requests) = run_with(&["target", "deny", "vm", "esx1"], vec![(204, Value::Null), ok()], 0);
+    assert_eq!(requests[0].0, "DELETE /v1/targets/vm/hosts/esx1");
+    let (_, _, requests) = run_with(&["target", "listen", "vm", "10.0.0.1:3260"], vec![ok()], 0);
+    assert_eq!(requests[0], ("PATCH /v1/targets/vm".to_owned(), json!({ "listen": ["10.0.0.1:3260"] })));
     let ana = ["target", "ana", "vm", "shop/db", "inaccessible"];
-    let (_, _, seen) = run_with(&ana, vec![(200, volume("db", 512)), ok()], 0);
-    let asked: Vec<&str> = seen.iter().map(|(line, _)| line.as_str()).collect();
-    assert_eq!(asked, ["GET /v1/volumes/shop%2Fdb", "PUT /v1/targets/vm/ana/db"]);
+    let (_, _, requests) = run_with(&ana, vec![(200, volume("db", 512)), ok()], 0);
+    let request_lines: Vec<&str> = requests.iter().map(|(line, _)| line.as_str()).collect();
+    assert_eq!(request_lines, ["GET /v1/volumes/shop%2Fdb", "PUT /v1/targets/vm/ana/db"]);
 }
 
 #[test]
@@ -311,13 +311,13 @@ Warnings  one
     full["counts"]["devices"] = json!(2);
     full["capacity"] =
         json!({ "provisioned_bytes": 0, "device_bytes": 4_u64 << 30, "used_bytes": 3_u64 << 30 });
-    for (stale, said) in [
+    for (reclaimable, output) in [
         (1_u64 << 20, "Devices   2\nCapacity  4 GiB, 3 GiB used\n"),
         (2 << 30, "Capacity  4 GiB, 3 GiB used (2 GiB reclaimable)\n"),
     ] {
-        full["capacity"]["reclaimable_bytes"] = json!(stale);
+        full["capacity"]["reclaimable_bytes"] = json!(reclaimable);
         let (stdout, _, _) = run_with(&["status"], vec![(200, full.clone())], 0);
-        assert!(stdout.contains(said), "{stdout}");
+        assert!(stdout.contains(output), "{stdout}");
     }
     for phase in ["starting", "draining"] {
         let (stdout, _, _) = run_with(&["status"], vec![(200, status(phase))], 1);
@@ -326,9 +326,9 @@ Warnings  one
 }
 
 #[test]
-fn a_wrong_configuration_is_2_with_every_position() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("node.toml");
+fn invalid_configuration_exits_2_with_all_positions() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("node.toml");
     std::fs::write(&file, "[node]\nnam = \"a\"\n\n[reactors]\n  spin = 50\n").unwrap();
     let path = file.to_str().unwrap();
     for arguments in [&["config", "check", path][..], &["serve", "--config", path]] {
@@ -341,13 +341,13 @@ fn a_wrong_configuration_is_2_with_every_position() {
     let (stdout, stderr) = run(ashlar(&["config", "check", path, "--output", "json"]), 2);
     let report: Value = serde_json::from_str(&stdout).unwrap();
     let errors = report["errors"].as_array().unwrap();
-    let places: Vec<_> = errors.iter().map(|error| (&error["line"], &error["column"])).collect();
-    assert_eq!(places, [(&json!(2), &json!(1)), (&json!(5), &json!(10))]);
+    let positions: Vec<_> = errors.iter().map(|error| (&error["line"], &error["column"])).collect();
+    assert_eq!(positions, [(&json!(2), &json!(1)), (&json!(5), &json!(10))]);
     assert!(stderr.contains("2 errors"), "{stderr}");
 }
 
 #[test]
-fn a_missing_configuration_is_3() {
+fn missing_configuration_exits_3() {
     for arguments in [["config", "check", "/nowhere/node.toml"], ["serve", "--config", "/nowhere/node.toml"]]
     {
         let (_, stderr) = run(ashlar(&arguments), 3);
@@ -372,7 +372,7 @@ fn check_is_valid(file: &Path, warning: &str) {
 }
 
 #[test]
-fn shells_and_manual_readers_are_served() {
+fn completions_man_pages_and_version_are_printed() {
     for shell in ["bash", "zsh", "fish"] {
         let (script, _) = run(ashlar(&["completions", shell]), 0);
         assert!(script.contains("connect-help"), "{shell}");
@@ -388,7 +388,7 @@ fn shells_and_manual_readers_are_served() {
 }
 
 #[test]
-fn a_reader_that_leaves_early_is_no_error() {
+fn broken_pipe_is_not_an_error() {
     let (reader, writer) = io::pipe().unwrap();
     drop(reader);
     let mut command = ashlar(&["config", "defaults"]);
@@ -397,7 +397,7 @@ fn a_reader_that_leaves_early_is_no_error() {
 }
 
 #[test]
-fn a_full_disk_under_the_output_is_1() {
+fn stdout_write_error_exits_1() {
     let full = std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     let mut command = ashlar(&["config", "defaults"]);
     let output = command.stdout(full).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().unwrap();

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::node::{ashlar, run, run_with};
+use super::harness::{ashlar, run, run_with};
 
 const UUID: &str = "00000000-0000-0000-0000-000000000009";
 
@@ -53,30 +53,30 @@ fn operation(state: &str, done: u64) -> Value {
 }
 
 #[test]
-fn a_volume_is_log_structured_unless_told_otherwise() {
+fn volumes_are_log_structured_by_default() {
     let created = || vec![(201, volume("vm/boot", unknown_space()))];
     let arguments = ["volume", "create", "boot", "--size", "10GiB", "--group", "vm", "--compress", "lz4"];
-    let (stdout, _, seen) = run_with(&arguments, created(), 0);
+    let (stdout, _, requests) = run_with(&arguments, created(), 0);
     assert_eq!(stdout, "created vm/boot: 10 GiB, block size 4 KiB, log\n");
     let expected = json!({
         "name": "vm/boot", "backing": { "type": "log", "thick": false }, "size_bytes": 10_u64 << 30,
         "read_only": false, "compression": "lz4",
     });
-    assert_eq!(seen[0], ("POST /v1/volumes".to_owned(), expected));
-    let (_, _, seen) = run_with(&["volume", "create", "db", "--size", "1G", "--thick"], created(), 0);
-    assert_eq!(seen[0].1["backing"], json!({ "type": "log", "thick": true }));
+    assert_eq!(requests[0], ("POST /v1/volumes".to_owned(), expected));
+    let (_, _, requests) = run_with(&["volume", "create", "db", "--size", "1G", "--thick"], created(), 0);
+    assert_eq!(requests[0].1["backing"], json!({ "type": "log", "thick": true }));
 }
 
 #[test]
-fn a_clone_is_a_volume() {
+fn clone_creates_a_volume() {
     let reply = vec![(201, volume("vm/test", unknown_space()))];
-    let (stdout, _, seen) = run_with(&["volume", "clone", "vm@a/boot", "test"], reply, 0);
+    let (stdout, _, requests) = run_with(&["volume", "clone", "vm@a/boot", "test"], reply, 0);
     assert_eq!(stdout, "cloned vm@a/boot to vm/test: 10 GiB, block size 4 KiB, log\n");
-    assert_eq!(seen[0], ("POST /v1/clones".to_owned(), json!({ "from": "vm@a/boot", "name": "test" })));
+    assert_eq!(requests[0], ("POST /v1/clones".to_owned(), json!({ "from": "vm@a/boot", "name": "test" })));
 }
 
 #[test]
-fn space_is_shown_where_it_is_known() {
+fn space_usage_is_shown_if_known() {
     let list = json!({ "volumes": [volume("db", space()), volume("vm/boot", unknown_space())] });
     let (stdout, _, _) = run_with(&["volume", "list"], vec![(200, list)], 0);
     let expected = "\
@@ -110,56 +110,56 @@ NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICA
 vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB
 ";
     assert_eq!(stdout, expected);
-    let mut short = group.clone();
-    (short["replicas"], short["health"]) = (json!(2), json!("degraded"));
-    let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, short)], 0);
+    let mut degraded = group.clone();
+    (degraded["replicas"], degraded["health"]) = (json!(2), json!("degraded"));
+    let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, degraded)], 0);
     assert!(stdout.contains("Replicas     2\nHealth       degraded\n"), "{stdout}");
     let (stdout, _, _) = run_with(&["group", "show", "vm"], vec![(200, group.clone())], 0);
     assert!(stdout.contains("Stored       1 GiB\n"), "{stdout}");
     let set = ["group", "set", "vm", "--compress", "lz4"];
-    let (stdout, _, seen) = run_with(&set, vec![(200, group)], 0);
+    let (stdout, _, requests) = run_with(&set, vec![(200, group)], 0);
     assert_eq!(stdout, "compression of vm: lz4\n");
-    assert_eq!(seen[0], ("PATCH /v1/groups/vm".to_owned(), json!({ "compression": "lz4" })));
+    assert_eq!(requests[0], ("PATCH /v1/groups/vm".to_owned(), json!({ "compression": "lz4" })));
 }
 
 #[test]
-fn snapshots_are_made_shown_and_deleted() {
+fn snapshots_are_created_shown_and_deleted() {
     let one = || (200, snapshot("vm@a"));
-    let (stdout, _, seen) = run_with(&["snapshot", "create", "vm@a"], vec![one()], 0);
+    let (stdout, _, requests) = run_with(&["snapshot", "create", "vm@a"], vec![one()], 0);
     assert_eq!(stdout, "created vm@a (2 volumes)\n");
-    assert_eq!(seen[0], ("POST /v1/snapshots".to_owned(), json!({ "name": "vm@a" })));
+    assert_eq!(requests[0], ("POST /v1/snapshots".to_owned(), json!({ "name": "vm@a" })));
     let list = || vec![(200, json!({ "snapshots": [snapshot("vm@a")] }))];
-    let (stdout, _, seen) = run_with(&["snapshot", "list"], list(), 0);
+    let (stdout, _, requests) = run_with(&["snapshot", "list"], list(), 0);
     assert!(stdout.starts_with("NAME  CREATED") && stdout.contains("1 MiB       -  vm/test"), "{stdout}");
-    assert_eq!(seen[0].0, "GET /v1/snapshots");
-    let (_, _, seen) = run_with(&["snapshot", "list", "vm"], list(), 0);
-    assert_eq!(seen[0].0, "GET /v1/snapshots?group=vm");
-    let (stdout, _, seen) = run_with(&["snapshot", "show", "vm@a"], vec![one()], 0);
+    assert_eq!(requests[0].0, "GET /v1/snapshots");
+    let (_, _, requests) = run_with(&["snapshot", "list", "vm"], list(), 0);
+    assert_eq!(requests[0].0, "GET /v1/snapshots?group=vm");
+    let (stdout, _, requests) = run_with(&["snapshot", "show", "vm@a"], vec![one()], 0);
     assert!(stdout.contains("Volumes    vm/boot (1 GiB)\n           vm/data (2 GiB)\n"), "{stdout}");
-    assert_eq!(seen[0].0, "GET /v1/snapshots/vm%40a");
+    assert_eq!(requests[0].0, "GET /v1/snapshots/vm%40a");
 
-    let (_, stderr, seen) = run_with(&["snapshot", "delete", "vm@a"], vec![one()], 2);
-    assert!(stderr.contains("--yes") && seen.len() == 1, "{stderr}");
-    let sure = ["snapshot", "rm", "vm@a", "-y"];
-    let (stdout, _, seen) = run_with(&sure, vec![one(), (204, Value::Null)], 0);
+    let (_, stderr, requests) = run_with(&["snapshot", "delete", "vm@a"], vec![one()], 2);
+    assert!(stderr.contains("--yes") && requests.len() == 1, "{stderr}");
+    let confirmed = ["snapshot", "rm", "vm@a", "-y"];
+    let (stdout, _, requests) = run_with(&confirmed, vec![one(), (204, Value::Null)], 0);
     assert_eq!(stdout, "deleted vm@a; 1 MiB will be reclaimed\n");
-    assert_eq!(seen[1].0, "DELETE /v1/snapshots/vm%40a");
+    assert_eq!(requests[1].0, "DELETE /v1/snapshots/vm%40a");
 }
 
 #[test]
-fn a_restore_says_what_is_lost() {
+fn restore_warns_of_data_loss() {
     let one = || (200, snapshot("vm@a"));
-    let (_, stderr, seen) = run_with(&["snapshot", "restore", "vm@a"], vec![one()], 2);
+    let (_, stderr, requests) = run_with(&["snapshot", "restore", "vm@a"], vec![one()], 2);
     assert!(stderr.contains("All writes to vm/boot, vm/data since "), "{stderr}");
-    assert!(stderr.contains("nothing was changed") && seen.len() == 1, "{stderr}");
-    let sure = ["snapshot", "restore", "vm@a", "--force", "--yes"];
-    let (stdout, _, seen) = run_with(&sure, vec![one(), one()], 0);
+    assert!(stderr.contains("nothing was changed") && requests.len() == 1, "{stderr}");
+    let confirmed = ["snapshot", "restore", "vm@a", "--force", "--yes"];
+    let (stdout, _, requests) = run_with(&confirmed, vec![one(), one()], 0);
     assert_eq!(stdout, "restored vm/boot, vm/data to vm@a\n");
-    assert_eq!(seen[1], ("POST /v1/snapshots/vm%40a/restore".to_owned(), json!({ "force": true })));
+    assert_eq!(requests[1], ("POST /v1/snapshots/vm%40a/restore".to_owned(), json!({ "force": true })));
 }
 
 #[test]
-fn a_difference_is_put_together() {
+fn diff_pages_are_merged() {
     let part = |volume: &str, offset: u64, next: Option<u64>| {
         let extents = json!([{ "offset_bytes": offset, "length_bytes": 4096 }]);
         let view = json!({ "volume": volume, "from": "vm@a", "to": null, "extents": extents,
@@ -172,7 +172,7 @@ fn a_difference_is_put_together() {
         part("vm/boot", 8192, None),
         part("vm/data", 65536, None),
     ];
-    let (stdout, _, seen) = run_with(&["snapshot", "diff", "vm@a"], replies, 0);
+    let (stdout, _, requests) = run_with(&["snapshot", "diff", "vm@a"], replies, 0);
     let expected = "\
 VOLUME   OFFSET  LENGTH
 vm/boot       0    4096
@@ -182,28 +182,28 @@ vm/boot: 8 KiB in 2 extents
 vm/data: 4 KiB in 1 extent
 ";
     assert_eq!(stdout, expected);
-    let asked: Vec<&str> = seen.iter().skip(1).map(|(line, _)| line.as_str()).collect();
+    let request_lines: Vec<&str> = requests.iter().skip(1).map(|(line, _)| line.as_str()).collect();
     let diff = |rest: &str| format!("GET /v1/snapshots/vm%40a/diff?offset_bytes={rest}");
-    assert_eq!(asked, [diff("0&volume=boot"), diff("8192&volume=boot"), diff("0&volume=data")]);
+    assert_eq!(request_lines, [diff("0&volume=boot"), diff("8192&volume=boot"), diff("0&volume=data")]);
 
     // The client stops paginating if the offset does not advance.
     let replies = vec![part("vm/boot", 0, Some(4096)), part("vm/boot", 4096, Some(4096))];
     let one = ["snapshot", "diff", "vm@a/boot", "vm@b", "--output", "json"];
-    let (stdout, _, seen) = run_with(&one, replies, 0);
+    let (stdout, _, requests) = run_with(&one, replies, 0);
     let found: Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(found["volumes"][0]["extents"].as_array().unwrap().len(), 1, "adjacent extents are merged");
-    assert_eq!(seen[0].0, diff("0&to=vm%40b&volume=boot"));
+    assert_eq!(requests[0].0, diff("0&to=vm%40b&volume=boot"));
 }
 
 #[test]
 fn devices_are_added_and_removed() {
     let add = ["device", "add", "/dev/nvme1n1"];
-    let (stdout, _, seen) = run_with(&add, vec![(201, device("active"))], 0);
+    let (stdout, _, requests) = run_with(&add, vec![(201, device("active"))], 0);
     assert_eq!(stdout, "added /dev/nvme1n1: 1 TiB\n");
-    assert_eq!(seen[0].1, json!({ "path": "/dev/nvme1n1", "force": false }));
+    assert_eq!(requests[0].1, json!({ "path": "/dev/nvme1n1", "force": false }));
     let make = ["device", "add", "/srv/disk0", "--size", "64GiB"];
-    let (_, _, seen) = run_with(&make, vec![(201, device("active"))], 0);
-    assert_eq!(seen[0].1["size_bytes"], 64_u64 << 30);
+    let (_, _, requests) = run_with(&make, vec![(201, device("active"))], 0);
+    assert_eq!(requests[0].1["size_bytes"], 64_u64 << 30);
     let (_, stderr) = run(ashlar(&["device", "add", "/dev/x", "--force"]), 2);
     assert!(stderr.contains("All data on /dev/x will be erased") && stderr.contains("--yes"), "{stderr}");
 
@@ -231,28 +231,28 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE
     let remove = ["device", "remove", "/dev/nvme1n1"];
     let (_, stderr, _) = run_with(&remove, vec![(200, device("active"))], 2);
     assert!(stderr.contains("drained and closed; volumes stay online"), "{stderr}");
-    let sure = [&remove[..], &["--yes"]].concat();
+    let confirmed = [&remove[..], &["--yes"]].concat();
     let replies = vec![(200, device("active")), (202, operation("running", 0))];
-    let (stdout, _, seen) = run_with(&sure, replies, 0);
+    let (stdout, _, requests) = run_with(&confirmed, replies, 0);
     assert!(stdout.contains("ashlar operation show 3 --watch"), "{stdout}");
-    assert_eq!(seen[0].0, "GET /v1/devices/%2Fdev%2Fnvme1n1");
-    assert_eq!(seen[1].0, format!("DELETE /v1/devices/{UUID}?force=false"));
-    let (stdout, _, _) = run_with(&sure, vec![(200, device("removed")), (204, Value::Null)], 0);
+    assert_eq!(requests[0].0, "GET /v1/devices/%2Fdev%2Fnvme1n1");
+    assert_eq!(requests[1].0, format!("DELETE /v1/devices/{UUID}?force=false"));
+    let (stdout, _, _) = run_with(&confirmed, vec![(200, device("removed")), (204, Value::Null)], 0);
     assert_eq!(stdout, "removed /dev/nvme1n1\n");
-    let force = [&sure[..], &["--force"]].concat();
-    let (_, _, seen) = run_with(&force, vec![(200, device("failed")), (204, Value::Null)], 0);
-    assert!(seen[1].0.ends_with("?force=true"), "{seen:?}");
+    let force = [&confirmed[..], &["--force"]].concat();
+    let (_, _, requests) = run_with(&force, vec![(200, device("failed")), (204, Value::Null)], 0);
+    assert!(requests[1].0.ends_with("?force=true"), "{requests:?}");
     // A device may be named by its UUID.
-    let (_, _, seen) = run_with(&["device", "show", UUID], vec![(200, device("active"))], 0);
-    assert_eq!(seen[0].0, format!("GET /v1/devices/{UUID}"));
+    let (_, _, requests) = run_with(&["device", "show", UUID], vec![(200, device("active"))], 0);
+    assert_eq!(requests[0].0, format!("GET /v1/devices/{UUID}"));
     // It may also be named by a relative path, as in `device add`.
-    let (_, _, seen) = run_with(&["device", "show", "disk"], vec![(200, device("active"))], 0);
+    let (_, _, requests) = run_with(&["device", "show", "disk"], vec![(200, device("active"))], 0);
     let here = std::env::current_dir().unwrap().join("disk");
-    assert_eq!(seen[0].0, format!("GET /v1/devices/{}", here.to_str().unwrap().replace('/', "%2F")));
+    assert_eq!(requests[0].0, format!("GET /v1/devices/{}", here.to_str().unwrap().replace('/', "%2F")));
 }
 
 #[test]
-fn an_operation_is_watched_to_its_end() {
+fn watch_follows_an_operation_until_it_ends() {
     let list = json!({ "operations": [operation("running", 1 << 30), operation("failed", 0)] });
     let (stdout, _, _) = run_with(&["operation", "list"], vec![(200, list)], 0);
     assert!(stdout.contains("25 % of 4 GiB") && stdout.contains("the other devices are full"), "{stdout}");

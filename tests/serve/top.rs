@@ -44,7 +44,7 @@ fn top_tells_what_a_volume_and_the_reactors_do() {
     assert!(count("busy") > 0 && count("quiet") == 0, "{metrics}");
     for reactor in rates["reactors"].as_array().unwrap() {
         let share = |name: &str| reactor[name].as_f64().unwrap();
-        let all = share("busy_percent") + share("polling_percent") + share("asleep_percent");
+        let all = share("busy_percent") + share("polling_percent") + share("sleep_percent");
         assert!((99.0..101.0).contains(&all), "{said}");
     }
     assert!(table.contains("REACTOR") && table.contains("busy") && !table.contains("quiet"), "{table}");

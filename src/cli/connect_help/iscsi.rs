@@ -93,7 +93,7 @@ fn strictest(modes: impl Iterator<Item = ChapMode>) -> ChapMode {
 }
 
 /// The command list of a purely informational step.
-const NOTHING: [&str; 0] = [];
+const NO_COMMANDS: [&str; 0] = [];
 
 const CHAP: &str = "configure CHAP with the secrets from `ashlar host add` or `ashlar host rotate`";
 
@@ -117,7 +117,7 @@ impl Login<'_> {
                 commands.push(update("node.session.auth.username_in", iqn));
                 commands.push(update("node.session.auth.password_in", &format!("'{TARGET_SECRET}'")));
             }
-            steps.push(Step { what: CHAP, commands });
+            steps.push(Step { description: CHAP, commands });
         }
         steps.push(Step::new(
             if self.addresses.len() > 1 { "log in, one path per address" } else { "log in" },
@@ -169,7 +169,7 @@ impl Login<'_> {
             if self.chap == ChapMode::Mutual {
                 commands.push(chap("mutual", self.iqn, TARGET_SECRET));
             }
-            steps.push(Step { what: CHAP, commands });
+            steps.push(Step { description: CHAP, commands });
         }
         let add = |at: &SocketAddr| {
             format!("esxcli iscsi adapter discovery sendtarget add --adapter=vmhba64 --address={at}")
@@ -186,7 +186,7 @@ impl Login<'_> {
         ));
         steps.push(Step::new(
             "copies between volumes of one target are offloaded to the node (XCOPY)",
-            NOTHING,
+            NO_COMMANDS,
         ));
         steps
     }
@@ -230,8 +230,10 @@ impl Login<'_> {
             "verify the connection",
             ["Get-IscsiSession", "Get-Disk | Where-Object BusType -eq iSCSI"],
         ));
-        steps
-            .push(Step::new("copies between volumes of one target are offloaded to the node (ODX)", NOTHING));
+        steps.push(Step::new(
+            "copies between volumes of one target are offloaded to the node (ODX)",
+            NO_COMMANDS,
+        ));
         steps
     }
 
@@ -305,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn every_system_gets_its_commands() {
+    fn every_system_has_commands() {
         let text = text(&[]);
         for line in [
             "  iscsiadm -m discovery -t sendtargets -p 10.0.0.11:3260\n",
@@ -336,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chap_user_name_is_the_configured_one() {
+    fn commands_use_the_configured_chap_user() {
         let with =
             |name, user: &str| HostView { chap_user: Some(user.into()), ..host(name, ChapMode::OneWay) };
         let shared = text(&[with("a", "k8s"), with("b", "k8s")]);
@@ -354,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn chap_is_asked_for_as_the_hosts_have_it() {
+    fn commands_follow_the_chap_mode_of_the_hosts() {
         let one_way = text(&[host("a", ChapMode::OneWay)]);
         for part in [
             "node.session.auth.username -v iqn.2014-08.org.example:a\n",
@@ -381,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_quoted_as_powershell_reads_them() {
+    fn words_are_quoted_for_powershell() {
         assert_eq!(powershell("iqn.2026-11.io.ashlar:vm"), "iqn.2026-11.io.ashlar:vm");
         assert_eq!(powershell(&quoted("a$(x)'b")), "'a$(x)''b'");
     }

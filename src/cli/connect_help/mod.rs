@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 use ashlar_cluster::api::{ChapMode, HostView, TargetView};
 use serde::Serialize;
 
-use super::failure::Failure;
+use super::error::CliError;
 use super::{Global, output};
 
 /// Connection instructions: complete commands, and notes in prose.
@@ -33,7 +33,7 @@ struct System {
 /// A group of related commands with a description.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Step {
-    what: &'static str,
+    description: &'static str,
     commands: Vec<String>,
 }
 
@@ -44,13 +44,13 @@ impl System {
 }
 
 impl Step {
-    fn new<T: Into<String>>(what: &'static str, commands: impl IntoIterator<Item = T>) -> Self {
-        Self { what, commands: commands.into_iter().map(Into::into).collect() }
+    fn new<T: Into<String>>(description: &'static str, commands: impl IntoIterator<Item = T>) -> Self {
+        Self { description, commands: commands.into_iter().map(Into::into).collect() }
     }
 }
 
 /// A target with its addresses and allowed hosts.
-struct Question<'a> {
+struct TargetAccess<'a> {
     target: &'a TargetView,
     nvme: Vec<SocketAddr>,
     iscsi: Vec<SocketAddr>,
@@ -58,7 +58,7 @@ struct Question<'a> {
     hosts: Vec<HostView>,
 }
 
-pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), Failure> {
+pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     if !target.hosts.is_empty() {
         hosts = global.client().hosts()?.hosts;
@@ -66,13 +66,13 @@ pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), Failure> {
     }
     let all = target.nvme_addresses.iter().chain(&target.iscsi_addresses);
     let node = all.into_iter().any(is_wildcard).then(|| node_address(&global.api)).flatten();
-    let question = Question {
+    let access = TargetAccess {
         target,
         nvme: reachable(&target.nvme_addresses, node),
         iscsi: reachable(&target.iscsi_addresses, node),
         hosts,
     };
-    output::show(global.output, &Help::new(&question), Help::text)
+    output::show(global.output, &Help::new(&access), Help::text)
 }
 
 fn is_wildcard(address: &SocketAddr) -> bool {
@@ -108,8 +108,8 @@ fn reachable(addresses: &[SocketAddr], node: Option<IpAddr>) -> Vec<SocketAddr> 
 }
 
 impl Help {
-    fn new(question: &Question<'_>) -> Self {
-        let Question { target, nvme, iscsi, hosts } = question;
+    fn new(access: &TargetAccess<'_>) -> Self {
+        let TargetAccess { target, nvme, iscsi, hosts } = access;
         let of = |addresses: &[SocketAddr], systems: &dyn Fn() -> Vec<System>| {
             if addresses.is_empty() { Vec::new() } else { systems() }
         };
@@ -119,7 +119,7 @@ impl Help {
             iqn: target.iqn.clone(),
             nvme: of(nvme, &|| nvme::systems(&quoted(&target.nqn), nvme)),
             iscsi: of(iscsi, &|| iscsi::systems(target, iscsi, hosts)),
-            notes: notes(question),
+            notes: notes(access),
         }
     }
 
@@ -131,7 +131,7 @@ impl Help {
         for System { heading, steps, .. } in self.nvme.iter().chain(&self.iscsi) {
             text.push_str(&format!("\n{heading}:\n"));
             for step in steps {
-                text.push_str(&format!("  # {}\n", step.what));
+                text.push_str(&format!("  # {}\n", step.description));
                 // A command may have several lines.
                 let lines = step.commands.iter().flat_map(|command| command.lines());
                 text.extend(lines.map(|line| format!("  {line}\n")));
@@ -142,8 +142,8 @@ impl Help {
 }
 
 /// Returns notes on problems that would keep a host from seeing a disk, and how to fix them.
-fn notes(question: &Question<'_>) -> Vec<String> {
-    let Question { target, nvme, iscsi, hosts } = question;
+fn notes(access: &TargetAccess<'_>) -> Vec<String> {
+    let TargetAccess { target, nvme, iscsi, hosts } = access;
     let addresses: Vec<_> = nvme.iter().chain(iscsi).collect();
     let name = &target.name;
     let mut notes = Vec::new();
@@ -212,7 +212,7 @@ mod tests {
 
     pub(super) fn help_with(nvme: &[&str], iscsi: &[&str], hosts: &[HostView]) -> Help {
         let target = target(nvme, iscsi);
-        Help::new(&Question {
+        Help::new(&TargetAccess {
             target: &target,
             nvme: reachable(&target.nvme_addresses, None),
             iscsi: reachable(&target.iscsi_addresses, None),
@@ -223,11 +223,11 @@ mod tests {
     fn help(addresses: &[&str], node: Option<&str>) -> Help {
         let target = target(addresses, &[]);
         let nvme = reachable(&target.nvme_addresses, node.map(|ip| ip.parse().unwrap()));
-        Help::new(&Question { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() })
+        Help::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() })
     }
 
     #[test]
-    fn every_path_gets_its_command() {
+    fn every_address_has_a_connect_command() {
         let text = help(&["10.0.0.11:4420", "[fd00::11]:4421"], None).text();
         for line in [
             "  nvme discover -t tcp -a 10.0.0.11 -s 4420\n",
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_not_offered_to_other_machines() {
+    fn loopback_addresses_omit_remote_systems() {
         let help = help_with(&["127.0.0.1:4420"], &["127.0.0.1:3260"], &[]);
         let names = |systems: &[System]| systems.iter().map(|system| system.name).collect::<Vec<_>>();
         assert_eq!((names(&help.nvme), names(&help.iscsi)), (vec!["linux"], vec!["linux", "qemu"]));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn wildcards_become_an_address_of_the_node() {
+    fn wildcards_are_replaced_by_a_node_address() {
         let known = help(&["0.0.0.0:4420", "[::]:4420"], Some("10.0.0.9"));
         assert_eq!(known.nvme[0].steps[2].commands.len(), 1);
         assert!(known.nvme[0].steps[2].commands[0].contains("-a 10.0.0.9 -s 4420"));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_said() {
+    fn notes_list_missing_setup_steps() {
         let notes = help(&["10.0.0.11:4420"], None).notes.join("\n");
         assert!(notes.contains("ashlar target attach vm VOLUME"), "{notes}");
         assert!(notes.contains("ashlar target allow vm HOST"), "{notes}");
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_safe_to_paste() {
+    fn names_are_shell_quoted() {
         assert_eq!(quoted("nqn.2026-11.io.ashlar:vm"), "nqn.2026-11.io.ashlar:vm");
         assert_eq!(quoted("nqn.2026-11.a:$(x)'"), r"'nqn.2026-11.a:$(x)'\'''");
     }

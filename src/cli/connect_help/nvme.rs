@@ -22,12 +22,15 @@ fn linux(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
     let first = |verb: &str| each(verb, "").into_iter().take(1).collect();
     vec![
         Step::new("load the driver after each boot", ["modprobe nvme-tcp"]),
-        Step { what: "discover the targets that this host may access", commands: first("discover") },
+        Step { description: "discover the targets that this host may access", commands: first("discover") },
         Step {
-            what: if addresses.len() > 1 { "connect, one path per address" } else { "connect" },
+            description: if addresses.len() > 1 { "connect, one path per address" } else { "connect" },
             commands: each("connect", &format!(" -n {nqn}")),
         },
-        Step { what: "or connect to all targets that allow this host", commands: first("connect-all") },
+        Step {
+            description: "or connect to all targets that allow this host",
+            commands: first("connect-all"),
+        },
         Step::new(
             "verify the connection, and disconnect",
             ["nvme list".to_owned(), "nvme list-subsys".to_owned(), format!("nvme disconnect -n {nqn}")],
@@ -52,7 +55,7 @@ fn esxi(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
             "find the new adapter's name, and use it in place of vmhba64 below",
             ["esxcli nvme adapter list"],
         ),
-        Step { what: "discover", commands: discover.collect() },
-        Step { what: "connect", commands: connect.collect() },
+        Step { description: "discover", commands: discover.collect() },
+        Step { description: "connect", commands: connect.collect() },
     ]
 }

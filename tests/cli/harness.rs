@@ -24,15 +24,15 @@ pub fn run(mut command: Command, code: i32) -> (String, String) {
 }
 
 /// A request received by the mock node: the request line without the HTTP version, and the body.
-pub type Seen = (String, Value);
+pub type Request = (String, Value);
 
 /// A mock node.
-pub struct Node {
+pub struct MockNode {
     pub address: String,
-    thread: JoinHandle<Vec<Seen>>,
+    thread: JoinHandle<Vec<Request>>,
 }
 
-impl Node {
+impl MockNode {
     /// Starts a server that answers one request with each of `replies`, in order.
     pub fn new(replies: Vec<(u16, Value)>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -42,7 +42,7 @@ impl Node {
     }
 
     /// Stops the server, even if replies remain, and returns the requests that it received.
-    pub fn seen(self) -> Vec<Seen> {
+    pub fn requests(self) -> Vec<Request> {
         // A connection without a request tells the server to stop.
         drop(TcpStream::connect(&self.address));
         self.thread.join().unwrap()
@@ -50,7 +50,7 @@ impl Node {
 }
 
 /// Answers one request and returns it. Returns `None` if the connection closes without a request.
-fn answer(listener: &TcpListener, (status, body): (u16, Value)) -> Option<Seen> {
+fn answer(listener: &TcpListener, (status, body): (u16, Value)) -> Option<Request> {
     let (mut stream, _) = listener.accept().unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     let mut line = || {
@@ -82,10 +82,10 @@ fn answer(listener: &TcpListener, (status, body): (u16, Value)) -> Option<Seen> 
 }
 
 /// Runs a command against a mock node with `replies`. Returns stdout, stderr and the requests received.
-pub fn run_with(arguments: &[&str], replies: Vec<(u16, Value)>, code: i32) -> (String, String, Vec<Seen>) {
-    let node = Node::new(replies);
+pub fn run_with(arguments: &[&str], replies: Vec<(u16, Value)>, code: i32) -> (String, String, Vec<Request>) {
+    let node = MockNode::new(replies);
     let mut command = ashlar(arguments);
     command.env("ASHLAR_API", &node.address);
     let (stdout, stderr) = run(command, code);
-    (stdout, stderr, node.seen())
+    (stdout, stderr, node.requests())
 }

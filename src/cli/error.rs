@@ -19,18 +19,18 @@ pub(crate) enum Exit {
     /// The object, or the file, does not exist.
     NotFound = 3,
     /// The object is in use.
-    Refused = 4,
+    InUse = 4,
 }
 
 /// The error of a failed command.
 #[derive(Debug)]
-pub(crate) struct Failure {
+pub(crate) struct CliError {
     exit: u8,
     /// Lines for standard error, ready to be printed.
     text: String,
 }
 
-impl Failure {
+impl CliError {
     /// Creates an error. `summary` states the request and the cause in one sentence, and `help` suggests an
     /// action.
     pub(crate) fn new(exit: Exit, summary: impl fmt::Display, help: impl fmt::Display) -> Self {
@@ -40,12 +40,12 @@ impl Failure {
     }
 
     /// Creates an error from preformatted text that has its own `error:` lines.
-    pub(crate) fn shown(exit: Exit, text: impl fmt::Display) -> Self {
+    pub(crate) fn preformatted(exit: Exit, text: impl fmt::Display) -> Self {
         Self { exit: exit as u8, text: text.to_string() }
     }
 
     /// Appends `lines` to the message.
-    pub(crate) fn with(mut self, lines: &str) -> Self {
+    pub(crate) fn append(mut self, lines: &str) -> Self {
         self.text = format!("{}\n{}", self.text, lines.trim_end());
         self
     }
@@ -55,15 +55,15 @@ impl Failure {
     }
 }
 
-impl From<ClientError> for Failure {
+impl From<ClientError> for CliError {
     /// Converts an API error or a missing response.
     fn from(error: ClientError) -> Self {
-        let refusal = &error.detail;
-        let mut text = format!("error: cannot {}: {}", refusal.request, refusal.cause);
-        if !refusal.impact.is_empty() {
-            text.push_str(&format!("\n  {}", refusal.impact));
+        let detail = &error.detail;
+        let mut text = format!("error: cannot {}: {}", detail.request, detail.cause);
+        if !detail.impact.is_empty() {
+            text.push_str(&format!("\n  {}", detail.impact));
         }
-        push_help(&mut text, &refusal.hint);
+        push_help(&mut text, &detail.hint);
         Self { exit: error.exit_code, text }
     }
 }
@@ -74,12 +74,12 @@ fn push_help(text: &mut String, help: &str) {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A node's message may contain user input, so strip control characters that a terminal would
         // interpret.
-        let shown = self.text.chars().map(|c| if c.is_control() && c != '\n' { ' ' } else { c });
-        shown.into_iter().try_for_each(|c| fmt::Write::write_char(f, c))
+        let sanitized = self.text.chars().map(|c| if c.is_control() && c != '\n' { ' ' } else { c });
+        sanitized.into_iter().try_for_each(|c| fmt::Write::write_char(f, c))
     }
 }
 
@@ -90,20 +90,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_what_why_what_is_safe_and_what_next() {
-        let refusal =
+    fn api_error_shows_request_cause_impact_and_hint() {
+        let detail =
             ApiError::new(ApiErrorKind::InUse, "delete volume db", "target vm attaches it\u{1b}[31m")
                 .hint("detach it first");
-        let failure = Failure::from(ClientError::from(refusal));
-        assert_eq!(failure.exit, 4);
+        let error = CliError::from(ClientError::from(detail));
+        assert_eq!(error.exit, 4);
         assert_eq!(
-            failure.to_string(),
+            error.to_string(),
             "error: cannot delete volume db: target vm attaches it [31m\n  nothing was changed\n  help: detach it first"
         );
     }
 
     #[test]
-    fn help_is_left_out_when_there_is_none() {
-        assert_eq!(Failure::new(Exit::Failed, "it broke", "").to_string(), "error: it broke");
+    fn empty_help_is_omitted() {
+        assert_eq!(CliError::new(Exit::Failed, "it broke", "").to_string(), "error: it broke");
     }
 }
