@@ -1,7 +1,10 @@
 //! Tests of the built binary's command line: exit codes, stdout and stderr, and API requests. A mock node
 //! answers each request with a prepared reply.
 
+mod errors;
+mod expected;
 mod harness;
+mod help;
 mod host;
 mod storage;
 
