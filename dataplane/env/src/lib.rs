@@ -23,6 +23,7 @@ pub mod rng;
 pub mod slots;
 pub mod spawn;
 pub mod stripes;
+pub mod sync;
 pub mod time_slice;
 pub mod units;
 pub mod volume;
