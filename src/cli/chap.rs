@@ -153,14 +153,14 @@ impl SecretPair {
     /// the message includes the generated secrets, because they cannot be retrieved later.
     pub fn request_error(&self, error: ClientError) -> CliError {
         let outcome_unknown = error.outcome_unknown;
-        let failure = CliError::from(error);
+        let error = CliError::from(error);
         let (chap, mutual) = (self.chap.generated(), self.mutual.generated());
         if !outcome_unknown || chap.or(mutual).is_none() {
-            return failure;
+            return error;
         }
         let chap = chap.map_or_else(String::new, chap_line);
         let mutual = mutual.map_or_else(String::new, mutual_line);
-        failure.append(&format!(
+        error.append(&format!(
             "The change may have been applied, so save these credentials now:\n{chap}{mutual}"
         ))
     }

@@ -331,7 +331,8 @@ fn offline_report_json(report: &StoreCheck) -> Value {
     let groups = report.lanes.iter().map(|group| {
         json!({
             "group": group_name(group.key), "opened": group.opened, "volumes": group.volumes,
-            "snapshots": group.snapshots, "blocks": group.blocks, "pages": group.pages, "replayed": group.replayed,
+            "snapshots": group.snapshots, "blocks": group.blocks, "pages": group.pages,
+            "replayed": group.replayed,
         })
     });
     let found = |found: &Found| {

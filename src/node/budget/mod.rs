@@ -379,7 +379,9 @@ impl Budget {
              reserved for hosts and the API",
             self.open_files, self.disks_max
         );
-        let next = format!("{MORE_FILES} and restart the node; a restart alone reserves fewer for hosts");
+        let next = format!(
+            "{MORE_FILES} and restart the node; a restart alone lowers the connection limits instead"
+        );
         Err(Reason::new(ApiErrorKind::Limit, why).hint(next))
     }
 }
