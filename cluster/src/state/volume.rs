@@ -158,7 +158,7 @@ impl State {
                 ApiErrorKind::Conflict,
                 format!("the volume has {size_bytes_before} bytes, and making it smaller would lose what is beyond the new end"),
             )
-            .hint("shrink the file system first, then ask again with --allow-shrink"));
+            .hint("shrink the file system first, then ask again with --shrink"));
         }
         self.volumes.get_mut(&id).expect("found above").size_bytes = size_bytes;
         Ok(vec![Event::VolumeResized { volume: id, backing, size_bytes_before, size_bytes }])

@@ -129,7 +129,7 @@ fn a_volume_grows_and_shrinks_only_when_told() {
     assert_eq!(run(&mut state, [resize("db", 2 << 20, false)]), []);
     let refusal = refused(&mut state, resize("db", 1 << 20, false));
     assert_eq!(refusal.kind, ApiErrorKind::Conflict);
-    assert!(refusal.hint.contains("--allow-shrink"), "{refusal:?}");
+    assert!(refusal.hint.contains("--shrink"), "{refusal:?}");
     run(&mut state, [resize("db", 1 << 20, true)]);
     assert_eq!(state.volumes()[&id].size_bytes, 1 << 20);
     assert_eq!(refused(&mut state, resize("db", 1000, true)).kind, ApiErrorKind::Invalid);
