@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use ashlar_cluster::state::Backing;
-use ashlar_engine::format::checkpoint::{SegmentState, State};
+use ashlar_engine::format::checkpoint::{Checkpoint, SegmentRecord};
 use ashlar_engine::ids::SegmentKind;
 use ashlar_nvmeof::wire::Status;
 use uuid::Uuid;
@@ -85,14 +85,14 @@ fn forget_segments(device: &Path, id: Uuid) {
     for start in (0..file.metadata().unwrap().len()).step_by(bytes.len()) {
         let len = file.read_at(&mut bytes, start).unwrap();
         for at in (0..len).step_by(512).filter(|at| bytes[*at..].starts_with(b"ASHLchk")) {
-            let state = State::decode(&bytes[at..len]);
-            let is_its = |state: &State| state.volumes.iter().any(|volume| volume.id.0 == id);
+            let state = Checkpoint::decode(&bytes[at..len]);
+            let is_its = |state: &Checkpoint| state.volumes.iter().any(|volume| volume.id.0 == id);
             found.extend(state.filter(is_its).map(|state| (start + at as u64, state)));
         }
     }
     let newest = found.iter().map(|(_, state)| state.sequence).max().unwrap();
     for (at, mut state) in found.into_iter().filter(|(_, state)| state.sequence == newest) {
-        let has_data = |segment: &&mut SegmentState| segment.kind == SegmentKind::Log && segment.live > 0;
+        let has_data = |segment: &&mut SegmentRecord| segment.kind == SegmentKind::Log && segment.live > 0;
         state.segments.iter_mut().filter(has_data).for_each(|segment| segment.id.0 += 1000);
         file.write_all_at(&state.encode(), at).unwrap();
     }

@@ -260,10 +260,10 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
         );
         let after = lane.activity();
         println!(
-            "  {:.2} blocks and pages moved per block, {} checkpoints, {} amended, {} segments compacted, {} of them empty",
-            (after.moved - before.moved) as f64 / (blocks * options.overwrites) as f64,
+            "  {:.2} blocks and pages moved per block, {} full and {} incremental checkpoints, {} segments compacted, {} of them empty",
+            (after.relocated - before.relocated) as f64 / (blocks * options.overwrites) as f64,
             after.checkpoints - before.checkpoints,
-            after.amended - before.amended,
+            after.incremental_checkpoints - before.incremental_checkpoints,
             after.victims + after.empty_victims - before.victims - before.empty_victims,
             after.empty_victims - before.empty_victims,
         );
@@ -280,7 +280,7 @@ fn scaled(options: &Options) -> LaneConfig {
         checkpoint_bytes: part(usual.checkpoint_bytes),
         checkpoint_bytes_max: part(usual.checkpoint_bytes_max),
         leaves_max: part(usual.leaves_max as u64) as usize,
-        digest_bytes_max: part(usual.digest_bytes_max as u64) as usize,
+        delta_bytes_max: part(usual.delta_bytes_max as u64) as usize,
         ..usual
     }
 }

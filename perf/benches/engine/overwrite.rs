@@ -203,9 +203,9 @@ async fn snapshot<C: Chunks>(env: ReactorEnv, lane: Lane<ReactorEnv, C>, pause: 
     env.sleep_until(env.now().plus(pause)).await;
     let number = lane.snapshot().await.expect("there is space");
     env.sleep_until(env.now().plus(pause)).await;
-    let (begun, departed) = (Instant::now(), lane.activity().departed);
+    let (begun, departed) = (Instant::now(), lane.activity().snapshots_reclaimed);
     lane.delete_snapshot(number).await.expect("it is there");
-    while lane.activity().departed == departed {
+    while lane.activity().snapshots_reclaimed == departed {
         env.sleep_until(env.now().plus(Duration::from_millis(10))).await;
     }
     println!("the snapshot was let go of in {:.1} s", begun.elapsed().as_secs_f64());

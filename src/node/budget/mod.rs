@@ -346,7 +346,7 @@ impl Budget {
         LaneConfig {
             leaves_max: at_most(usize::MAX, self.map_cache_bytes / LEAF_BYTES),
             scratch_bytes: at_most(default.scratch_bytes, self.buffer_bytes / 4),
-            digest_bytes_max: at_most(default.digest_bytes_max, self.map_cache_bytes / 2),
+            delta_bytes_max: at_most(default.delta_bytes_max, self.map_cache_bytes / 2),
             ..default
         }
     }

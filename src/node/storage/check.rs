@@ -9,7 +9,7 @@ use ashlar_cluster::api::Phase;
 use ashlar_cluster::service::{CheckedGroup, Damaged, Progress};
 use ashlar_cluster::state::{Group, GroupId, Name, VolumeId};
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{Damage, LaneError, Verified};
+use ashlar_engine::lane::{Corruption, LaneError, VerifyReport};
 use ashlar_env::{Clock, Spawn};
 
 use super::home::Home;
@@ -32,7 +32,7 @@ pub(super) type Checks = RefCell<BTreeMap<u64, Rc<Check>>>;
 #[derive(Default)]
 pub(super) struct Check {
     /// What was found, by group.
-    found: RefCell<Vec<(LaneKey, Rc<RefCell<Verified>>)>>,
+    found: RefCell<Vec<(LaneKey, Rc<RefCell<VerifyReport>>)>>,
     /// Somebody wants it to end.
     is_stopped: Cell<bool>,
 }
@@ -47,7 +47,7 @@ impl Home {
         }
         let size = |group: &LaneKey| {
             let report = self.groups.lane(*group).map(|lane| lane.report());
-            report.map_or(0, |report| report.live_bytes * u64::from(report.copies))
+            report.map_or(0, |report| report.live_bytes * u64::from(report.replicas))
         };
         let total_bytes = self.groups_of(group).iter().map(size).sum();
         self.drains.borrow_mut().insert(operation, Progress { done_bytes: 0, total_bytes });
@@ -100,7 +100,7 @@ impl Home {
             if !self.groups.is_open(group) {
                 continue;
             }
-            let found = Rc::<RefCell<Verified>>::default();
+            let found = Rc::<RefCell<VerifyReport>>::default();
             check.found.borrow_mut().push((group, Rc::clone(&found)));
             let Some(lane) = self.groups.lane(group) else {
                 // It was never written, so there is nothing to read.
@@ -147,7 +147,7 @@ impl Home {
     pub fn checked(&self, operation: u64) -> Option<Vec<CheckedGroup>> {
         let check = self.checks.borrow().get(&operation).cloned()?;
         let found = check.found.borrow();
-        let checked = |(group, found): &(LaneKey, Rc<RefCell<Verified>>)| {
+        let checked = |(group, found): &(LaneKey, Rc<RefCell<VerifyReport>>)| {
             checked_group(&self.seats.lane(*group), &found.borrow())
         };
         Some(found.iter().map(checked).collect())
@@ -201,7 +201,7 @@ pub(super) fn joined(found: Vec<CheckedGroup>) -> Vec<CheckedGroup> {
     all
 }
 
-fn checked_group(lane: &Lane, found: &Verified) -> CheckedGroup {
+fn checked_group(lane: &Lane, found: &VerifyReport) -> CheckedGroup {
     let miscounted = found.miscounted.iter().map(|(segment, counted, met)| Damaged {
         place: Some((segment.0, 0)),
         what: format!("space accounting records {counted} live granules of 64 bytes, but {met} were found"),
@@ -213,21 +213,21 @@ fn checked_group(lane: &Lane, found: &Verified) -> CheckedGroup {
         pages: found.pages,
         read_bytes: found.bytes,
         verified_segments: found.counted,
-        damages: found.damages.iter().map(|damage| damaged(lane, damage)).chain(miscounted).collect(),
-        more_damages: found.more_damages,
+        damages: found.corruptions.iter().map(|damage| damaged(lane, damage)).chain(miscounted).collect(),
+        more_damages: found.more_corruptions,
     }
 }
 
-fn damaged(lane: &Lane, damage: &Damage) -> Damaged {
+fn damaged(lane: &Lane, damage: &Corruption) -> Damaged {
     Damaged {
         volume: damage.volume.map(|id| VolumeId(id.0)),
         snapshot: damage.snapshot.map(u64::from),
         in_volume: damage.in_volume,
         // Of a page's blocks others than the first and the last may be another lane's.
         blocks: Some((lane.whole_block(*damage.blocks.start()), lane.whole_block(*damage.blocks.end()))),
-        slot: damage.place.and_then(|place| place.slot),
-        place: damage.place.map(|place| (place.segment.0, place.byte)),
-        mended: damage.mended,
+        slot: damage.location.and_then(|place| place.slot),
+        place: damage.location.map(|place| (place.segment.0, place.byte)),
+        mended: damage.repaired,
         what: damage.what.clone(),
     }
 }

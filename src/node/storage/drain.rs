@@ -32,7 +32,7 @@ impl Home {
     /// What lives in each group of this reactor, in bytes, and how many copies it has.
     pub fn live(&self) -> Vec<(u64, u8)> {
         let on_devices = self.groups.reports().into_values().filter(|lane| lane.physical_bytes > 0);
-        on_devices.map(|lane| (lane.live_bytes, lane.copies)).collect()
+        on_devices.map(|lane| (lane.live_bytes, lane.replicas)).collect()
     }
 
     /// Whether the other devices can hold the `live` data of all groups, and are enough for groups of so many copies.

@@ -14,7 +14,7 @@ use ashlar_cluster::state::{self, ApiErrorKind, Compression, Reason};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::ids::{BLOCK_BYTES, LaneKey};
-use ashlar_engine::lane::{self, Copies, LaneConfig, LaneError, SnapshotNumber, SnapshotReport};
+use ashlar_engine::lane::{self, LaneConfig, LaneError, ReplicationStatus, SnapshotNumber, SnapshotReport};
 use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
@@ -184,7 +184,7 @@ struct Tally {
 impl Home {
     fn tally(&self) -> Tally {
         let copies = self.groups.replication();
-        let sum = |count: fn(&Copies) -> u64| copies.values().map(count).sum::<u64>();
+        let sum = |count: fn(&ReplicationStatus) -> u64| copies.values().map(count).sum::<u64>();
         Tally {
             scrubbed: self.groups.scrub_totals(),
             scrubs: self.scrubs(),
@@ -241,7 +241,7 @@ pub(super) fn reason(error: &LaneError) -> Reason {
         return Reason::new(ApiErrorKind::Conflict, "there are fewer usable devices than replicas")
             .hint("check `ashlar device list`, or add a device with `ashlar device add PATH`");
     }
-    if let LaneError::Unreserved { what, bytes, bytes_max } = error {
+    if let LaneError::ReservationRefused { what, bytes, bytes_max } = error {
         let (bytes, most) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
         let message = format!(
             "{bytes} must be reserved so that {what}, but only {most} is available outside the compaction \
@@ -266,7 +266,7 @@ fn reason_of_size(error: &LaneError, lanes: usize, before: u64) -> Reason {
     let reason = reason(error);
     match error {
         // Of several lanes each knows its own share only.
-        LaneError::Unreserved { bytes_max, .. } if lanes == 1 && *bytes_max >= MIB => {
+        LaneError::ReservationRefused { bytes_max, .. } if lanes == 1 && *bytes_max >= MIB => {
             // Exact, so that it can be asked for as it stands.
             let largest = Bytes::new((before + bytes_max) / MIB * MIB);
             let others = reason.hint.clone();
@@ -566,7 +566,7 @@ impl Home {
             self.groups.delete_volume(group, volume.id).await?;
         }
         let unknown = |snapshot: &&SnapshotReport| {
-            !snapshot.leaving && !snapshots.contains(&u64::from(snapshot.number))
+            !snapshot.deleted && !snapshots.contains(&u64::from(snapshot.number))
         };
         for snapshot in report.snapshots.iter().filter(unknown) {
             lane.delete_snapshot(snapshot.number).await?;
@@ -600,7 +600,7 @@ impl Home {
 
     pub async fn settle(&self, group: LaneKey, snapshot: u64) -> Result<(), Reason> {
         let lane = self.groups.lane(group).ok_or_else(|| reason(&LaneError::NoSnapshot))?;
-        lane.settle(number(snapshot)).await.map_err(|error| reason(&error))
+        lane.persist_snapshot(number(snapshot)).await.map_err(|error| reason(&error))
     }
 
     pub async fn prepare_restore(&self, group: LaneKey, snapshot: u64) -> Result<(), Reason> {

@@ -10,7 +10,7 @@ use ashlar_cluster::api::ExtentView;
 use ashlar_cluster::service::{Diff, DiffQuery};
 use ashlar_cluster::state::{self, ApiErrorKind, LANES_MAX, Reason};
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::multi_lane::{self, Member, Unrestored};
+use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
 use ashlar_engine::lane::{LaneError, SnapshotNumber};
 use ashlar_engine::lane_set::PoolLane;
 use ashlar_env::Clock;
@@ -82,56 +82,56 @@ impl Far {
         let asked = self.seats.run_in(group, move |home| async move {
             act(home.groups.lane(group).ok_or(LaneError::Closed)?).await
         });
-        asked.await.unwrap_or_else(|reason| Err(LaneError::Absent(reason.cause)))
+        asked.await.unwrap_or_else(|reason| Err(LaneError::Unavailable(reason.cause)))
     }
 }
 
-impl Member for Far {
+impl GroupMember for Far {
     async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
-        self.ask(|lane| async move { Member::pause(&lane).await }).await
+        self.ask(|lane| async move { GroupMember::pause(&lane).await }).await
     }
 
     async fn resume(&self) {
         let resume = |lane: EngineLane| async move {
-            Member::resume(&lane).await;
+            GroupMember::resume(&lane).await;
             Ok(())
         };
         // Its reactor may be too busy to hear it at once. One that is closed keeps nobody waiting.
-        while let Err(LaneError::Absent(_)) = self.ask(resume).await {
+        while let Err(LaneError::Unavailable(_)) = self.ask(resume).await {
             self.env.sleep_until(self.env.now().plus(AGAIN)).await;
         }
     }
 
-    async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.ask(move |lane| async move { Member::cut(&lane, number).await }).await
+    async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.ask(move |lane| async move { GroupMember::take_snapshot(&lane, number).await }).await
     }
 
-    async fn make_space(&self) -> Result<(), LaneError> {
-        self.ask(|lane| async move { Member::make_space(&lane).await }).await
+    async fn reclaim_space(&self) -> Result<(), LaneError> {
+        self.ask(|lane| async move { GroupMember::reclaim_space(&lane).await }).await
     }
 
     async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.ask(move |lane| async move { lane.delete_snapshot(number).await }).await
     }
 
-    async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.ask(move |lane| async move { Member::settle(&lane, number).await }).await
+    async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.ask(move |lane| async move { GroupMember::prepare_restore(&lane, number).await }).await
     }
 
-    async fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.ask(move |lane| async move { Member::may_restore(&lane, number).await }).await
+    async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.ask(move |lane| async move { GroupMember::check_restore(&lane, number).await }).await
     }
 
     async fn begin_restore(&self) -> Result<(), LaneError> {
-        self.ask(|lane| async move { Member::begin_restore(&lane).await }).await
+        self.ask(|lane| async move { GroupMember::begin_restore(&lane).await }).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.ask(move |lane| async move { Member::restore(&lane, number).await }).await
+        self.ask(move |lane| async move { GroupMember::restore(&lane, number).await }).await
     }
 
-    async fn restoring(&self) -> Result<Option<SnapshotNumber>, LaneError> {
-        self.ask(|lane| async move { lane.restoring().await }).await
+    async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+        self.ask(|lane| async move { lane.pending_restore().await }).await
     }
 }
 
@@ -149,22 +149,22 @@ impl Home {
     }
 
     /// Restores all lanes, or none. Where it is neither they are to be closed and opened again.
-    pub async fn restore_all(self: Rc<Self>, lanes: Vec<Lane>, snapshot: u64) -> Result<(), Unrestored> {
+    pub async fn restore_all(self: Rc<Self>, lanes: Vec<Lane>, snapshot: u64) -> Result<(), RestoreError> {
         let number = SnapshotNumber::try_from(snapshot).unwrap_or(SnapshotNumber::MAX);
         multi_lane::restore(&self.far(&lanes), number).await
     }
 
     /// Ends a restore of all lanes that a crash or a failure has interrupted.
-    pub async fn finish_restore(self: Rc<Self>, lanes: Vec<Lane>) -> Result<(), Unrestored> {
+    pub async fn finish_restore(self: Rc<Self>, lanes: Vec<Lane>) -> Result<(), RestoreError> {
         multi_lane::finish(&self.far(&lanes)).await
     }
 }
 
 /// Why lanes were not restored, for whoever asked.
-pub(super) fn unrestored(error: &Unrestored) -> Reason {
+pub(super) fn unrestored(error: &RestoreError) -> Reason {
     match error {
-        Unrestored::Untouched(error) => reason(error),
-        Unrestored::Halfway(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
+        RestoreError::NotStarted(error) => reason(error),
+        RestoreError::Incomplete(_) => Reason::new(ApiErrorKind::Failed, error.to_string())
             .hint("see `ashlar status` for the cause; host I/O waits until the restore completes"),
     }
 }

@@ -9,7 +9,9 @@ use ashlar_cluster::service::{Diff, DiffQuery, LiveStorage, SnapshotSpace};
 use ashlar_cluster::state::{GroupId, State, VolumeId};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{LaneError, LaneReport, ScrubDamage, SnapshotNumber, VolumeNumber, VolumeReport};
+use ashlar_engine::lane::{
+    LaneError, LaneReport, ScrubCorruption, SnapshotNumber, VolumeNumber, VolumeReport,
+};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Clock, Instant, Spawn};
@@ -56,9 +58,9 @@ impl Home {
         live.scrubs = self.scrubs();
         live.operations = self.drains.borrow().clone();
         for (group, copies) in self.groups.replication() {
-            if copies.segments_short > 0 {
+            if copies.degraded_segments > 0 {
                 let of = GroupId(self.seats.lane(group).of.0);
-                *live.degraded.entry(of).or_default() += copies.bytes_short;
+                *live.degraded.entry(of).or_default() += copies.degraded_bytes;
             }
             if let Some(why) = self.groups.lane(group).as_ref().and_then(outage) {
                 live.unavailable.insert(GroupId(self.seats.lane(group).of.0), why);
@@ -84,7 +86,7 @@ impl Home {
         let mut sentences: Vec<String> = self.stores().iter().filter_map(lost).collect();
         sentences.extend(self.backing_warnings(state, &self.stores()));
         for (group, lane) in self.groups.reports() {
-            let found = &lane.scrub.damages;
+            let found = &lane.scrub.corruptions;
             let lane = self.seats.lane(group);
             sentences.extend(found.iter().take(DAMAGES_TOLD).map(|damage| sentence(state, &lane, damage)));
             if let more @ 1.. = found.len().saturating_sub(DAMAGES_TOLD) {
@@ -95,7 +97,7 @@ impl Home {
             let failure = self.groups.lane(group).and_then(|lane| lane.failure());
             let name = || group_name(state, self.seats.lane(group).of);
             match failure {
-                Some(why @ LaneError::Damaged(_)) => sentences.push(format!(
+                Some(why @ LaneError::Corrupt(_)) => sentences.push(format!(
                     "group {} is read-only: {why}. Intact data can still be read; copy it to another group",
                     name()
                 )),
@@ -119,7 +121,7 @@ impl Home {
         let Some(lane) = self.groups.lane(group) else { return BTreeMap::new() };
         let alone = self.alone.find(self.env(), group, lane.clone(), snapshots).await;
         let report = lane.report();
-        let there = report.snapshots.iter().filter(|snapshot| !snapshot.leaving);
+        let there = report.snapshots.iter().filter(|snapshot| !snapshot.deleted);
         let space = there.filter_map(|snapshot| {
             let number = u64::from(snapshot.number);
             let exclusive_bytes = *alone.get(&number)?;
@@ -158,7 +160,7 @@ fn group_name(state: &State, group: LaneKey) -> String {
 }
 
 /// What is damaged, and what to do.
-fn sentence(state: &State, lane: &Lane, damage: &ScrubDamage) -> String {
+fn sentence(state: &State, lane: &Lane, damage: &ScrubCorruption) -> String {
     let volume = damage.volume.and_then(|id| state.volumes().get(&VolumeId(id.0)));
     let place = format!("segment {}, byte {}", damage.segment.0, damage.byte);
     let what = &damage.what;
@@ -227,7 +229,7 @@ fn add_group(live: &mut LiveStorage, (group, of): (LaneKey, LaneKey), lane: &Lan
     for volume in &lane.volumes {
         let shared = shares.of(group, volume);
         alone = alone.zip(shared).map(|(sum, shared)| sum + volume.stored_bytes - shared);
-        add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane.copies));
+        add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane.replicas));
     }
     let logical: u64 = lane.volumes.iter().map(|volume| volume.mapped_bytes).sum();
     let stored: u64 = lane.volumes.iter().map(|volume| volume.stored_bytes).sum();

@@ -22,7 +22,7 @@ impl Home {
                 done_bytes: scrub.done_bytes,
                 total_bytes: scrub.total_bytes,
                 last_pass_age_ms: scrub.ended.map(|ended| now.since(ended).as_millis() as u64),
-                corruptions: scrub.damaged,
+                corruptions: scrub.corruptions,
             };
             add(&mut all, Scrubs::from([(GroupId(self.seats.lane(group).of.0), view)]));
         }

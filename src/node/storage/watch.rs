@@ -186,7 +186,7 @@ impl Home {
     /// Whether a group of any reactor has copies to make.
     async fn misses_copies(&self) -> bool {
         let misses = |home: Rc<Self>| async move {
-            home.groups.replication().values().any(|copies| copies.segments_to_make > 0)
+            home.groups.replication().values().any(|copies| copies.rebuildable_segments > 0)
         };
         self.seats.run_on_all(misses).await.is_ok_and(|all| all.contains(&true))
     }
@@ -201,7 +201,7 @@ impl Home {
 
     /// Says how much there is to be done for an operation that makes copies here.
     fn expect_copies(&self, operation: u64) {
-        let total_bytes = self.groups.replication().values().map(|copies| copies.bytes_short).sum();
+        let total_bytes = self.groups.replication().values().map(|copies| copies.degraded_bytes).sum();
         self.drains.borrow_mut().insert(operation, Progress { done_bytes: 0, total_bytes });
     }
 

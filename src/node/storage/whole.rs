@@ -7,7 +7,7 @@ use ashlar_cluster::state::{GroupId, Reason};
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane::multi_lane::Unrestored;
+use ashlar_engine::lane::multi_lane::RestoreError;
 use ashlar_env::units::VolumeId as EngineVolume;
 
 use super::NodeStorage;
@@ -108,7 +108,7 @@ impl NodeStorage {
         let restore = move |home: Rc<Home>| home.restore_all(lanes, snapshot);
         let error = match self.seats.run_in(group, restore.clone()).await? {
             Ok(()) => return Ok(()),
-            Err(error @ Unrestored::Untouched(_)) => return Err(lanes::unrestored(&error)),
+            Err(error @ RestoreError::NotStarted(_)) => return Err(lanes::unrestored(&error)),
             Err(error) => error,
         };
         tracing::error!(?group, "{error}");
@@ -123,7 +123,7 @@ impl NodeStorage {
         match self.seats.run_in(group, restore).await? {
             Ok(()) => Ok(()),
             Err(error) => {
-                if matches!(error, Unrestored::Halfway(_)) {
+                if matches!(error, RestoreError::Incomplete(_)) {
                     self.leave(group).await;
                 }
                 Err(lanes::unrestored(&error))

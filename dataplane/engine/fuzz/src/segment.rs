@@ -7,9 +7,9 @@ use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::scan::scan;
 use ashlar_engine::debug::text::{contents, one};
 use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
-use ashlar_engine::format::checkpoint::{self, State};
+use ashlar_engine::format::checkpoint::{self, Checkpoint};
 use ashlar_engine::format::control::Control;
-use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::delta::{self, DeltaEvent};
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
@@ -153,9 +153,9 @@ fn batches(bytes: &[u8]) {
 fn moved(tail: &[u8]) {
     let Some(said) = relocation_index::decode(tail, SEGMENT) else { return };
     let all: Vec<_> = said.into_iter().map(|(_, runs)| runs).collect();
-    for runs in all.iter().cloned().chain([Runs::joined(all.clone())]) {
-        assert!(runs.parts().iter().all(|(host, _)| *host == SEGMENT));
-        for run in runs.elsewhere(SegmentId(0)) {
+    for runs in all.iter().cloned().chain([Runs::merged(all.clone())]) {
+        assert!(runs.targets().iter().all(|(host, _)| *host == SEGMENT));
+        for run in runs.excluding_target(SegmentId(0)) {
             let to = Address { segment: SEGMENT, position: run.to };
             assert_eq!(runs.translate(run.from), Some(to), "{run:?}");
         }
@@ -165,15 +165,17 @@ fn moved(tail: &[u8]) {
 /// Round-trips the first checkpoint. Compares decoded values, because older versions are re-encoded as the
 /// newest.
 fn checkpoint(bytes: &[u8]) {
-    let Some(state) = State::decode(bytes) else { return };
-    assert_eq!(State::decode(&state.encode()).as_ref(), Some(&state));
-    let said = delta::decode(&state.digest);
+    let Some(state) = Checkpoint::decode(bytes) else { return };
+    assert_eq!(Checkpoint::decode(&state.encode()).as_ref(), Some(&state));
+    let said = delta::decode(&state.delta);
     for told in said.into_iter().flatten() {
         match told {
-            Told::Control(control) => same_control(&control),
-            Told::Data { first, checksums, .. } => assert!(record::is_range(first, checksums.len() as u64)),
-            Told::Clear { first, count, .. } => assert!(record::is_range(first, count.into())),
-            Told::Opened(_) | Told::Sealed(..) | Told::Unknown => {}
+            DeltaEvent::Control(control) => same_control(&control),
+            DeltaEvent::Data { first, checksums, .. } => {
+                assert!(record::is_range(first, checksums.len() as u64))
+            }
+            DeltaEvent::Clear { first, count, .. } => assert!(record::is_range(first, count.into())),
+            DeltaEvent::Opened(_) | DeltaEvent::Sealed(..) | DeltaEvent::Unknown => {}
         }
     }
 }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::scan::{ScanResult, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
 use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
-use crate::lane::{CheckReport, DamagedBlock, LaneConfig, LaneError};
+use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::LaneSet;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
 use crate::store::{ChunkStore, OpenReport};
@@ -255,7 +255,7 @@ async fn groups<E: Env, D: Disk>(
     let mut told = BTreeMap::new();
     let Some(cluster) = stores.first().map(|(_, store)| store.cluster()) else { return told };
     // Disable compaction, which would only fill the in-memory overlay.
-    let config = LaneConfig { free_part: 0, ..LaneConfig::default() };
+    let config = LaneConfig { free_share_min: 0, ..LaneConfig::default() };
     let groups = LaneSet::new(env.clone(), cluster, config);
     let Known { copies, decisions, checkpoints } = known;
     groups.set_coordinator(Rc::new(LocalCoordinator::with_commits(decisions, checkpoints)));
@@ -311,7 +311,7 @@ async fn one_group<E: Env, D: Disk>(
         Ok((volumes, found)) => {
             told.volumes = volumes;
             told.complete = !found.is_partial;
-            told.places = found.blocks_damaged.iter().filter_map(|block| block.place).collect();
+            told.places = found.corrupt_blocks.iter().filter_map(|block| block.place).collect();
             add_check(key, &told, &found, report);
         }
         Err(error) => report.damages.push(damage(format!("the group cannot be recovered: {error}"))),
@@ -346,7 +346,7 @@ async fn recovered<E: Env, D: Disk>(
 /// Adds the findings from a group's maps to `report`.
 fn add_check(key: LaneKey, told: &Told, found: &CheckReport, report: &mut StoreCheck) {
     let blank = || Found { key: Some(key), ..Found::default() };
-    for &DamagedBlock { volume, snapshot, block, place } in &found.blocks_damaged {
+    for &CorruptBlock { volume, snapshot, block, place } in &found.corrupt_blocks {
         let (volume_id, block) = (told.volumes.get(&volume).copied(), Some(block));
         let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
         let what = match place {
@@ -355,16 +355,16 @@ fn add_check(key: LaneKey, told: &Told, found: &CheckReport, report: &mut StoreC
         };
         report.damages.push(Found { volume: volume_id, snapshot, block, segment, byte, what, ..blank() });
     }
-    let texts = found.damaged.iter().filter(|text| !text.contains(", block "));
+    let texts = found.corruptions.iter().filter(|text| !text.contains(", block "));
     report.damages.extend(texts.map(|text| Found { what: text.clone(), ..blank() }));
-    if found.is_partial || !found.damaged.is_empty() {
+    if found.is_partial || !found.corruptions.is_empty() {
         return;
     }
     for (segment, counted, found) in &found.miscounted {
         let what = format!("{counted} granules of 64 bytes are counted as live, and {found} are");
         report.damages.push(Found { segment: Some(segment.0), what, ..blank() });
     }
-    for (address, counted, found) in &found.miscounted_copies {
+    for (address, counted, found) in &found.miscounted_reflinks {
         let (segment, byte) = (Some(address.segment.0), Some(address.position * GRANULE_BYTES as u32));
         let what = format!("{counted:?} holders (original, copies) are counted, and {found:?} are");
         report.damages.push(Found { segment, byte, what, ..blank() });

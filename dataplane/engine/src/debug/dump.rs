@@ -9,7 +9,7 @@ use super::text::{
     content, contents, field, line, one, put_digest, put_lists, put_page, put_state, put_superblock,
 };
 use crate::format::batch::{Item, ItemKind};
-use crate::format::checkpoint::{Spot, State};
+use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
     Superblock,
@@ -255,7 +255,7 @@ impl<D: Disk> Raw<'_, D> {
     async fn checkpoint(&self, it: &Superblock, key: LaneKey, lane: u16) -> Result<String, DumpError> {
         let wanted =
             |id: &ChunkId| (id.lane.key, id.lane.index, id.kind) == (key, lane, SegmentKind::Checkpoint);
-        let mut newest: Option<(State, SegmentId, usize)> = None;
+        let mut newest: Option<(Checkpoint, SegmentId, usize)> = None;
         let align = it.geometry.align_bytes as usize;
         for (id, sealed, slot) in self.chunks(it, wanted).await? {
             let len = sealed.unwrap_or(it.geometry.chunk_bytes()).next_multiple_of(align as u32);
@@ -275,8 +275,8 @@ impl<D: Disk> Raw<'_, D> {
         let mut out = String::new();
         line(&mut out, 0, format!("checkpoint in segment {}, at byte {at}", segment.0));
         put_state(&mut out, &state);
-        let parts = state.parts.iter().map(|spot| (spot, "part", put_lists as fn(&mut String, &State)));
-        let earlier = state.earlier.iter().map(|spot| (spot, "earlier digest", put_digest as _));
+        let parts = state.parts.iter().map(|spot| (spot, "part", put_lists as fn(&mut String, &Checkpoint)));
+        let earlier = state.earlier_deltas.iter().map(|spot| (spot, "earlier digest", put_digest as _));
         for (spot, name, put) in parts.chain(earlier) {
             line(&mut out, 0, format!("{name} in segment {}, at byte {}", spot.0.0, spot.1));
             match self.state_at(it, key, lane, *spot).await? {
@@ -293,8 +293,8 @@ impl<D: Disk> Raw<'_, D> {
         it: &Superblock,
         key: LaneKey,
         lane: u16,
-        (segment, byte): Spot,
-    ) -> Result<Option<State>, DumpError> {
+        (segment, byte): CheckpointAddress,
+    ) -> Result<Option<Checkpoint>, DumpError> {
         match self.chunk(it, key, lane, segment).await {
             Ok((id, _, bytes)) => {
                 let found = checkpoint_at(id, &bytes, byte as usize, it.geometry.align_bytes as usize);
@@ -311,7 +311,7 @@ impl<D: Disk> Raw<'_, D> {
         it: &Superblock,
         key: LaneKey,
         lane: u16,
-        (segment, byte): Spot,
+        (segment, byte): CheckpointAddress,
     ) -> Result<String, DumpError> {
         let has_pages = |id: &ChunkId| {
             (id.lane.key, id.lane.index) == (key, lane)

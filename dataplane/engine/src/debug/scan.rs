@@ -3,7 +3,7 @@
 use ashlar_codec::crc32c;
 
 use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
-use crate::format::checkpoint::State;
+use crate::format::checkpoint::Checkpoint;
 use crate::format::record::{Extent, Record, RecordError, decode_header, verify_payload};
 use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
@@ -194,10 +194,10 @@ pub(super) fn checkpoint_at(
     bytes: &[u8],
     at: usize,
     align: usize,
-) -> Option<(usize, Option<State>)> {
+) -> Option<(usize, Option<Checkpoint>)> {
     let bytes = bytes.get(at..)?;
-    let total = State::length(bytes)?.next_multiple_of(align);
-    match State::decode(bytes) {
+    let total = Checkpoint::length(bytes)?.next_multiple_of(align);
+    match Checkpoint::decode(bytes) {
         // Left over from an earlier use of the slot.
         Some(state) if state.lane != id.lane || state.segment != id.segment => None,
         state => Some((total, state)),
@@ -239,14 +239,14 @@ mod tests {
 
     use super::*;
     use crate::format::record::MAGIC;
-    use crate::format::relocation_index::Arrivals;
+    use crate::format::relocation_index::RelocationIndex;
     use crate::ids::{LaneId, LaneKey, SegmentId};
 
     #[test]
     fn damage_to_where_blocks_came_from_is_found() {
         let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
         let id = ChunkId { lane, segment, kind: SegmentKind::Relocated, replica_index: 0 };
-        let mut bytes = Arrivals::default().encode(lane, segment, 512, 512).expect("nothing fits");
+        let mut bytes = RelocationIndex::default().encode(lane, segment, 512, 512).expect("nothing fits");
         for (at, whole) in [(200, true), (0, false)] {
             assert_eq!(scan(id, true, 512, &bytes).corrupt.len(), 0);
             bytes[at] ^= 1;

@@ -7,9 +7,9 @@ use ashlar_codec::crc32c;
 use super::dump::DumpError;
 use super::scan::{batch_at, checkpoint_at, record_at};
 use crate::format::batch::{Item, ItemKind};
-use crate::format::checkpoint::{Root, SegmentState, State};
+use crate::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use crate::format::control::Control;
-use crate::format::delta::{self, Told};
+use crate::format::delta::{self, DeltaEvent};
 use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
@@ -265,13 +265,13 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
 }
 
 /// Prints all fields of a checkpoint.
-pub(super) fn put_state(out: &mut String, state: &State) {
+pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     field(out, "sequence", state.sequence);
     field(out, "group", format!("{:016x}", state.lane.key.0));
     field(out, "lane", state.lane.index);
     field(out, "in segment", state.segment.0);
     field(out, "epoch", state.epoch.0);
-    field(out, "written", if state.has_twin { "twice" } else { "once" });
+    field(out, "written", if state.has_duplicate { "twice" } else { "once" });
     field(out, "part of another", state.is_part);
     field(out, "segments lost", state.lost);
     field(out, "lanes being restored", state.restoring);
@@ -288,7 +288,7 @@ pub(super) fn put_state(out: &mut String, state: &State) {
     field(out, "compression", state.compression.as_str());
     field(out, "fan-out", 1_u64 << state.fanout_bits.min(63));
     put_lists(out, state);
-    for (segment, byte) in &state.earlier {
+    for (segment, byte) in &state.earlier_deltas {
         line(out, 1, format!("earlier digest: in segment {}, at byte {byte}", segment.0));
     }
     for (segment, byte) in &state.parts {
@@ -311,7 +311,7 @@ fn root_text(root: Root) -> String {
 }
 
 /// Prints the lists of a checkpoint or checkpoint part.
-pub(super) fn put_lists(out: &mut String, state: &State) {
+pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
     for volume in &state.volumes {
         let thick = if state.thick.contains(&volume.number) { ", thick" } else { "" };
         let (number, id, size) = (volume.number, volume.id.0, volume.size_bytes);
@@ -319,7 +319,7 @@ pub(super) fn put_lists(out: &mut String, state: &State) {
         put_version(out, volume.origin, (volume.mapped, volume.stored), volume.root);
     }
     for snapshot in &state.snapshots {
-        let leaving = if snapshot.leaving { ", being deleted" } else { "" };
+        let leaving = if snapshot.deleted { ", being deleted" } else { "" };
         line(out, 1, format!("snapshot {}{leaving}", snapshot.number));
         for held in &snapshot.volumes {
             line(
@@ -330,29 +330,29 @@ pub(super) fn put_lists(out: &mut String, state: &State) {
             put_version(out, held.origin, (held.mapped, held.stored), held.root);
         }
     }
-    for version in &state.leaving {
+    for version in &state.discarded {
         let (volume, floor, birth) = (version.volume, version.floor, version.birth);
         let root = root_text(version.root);
         line(out, 1, format!("leaving: volume {volume}, floor {floor}, birth {birth}, {root}"));
     }
     state.segments.iter().for_each(|segment| line(out, 1, segment_text(segment)));
-    for gone in &state.gone {
+    for gone in &state.removed_segments {
         line(out, 1, format!("segment {} is gone", gone.0));
     }
     for (segment, bytes) in &state.open {
         line(out, 1, format!("segment {} is being written, {bytes} bytes of it count", segment.0));
     }
-    for block in &state.shared {
+    for block in &state.reflinks {
         let (address, original) = (block.address, if block.original { "the original and " } else { "" });
         let byte = u64::from(address.position) * GRANULE_BYTES as u64;
         let place = format!("segment {} byte {byte}, {} granules", address.segment.0, block.granules);
-        line(out, 1, format!("shared: {place}, held by {original}{} copies", block.copies));
+        line(out, 1, format!("shared: {place}, held by {original}{} copies", block.count));
     }
 }
 
-fn segment_text(segment: &SegmentState) -> String {
+fn segment_text(segment: &SegmentRecord) -> String {
     let length = segment.sealed.map_or("open".to_owned(), |length| format!("sealed at {length} bytes"));
-    let host = segment.hosts.as_ref().map_or(String::new(), |hosts| {
+    let host = segment.targets.as_ref().map_or(String::new(), |hosts| {
         let hosts: Vec<_> = hosts.iter().map(|host| host.0.to_string()).collect();
         format!(", held by {}", if hosts.is_empty() { "none".into() } else { hosts.join(", ") })
     });
@@ -361,17 +361,17 @@ fn segment_text(segment: &SegmentState) -> String {
 }
 
 /// Prints the metadata delta of a checkpoint.
-pub(super) fn put_digest(out: &mut String, state: &State) {
-    let Some(all) = delta::decode(&state.digest) else {
+pub(super) fn put_digest(out: &mut String, state: &Checkpoint) {
+    let Some(all) = delta::decode(&state.delta) else {
         return field(out, "damage", "its digest cannot be read");
     };
     for told in all {
         match told {
-            Told::Opened(segment) => line(out, 1, format!("log: goes on in segment {}", segment.0)),
-            Told::Sealed(segment, length) => {
+            DeltaEvent::Opened(segment) => line(out, 1, format!("log: goes on in segment {}", segment.0)),
+            DeltaEvent::Sealed(segment, length) => {
                 line(out, 1, format!("log: segment {} is sealed at {length} bytes", segment.0));
             }
-            Told::Data { volume, first, checksums, place } => {
+            DeltaEvent::Data { volume, first, checksums, place } => {
                 let byte = u64::from(place.granule) * GRANULE_BYTES as u64;
                 let place = format!("segment {} byte {byte}", place.segment.0);
                 line(
@@ -384,11 +384,11 @@ pub(super) fn put_digest(out: &mut String, state: &State) {
                 );
                 put_sums(out, first, &checksums);
             }
-            Told::Clear { volume, first, count } => {
+            DeltaEvent::Clear { volume, first, count } => {
                 line(out, 1, format!("log: cleared: volume {volume}, {count} blocks from {first}"));
             }
-            Told::Control(control) => line(out, 1, format!("log: {control:?}")),
-            Told::Unknown => line(out, 1, "log: a change that this version does not know"),
+            DeltaEvent::Control(control) => line(out, 1, format!("log: {control:?}")),
+            DeltaEvent::Unknown => line(out, 1, "log: a change that this version does not know"),
         }
     }
 }

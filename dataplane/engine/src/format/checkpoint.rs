@@ -32,9 +32,9 @@ const VERSION_FIRST: u32 = 1;
 /// The last version without thick volumes.
 const VERSION_BEFORE_THICK: u32 = 2;
 /// The last version without metadata deltas.
-const VERSION_BEFORE_DIGESTS: u32 = 3;
+const VERSION_BEFORE_DELTAS: u32 = 3;
 const CRC_AT: usize = 24;
-const TWIN_AT: usize = 28;
+const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
 const LOST_AT: usize = 30;
 const OPEN: u32 = u32::MAX;
@@ -45,18 +45,18 @@ pub const VOLUME_BYTES: usize = 69;
 /// Encoded size of a snapshot excluding its volumes, in bytes.
 const SNAPSHOT_BYTES: usize = 9;
 /// Encoded size of a volume within a snapshot, in bytes.
-pub const HELD_BYTES: usize = 53;
+pub const SNAPSHOT_VOLUME_BYTES: usize = 53;
 /// Minimum encoded size of a segment, in bytes.
 const SEGMENT_BYTES: usize = 22;
 /// The highest root level: 2^63 blocks at the smallest fan-out.
 const LEVEL_MAX: u8 = 63;
 
 /// The address of a checkpoint record: segment and byte offset.
-pub type Spot = (SegmentId, u32);
+pub type CheckpointAddress = (SegmentId, u32);
 
 /// A checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct State {
+pub struct Checkpoint {
     /// The lane that wrote the record.
     pub lane: LaneId,
     /// The segment that contains the record. Guards against stale records from an earlier use of the slot,
@@ -65,9 +65,9 @@ pub struct State {
     /// True if this record is only a part, which a later checkpoint refers to.
     pub is_part: bool,
     /// True if the volume and snapshot lists are stored in the parts.
-    pub lists_apart: bool,
+    pub lists_in_parts: bool,
     /// True if a duplicate of the record follows it; see `find`.
-    pub has_twin: bool,
+    pub has_duplicate: bool,
     /// The number of needed segments that were already lost when the record was written, capped at
     /// [`u16::MAX`].
     pub lost: u16,
@@ -92,27 +92,27 @@ pub struct State {
     /// The binary logarithm of the maps' fan-out.
     pub fanout_bits: u8,
     /// The volumes.
-    pub volumes: Vec<VolumeState>,
+    pub volumes: Vec<VolumeRecord>,
     /// The snapshots.
-    pub snapshots: Vec<SnapshotState>,
+    pub snapshots: Vec<SnapshotRecord>,
     /// Volume versions that await reclamation.
-    pub leaving: Vec<LeavingState>,
+    pub discarded: Vec<DiscardedVersionRecord>,
     /// The segment table. With parts, only the entries that the parts lack or that have changed.
-    pub segments: Vec<SegmentState>,
+    pub segments: Vec<SegmentRecord>,
     /// Reference counts of reflinked blocks.
-    pub shared: Vec<SharedState>,
+    pub reflinks: Vec<ReflinkRecord>,
     /// The numbers of the thick volumes.
     pub thick: Vec<u32>,
     /// The unsealed batch segments, with the durable length of each in bytes.
     pub open: Vec<(SegmentId, u32)>,
     /// The checkpoints that contain the earlier metadata deltas, oldest first.
-    pub earlier: Vec<Spot>,
+    pub earlier_deltas: Vec<CheckpointAddress>,
     /// The addresses of this checkpoint's parts.
-    pub parts: Vec<Spot>,
+    pub parts: Vec<CheckpointAddress>,
     /// Segments that the parts may list but that have since been removed.
-    pub gone: Vec<SegmentId>,
+    pub removed_segments: Vec<SegmentId>,
     /// The metadata delta: the operations logged since the previous checkpoint.
-    pub digest: Vec<u8>,
+    pub delta: Vec<u8>,
 }
 
 /// The root of a map.
@@ -126,7 +126,7 @@ pub struct Root {
 
 /// A volume in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VolumeState {
+pub struct VolumeRecord {
     /// The volume's number in the lane.
     pub number: u32,
     /// The volume's UUID.
@@ -145,18 +145,18 @@ pub struct VolumeState {
 
 /// A snapshot in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotState {
+pub struct SnapshotRecord {
     /// The snapshot's number.
     pub number: u32,
     /// True if the snapshot is deleted but not yet reclaimed.
-    pub leaving: bool,
+    pub deleted: bool,
     /// The volumes that the snapshot contains.
-    pub volumes: Vec<HeldState>,
+    pub volumes: Vec<SnapshotVolumeRecord>,
 }
 
 /// A volume's state within a snapshot, in a checkpoint record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HeldState {
+pub struct SnapshotVolumeRecord {
     /// The volume's number.
     pub volume: u32,
     /// Size in bytes when the snapshot was taken.
@@ -173,7 +173,7 @@ pub struct HeldState {
 
 /// A volume version that awaits reclamation, in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeavingState {
+pub struct DiscardedVersionRecord {
     /// The volume's number.
     pub volume: u32,
     /// Blocks and pages with a birth up to this value belong to other versions.
@@ -186,13 +186,13 @@ pub struct LeavingState {
 
 /// A segment table entry in a checkpoint record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SegmentState {
+pub struct SegmentRecord {
     /// The segment's number.
     pub id: SegmentId,
     /// The kind of data that the segment stores.
     pub kind: SegmentKind,
     /// The relocation targets, if the segment no longer has chunks of its own.
-    pub hosts: Option<Vec<SegmentId>>,
+    pub targets: Option<Vec<SegmentId>>,
     /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
@@ -203,7 +203,7 @@ pub struct SegmentState {
 
 /// A reflinked block in a checkpoint record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SharedState {
+pub struct ReflinkRecord {
     /// The block's address.
     pub address: Address,
     /// The stored size, in granules.
@@ -211,35 +211,35 @@ pub struct SharedState {
     /// True if the block that the data was written to still references it.
     pub original: bool,
     /// The number of reflinks.
-    pub copies: u32,
+    pub count: u32,
 }
 
-impl SnapshotState {
+impl SnapshotRecord {
     /// Returns the encoded size, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
-        SNAPSHOT_BYTES + HELD_BYTES * self.volumes.len()
+        SNAPSHOT_BYTES + SNAPSHOT_VOLUME_BYTES * self.volumes.len()
     }
 }
 
-impl SegmentState {
+impl SegmentRecord {
     /// Returns the encoded size, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        SEGMENT_BYTES + self.hosts.as_ref().map_or(0, |hosts| 4 + 4 * hosts.len())
+        SEGMENT_BYTES + self.targets.as_ref().map_or(0, |targets| 4 + 4 * targets.len())
     }
 }
 
-impl State {
+impl Checkpoint {
     /// Encodes the record, without alignment padding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.digest.len()));
+        let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.delta.len()));
         let bit = |is_set, bit| if is_set { bit } else { 0 };
         let flags = bit(self.restoring, RESTORING) | bit(self.is_part, PART);
-        let version = if self.lists_apart { VERSION } else { VERSION_WITH_LISTS };
+        let version = if self.lists_in_parts { VERSION } else { VERSION_WITH_LISTS };
         out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
-        out.u8(u8::from(self.has_twin)).u8(flags).bytes(&self.lost.to_le_bytes());
+        out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
         out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0).u64(self.epoch.0);
         let position = &self.position;
         out.u32(position.segment.0)
@@ -262,43 +262,47 @@ impl State {
         }
         out.u32(self.snapshots.len() as u32);
         for snapshot in &self.snapshots {
-            out.u32(snapshot.number).u8(u8::from(snapshot.leaving)).u32(snapshot.volumes.len() as u32);
-            for held in &snapshot.volumes {
-                let (snapshot, of) = held.origin.unwrap_or((0, 0));
-                out.u32(held.volume).u64(held.size_bytes).u32(snapshot).u32(of);
-                out.u64(held.mapped as u64).u64(held.stored as u64);
-                put_root(&mut out, held.root);
+            out.u32(snapshot.number).u8(u8::from(snapshot.deleted)).u32(snapshot.volumes.len() as u32);
+            for member in &snapshot.volumes {
+                let (snapshot, of) = member.origin.unwrap_or((0, 0));
+                out.u32(member.volume).u64(member.size_bytes).u32(snapshot).u32(of);
+                out.u64(member.mapped as u64).u64(member.stored as u64);
+                put_root(&mut out, member.root);
             }
         }
-        out.u32(self.leaving.len() as u32);
-        for version in &self.leaving {
+        out.u32(self.discarded.len() as u32);
+        for version in &self.discarded {
             out.u32(version.volume).u32(version.floor).u32(version.birth);
             put_root(&mut out, version.root);
         }
         out.u32(self.segments.len() as u32);
         for segment in &self.segments {
-            out.u32(segment.id.0).u8(segment.kind as u8).u8(u8::from(segment.hosts.is_some()));
-            if let Some(hosts) = &segment.hosts {
-                hosts.iter().fold(out.u32(hosts.len() as u32), |out, target| out.u32(target.0));
+            out.u32(segment.id.0).u8(segment.kind as u8).u8(u8::from(segment.targets.is_some()));
+            if let Some(targets) = &segment.targets {
+                targets.iter().fold(out.u32(targets.len() as u32), |out, target| out.u32(target.0));
             }
             out.u32(segment.sealed.unwrap_or(OPEN));
             out.u32(segment.birth).u64(segment.live as u64);
         }
-        out.u32(self.shared.len() as u32);
-        for block in &self.shared {
+        out.u32(self.reflinks.len() as u32);
+        for block in &self.reflinks {
             out.u32(block.address.segment.0).u32(block.address.position).u8(block.granules);
-            out.u8(u8::from(block.original)).u32(block.copies);
+            out.u8(u8::from(block.original)).u32(block.count);
         }
         out.u32(self.thick.len() as u32);
         for volume in &self.thick {
             out.u32(*volume);
         }
-        for places in [&self.open, &self.earlier, &self.parts] {
+        for places in [&self.open, &self.earlier_deltas, &self.parts] {
             out.u32(places.len() as u32);
             places.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
         }
-        self.gone.iter().fold(out.u32(self.gone.len() as u32), |out, gone| out.u32(gone.0));
-        out.u32(self.digest.len() as u32).bytes(&self.digest);
+        self.removed_segments
+            .iter()
+            .fold(out.u32(self.removed_segments.len() as u32), |out, removed_segments| {
+                out.u32(removed_segments.0)
+            });
+        out.u32(self.delta.len() as u32).bytes(&self.delta);
         let mut bytes = out.0;
         let len = bytes.len() as u32;
         bytes[12..16].copy_from_slice(&len.to_le_bytes());
@@ -320,7 +324,7 @@ impl State {
     /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
     #[must_use]
     pub fn is_newer(bytes: &[u8]) -> bool {
-        whole(bytes).is_some_and(|(version, _)| version > VERSION)
+        verified(bytes).is_some_and(|(version, _)| version > VERSION)
     }
 
     /// Returns the sequence number in a record's header, without verifying the checksum.
@@ -331,7 +335,7 @@ impl State {
 
     /// Returns the lane and segment named in a record, without verifying the checksum.
     #[must_use]
-    pub fn place(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
+    pub fn location(bytes: &[u8]) -> Option<(LaneId, SegmentId)> {
         let mut fields = Reader(bytes.get(HEADER_BYTES..)?);
         let key = LaneKey(fields.u64()?);
         let lane = LaneId { key, index: u16::try_from(fields.u32()?).ok()? };
@@ -342,33 +346,33 @@ impl State {
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (version, bytes) =
-            whole(bytes).filter(|(version, _)| (VERSION_FIRST..=VERSION).contains(version))?;
+            verified(bytes).filter(|(version, _)| (VERSION_FIRST..=VERSION).contains(version))?;
         let sequence = u64::from_le_bytes(bytes[16..24].try_into().ok()?);
         let mut fields = Reader(&bytes[HEADER_BYTES..]);
-        let mut state = Self::fields(&mut fields, sequence, version)?;
-        state.has_twin = bytes[TWIN_AT] == 1;
-        state.restoring = bytes[FLAGS_AT] & RESTORING != 0;
-        state.is_part = bytes[FLAGS_AT] & PART != 0;
-        state.lost = u16::from_le_bytes([bytes[LOST_AT], bytes[LOST_AT + 1]]);
+        let mut record = Self::fields(&mut fields, sequence, version)?;
+        record.has_duplicate = bytes[DUPLICATE_AT] == 1;
+        record.restoring = bytes[FLAGS_AT] & RESTORING != 0;
+        record.is_part = bytes[FLAGS_AT] & PART != 0;
+        record.lost = u16::from_le_bytes([bytes[LOST_AT], bytes[LOST_AT + 1]]);
         if version > VERSION_FIRST {
-            state.shared = list(&mut fields, 14, shared)?;
+            record.reflinks = list(&mut fields, 14, reflinks)?;
         }
         if version > VERSION_BEFORE_THICK {
-            state.thick = list(&mut fields, 4, |fields| fields.u32())?;
+            record.thick = list(&mut fields, 4, |fields| fields.u32())?;
         }
-        if version > VERSION_BEFORE_DIGESTS {
+        if version > VERSION_BEFORE_DELTAS {
             let place = |fields: &mut Reader<'_>| Some((SegmentId(fields.u32()?), fields.u32()?));
-            state.open = list(&mut fields, 8, place)?;
-            state.earlier = list(&mut fields, 8, place)?;
+            record.open = list(&mut fields, 8, place)?;
+            record.earlier_deltas = list(&mut fields, 8, place)?;
             if version > VERSION_BEFORE_PARTS {
-                state.parts = list(&mut fields, 8, place)?;
-                state.gone = list(&mut fields, 4, |fields| fields.u32().map(SegmentId))?;
+                record.parts = list(&mut fields, 8, place)?;
+                record.removed_segments = list(&mut fields, 4, |fields| fields.u32().map(SegmentId))?;
             }
             let len = fields.count(1)?;
-            let (digest, rest) = fields.0.split_at(len);
-            (state.digest, fields.0) = (digest.into(), rest);
+            let (delta, rest) = fields.0.split_at(len);
+            (record.delta, fields.0) = (delta.into(), rest);
         }
-        fields.is_empty().then_some(state)
+        fields.is_empty().then_some(record)
     }
 
     fn fields(fields: &mut Reader<'_>, sequence: u64, version: u32) -> Option<Self> {
@@ -378,8 +382,8 @@ impl State {
             lane,
             segment: SegmentId(fields.u32()?),
             is_part: false,
-            lists_apart: version > VERSION_WITH_LISTS,
-            has_twin: false,
+            lists_in_parts: version > VERSION_WITH_LISTS,
+            has_duplicate: false,
             lost: 0,
             sequence,
             epoch: Epoch(fields.u64()?),
@@ -399,22 +403,22 @@ impl State {
             fanout_bits: fields.u8()?,
             volumes: list(fields, VOLUME_BYTES, volume)?,
             snapshots: list(fields, SNAPSHOT_BYTES, snapshot)?,
-            leaving: list(fields, 29, leaving)?,
+            discarded: list(fields, 29, discarded)?,
             segments: list(fields, SEGMENT_BYTES, |fields| segment(fields, version))?,
-            shared: Vec::new(),
+            reflinks: Vec::new(),
             thick: Vec::new(),
             open: Vec::new(),
-            earlier: Vec::new(),
+            earlier_deltas: Vec::new(),
             parts: Vec::new(),
-            gone: Vec::new(),
-            digest: Vec::new(),
+            removed_segments: Vec::new(),
+            delta: Vec::new(),
         })
     }
 }
 
 /// Verifies the checksum of the record at the start of `bytes`, and returns its version and exact bytes.
-fn whole(bytes: &[u8]) -> Option<(u32, &[u8])> {
-    let bytes = bytes.get(..State::length(bytes)?)?;
+fn verified(bytes: &[u8]) -> Option<(u32, &[u8])> {
+    let bytes = bytes.get(..Checkpoint::length(bytes)?)?;
     let stored = u32::from_le_bytes(bytes[CRC_AT..CRC_AT + 4].try_into().ok()?);
     let crc = crc32c_append(crc32c(&bytes[..CRC_AT]), &[0; 4]);
     let version = u32::from_le_bytes(bytes[8..12].try_into().ok()?);
@@ -439,38 +443,38 @@ fn root(fields: &mut Reader<'_>) -> Option<Root> {
     Some(Root { level, page: Entry::decode(&fields.array()?)? })
 }
 
-fn volume(fields: &mut Reader<'_>) -> Option<VolumeState> {
+fn volume(fields: &mut Reader<'_>) -> Option<VolumeRecord> {
     let number = fields.u32()?;
     let id = VolumeId(uuid::Uuid::from_bytes(fields.array()?));
     let size_bytes = fields.u64()?;
     let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
-    Some(VolumeState { number, id, size_bytes, origin, mapped, stored, root: root(fields)? })
+    Some(VolumeRecord { number, id, size_bytes, origin, mapped, stored, root: root(fields)? })
 }
 
-fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotState> {
-    let (number, leaving) = (fields.u32()?, fields.u8()? != 0);
-    let volumes = list(fields, HELD_BYTES, held)?;
-    Some(SnapshotState { number, leaving, volumes })
+fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotRecord> {
+    let (number, deleted) = (fields.u32()?, fields.u8()? != 0);
+    let volumes = list(fields, SNAPSHOT_VOLUME_BYTES, member)?;
+    Some(SnapshotRecord { number, deleted, volumes })
 }
 
-fn held(fields: &mut Reader<'_>) -> Option<HeldState> {
+fn member(fields: &mut Reader<'_>) -> Option<SnapshotVolumeRecord> {
     let (volume, size_bytes) = (fields.u32()?, fields.u64()?);
     let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
-    Some(HeldState { volume, size_bytes, origin, mapped, stored, root: root(fields)? })
+    Some(SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root(fields)? })
 }
 
-fn leaving(fields: &mut Reader<'_>) -> Option<LeavingState> {
+fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
     let (volume, floor, birth) = (fields.u32()?, fields.u32()?, fields.u32()?);
-    Some(LeavingState { volume, floor, birth, root: root(fields)? })
+    Some(DiscardedVersionRecord { volume, floor, birth, root: root(fields)? })
 }
 
-fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentState> {
+fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentRecord> {
     let id = SegmentId(fields.u32()?);
     let kind = SegmentKind::of(fields.u8()?)?;
     let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
-    let hosts = match fields.u8()? {
+    let targets = match fields.u8()? {
         0 => None,
         count if version <= VERSION_BEFORE_PARTS => {
             Some((1..count).map(|_| target(fields)).collect::<Option<_>>()?)
@@ -478,13 +482,13 @@ fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentState> {
         _ => Some(list(fields, 4, target)?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
-    Some(SegmentState { id, kind, hosts, sealed, birth: fields.u32()?, live: fields.u64()? as i64 })
+    Some(SegmentRecord { id, kind, targets, sealed, birth: fields.u32()?, live: fields.u64()? as i64 })
 }
 
-fn shared(fields: &mut Reader<'_>) -> Option<SharedState> {
+fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
     let address = Address { segment: SegmentId(fields.u32()?), position: fields.u32()? };
     let (granules, original) = (fields.u8()?, fields.u8()? != 0);
-    Some(SharedState { address, granules, original, copies: fields.u32()? })
+    Some(ReflinkRecord { address, granules, original, count: fields.u32()? })
 }
 
 #[cfg(test)]
@@ -492,18 +496,24 @@ pub(crate) mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    pub fn sample() -> State {
+    pub fn sample() -> Checkpoint {
         let page = Entry::new(Address { segment: SegmentId(3), position: 8 }, 64, 77, 2);
         let root = Root { level: 1, page };
         let id = VolumeId(uuid::Uuid::from_u128(5));
-        let held =
-            HeldState { volume: 1, size_bytes: 1 << 30, origin: Some((1, 2)), mapped: 4, stored: 256, root };
-        State {
+        let member = SnapshotVolumeRecord {
+            volume: 1,
+            size_bytes: 1 << 30,
+            origin: Some((1, 2)),
+            mapped: 4,
+            stored: 256,
+            root,
+        };
+        Checkpoint {
             lane: LaneId { key: LaneKey(9), index: 0 },
             segment: SegmentId(6),
             is_part: true,
-            lists_apart: false,
-            has_twin: true,
+            lists_in_parts: false,
+            has_duplicate: true,
             lost: 3,
             sequence: 4,
             epoch: Epoch(2),
@@ -522,7 +532,7 @@ pub(crate) mod tests {
             restoring: true,
             fanout_bits: 9,
             volumes: vec![
-                VolumeState {
+                VolumeRecord {
                     number: 1,
                     id,
                     size_bytes: 1 << 30,
@@ -531,7 +541,7 @@ pub(crate) mod tests {
                     stored: 320,
                     root,
                 },
-                VolumeState {
+                VolumeRecord {
                     number: 2,
                     id,
                     size_bytes: 1 << 20,
@@ -541,81 +551,81 @@ pub(crate) mod tests {
                     root: Root { level: 0, page: Entry::EMPTY },
                 },
             ],
-            snapshots: vec![SnapshotState { number: 1, leaving: true, volumes: vec![held] }],
-            leaving: vec![LeavingState { volume: 4, floor: 1, birth: 2, root }],
+            snapshots: vec![SnapshotRecord { number: 1, deleted: true, volumes: vec![member] }],
+            discarded: vec![DiscardedVersionRecord { volume: 4, floor: 1, birth: 2, root }],
             segments: vec![
-                SegmentState {
+                SegmentRecord {
                     id: SegmentId(1),
                     kind: SegmentKind::Log,
-                    hosts: Some(vec![SegmentId(5), SegmentId(6)]),
+                    targets: Some(vec![SegmentId(5), SegmentId(6)]),
                     sealed: Some(65536),
                     birth: 1,
                     live: 40,
                 },
-                SegmentState {
+                SegmentRecord {
                     id: SegmentId(7),
                     kind: SegmentKind::Log,
-                    hosts: None,
+                    targets: None,
                     sealed: None,
                     birth: 1,
                     live: 0,
                 },
             ],
-            shared: vec![SharedState {
+            reflinks: vec![ReflinkRecord {
                 address: Address { segment: SegmentId(1), position: 77 },
                 granules: 64,
                 original: false,
-                copies: 3,
+                count: 3,
             }],
             thick: vec![2],
             open: vec![(SegmentId(7), 8192)],
-            earlier: vec![(SegmentId(5), 512)],
+            earlier_deltas: vec![(SegmentId(5), 512)],
             parts: vec![(SegmentId(4), 0), (SegmentId(5), 0)],
-            gone: vec![SegmentId(2)],
-            digest: vec![2, 1, 0, 0, 0, 0, 2, 0, 0],
+            removed_segments: vec![SegmentId(2)],
+            delta: vec![2, 1, 0, 0, 0, 0, 2, 0, 0],
         }
     }
 
     #[test]
     fn encoding_round_trips_and_detects_every_changed_byte() {
-        let apart = State { lists_apart: true, ..sample() };
-        assert_eq!(State::decode(&apart.encode()), Some(apart));
-        let state = sample();
-        let mut bytes = state.encode();
-        assert_eq!(State::decode(&bytes), Some(state.clone()));
+        let apart = Checkpoint { lists_in_parts: true, ..sample() };
+        assert_eq!(Checkpoint::decode(&apart.encode()), Some(apart));
+        let record = sample();
+        let mut bytes = record.encode();
+        assert_eq!(Checkpoint::decode(&bytes), Some(record.clone()));
         for at in 0..bytes.len() {
             bytes[at] ^= 1;
-            assert_eq!(State::decode(&bytes), None, "byte {at}");
+            assert_eq!(Checkpoint::decode(&bytes), None, "byte {at}");
             bytes[at] ^= 1;
         }
         bytes.extend_from_slice(&[0; 99]);
-        assert_eq!(State::decode(&bytes), Some(state));
+        assert_eq!(Checkpoint::decode(&bytes), Some(record));
     }
 
     #[test]
     fn a_segment_may_be_in_any_number_of_others() {
         for count in [0, 1, 254, 255, 256, 70_000] {
-            let mut state = sample();
-            state.segments[0].hosts = Some((0..count).map(SegmentId).collect());
-            assert_eq!(State::decode(&state.encode()), Some(state), "{count}");
+            let mut record = sample();
+            record.segments[0].targets = Some((0..count).map(SegmentId).collect());
+            assert_eq!(Checkpoint::decode(&record.encode()), Some(record), "{count}");
         }
     }
 
     #[test]
     fn reported_sizes_match_the_encoding() {
-        let (state, mut less) = (sample(), sample());
+        let (record, mut less) = (sample(), sample());
         (less.volumes, less.snapshots, less.segments) = (Vec::new(), Vec::new(), Vec::new());
-        let snapshots: usize = state.snapshots.iter().map(SnapshotState::bytes).sum();
-        let segments: usize = state.segments.iter().map(SegmentState::bytes).sum();
-        let bytes = state.volumes.len() * VOLUME_BYTES + snapshots + segments;
-        assert_eq!(state.encode().len() - less.encode().len(), bytes);
+        let snapshots: usize = record.snapshots.iter().map(SnapshotRecord::bytes).sum();
+        let segments: usize = record.segments.iter().map(SegmentRecord::bytes).sum();
+        let bytes = record.volumes.len() * VOLUME_BYTES + snapshots + segments;
+        assert_eq!(record.encode().len() - less.encode().len(), bytes);
     }
 
     proptest! {
         #[test]
         fn any_fields_are_a_state_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _ = State::decode(&bytes);
-            let _ = State::fields(&mut Reader(&bytes), 1, VERSION);
+            let _ = Checkpoint::decode(&bytes);
+            let _ = Checkpoint::fields(&mut Reader(&bytes), 1, VERSION);
         }
     }
 }

@@ -71,7 +71,7 @@ pub enum Control {
         method: Compression,
     },
     /// Code 9: maps blocks to existing data by reference (reflink).
-    Copy {
+    Reflink {
         /// The destination volume.
         volume: u32,
         /// The first destination block.
@@ -80,10 +80,10 @@ pub enum Control {
         entries: Rc<[Entry]>,
     },
     /// Code 10: a no-op, logged to wait until all earlier operations are applied.
-    Nothing,
+    Noop,
     /// Code 13: all lanes of the group are about to be restored to their latest snapshot. Logged by the first
     /// lane, which is restored last, so that recovery can resume the restore ([`crate::lane::multi_lane`]).
-    Restoring,
+    RestoreIntent,
 }
 
 impl Control {
@@ -92,7 +92,7 @@ impl Control {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer::default();
         match *self {
-            Self::Copy { volume, first, ref entries } => {
+            Self::Reflink { volume, first, ref entries } => {
                 out.u8(9).u32(volume).u64(first).u32(entries.len() as u32);
                 entries.iter().fold(&mut out, |out, entry| out.bytes(&entry.encode()))
             }
@@ -107,9 +107,11 @@ impl Control {
             Self::Snapshot { number } => out.u8(5).u32(number),
             Self::DeleteSnapshot { number } => out.u8(6).u32(number),
             Self::Restore { number } => out.u8(7).u32(number),
-            Self::Compress { method } => out.u8(if method.is_later() { 12 } else { 8 }).u8(method.code()),
-            Self::Nothing => out.u8(10),
-            Self::Restoring => out.u8(13),
+            Self::Compress { method } => {
+                out.u8(if method.is_newer_than_lz4() { 12 } else { 8 }).u8(method.code())
+            }
+            Self::Noop => out.u8(10),
+            Self::RestoreIntent => out.u8(13),
         };
         out.0
     }
@@ -143,10 +145,10 @@ impl Control {
                 let (volume, first) = (fields.u32()?, fields.u64()?);
                 let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;
                 let entries = (0..count).map(|_| Entry::decode(&fields.array()?).filter(is_block));
-                Self::Copy { volume, first, entries: entries.collect::<Option<_>>()? }
+                Self::Reflink { volume, first, entries: entries.collect::<Option<_>>()? }
             }
-            10 => Self::Nothing,
-            13 => Self::Restoring,
+            10 => Self::Noop,
+            13 => Self::RestoreIntent,
             _ => return None,
         })
     }
@@ -179,9 +181,9 @@ mod tests {
             Control::Restore { number: 5 },
             Control::Compress { method: Compression::Lz4 },
             Control::Compress { method: Compression::Zstd },
-            Control::Nothing,
-            Control::Restoring,
-            Control::Copy { volume: 3, first: 7, entries: [entry, Entry::EMPTY].into() },
+            Control::Noop,
+            Control::RestoreIntent,
+            Control::Reflink { volume: 3, first: 7, entries: [entry, Entry::EMPTY].into() },
         ] {
             let mut bytes = control.encode();
             assert_eq!(Control::decode(&bytes), Some(control.clone()));
@@ -194,7 +196,8 @@ mod tests {
     fn a_copy_with_invalid_entries_is_rejected() {
         let address = |position| crate::map::Address { segment: crate::ids::SegmentId(5), position };
         let copy = |first, entries: &[Entry]| {
-            Control::decode(&Control::Copy { volume: 3, first, entries: entries.into() }.encode()).is_some()
+            Control::decode(&Control::Reflink { volume: 3, first, entries: entries.into() }.encode())
+                .is_some()
         };
         let last = Entry::new(address(CHUNK_GRANULES_MAX - 64), 64, 1, 0);
         assert!(copy(7, &[last, Entry::EMPTY]));

@@ -20,7 +20,7 @@ const CHECKSUM_BYTES: usize = 5;
 
 /// An owned log event, which outlives the log's buffers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum DeltaEvent {
     /// A log segment was opened.
     Opened(SegmentId),
     /// A log segment was sealed at the given length in bytes.
@@ -51,7 +51,7 @@ pub enum Told {
     Unknown,
 }
 
-impl Told {
+impl DeltaEvent {
     /// Converts an event from log recovery into its owned form.
     pub fn of(event: Event<'_>) -> Self {
         match event {
@@ -74,14 +74,14 @@ impl Told {
     }
 }
 
-/// Accumulates a metadata delta. Records nothing before the first [`Digest::begin`].
+/// Accumulates a metadata delta. Records nothing before the first [`DeltaBuilder::begin`].
 #[derive(Default)]
-pub(crate) struct Digest {
+pub(crate) struct DeltaBuilder {
     out: Writer,
     gathers: bool,
 }
 
-impl Digest {
+impl DeltaBuilder {
     /// Enables recording, and takes the delta recorded so far.
     pub fn begin(&mut self) -> Vec<u8> {
         self.gathers = true;
@@ -129,19 +129,19 @@ impl Digest {
 
 /// Decodes a metadata delta into its events, in log order. Returns `None` if `bytes` is malformed.
 #[must_use]
-pub fn decode(bytes: &[u8]) -> Option<Vec<Told>> {
+pub fn decode(bytes: &[u8]) -> Option<Vec<DeltaEvent>> {
     let mut fields = Reader(bytes);
     let mut all = Vec::new();
     while !fields.is_empty() {
-        all.push(told(&mut fields)?);
+        all.push(event(&mut fields)?);
     }
     Some(all)
 }
 
-fn told(fields: &mut Reader<'_>) -> Option<Told> {
+fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
     Some(match fields.u8()? {
-        1 => Told::Opened(SegmentId(fields.u32()?)),
-        2 => Told::Sealed(SegmentId(fields.u32()?), fields.u32()?),
+        1 => DeltaEvent::Opened(SegmentId(fields.u32()?)),
+        2 => DeltaEvent::Sealed(SegmentId(fields.u32()?), fields.u32()?),
         3 => {
             let (volume, first) = (fields.u32()?, fields.u64()?);
             let place = BlockLocation { segment: SegmentId(fields.u32()?), granule: fields.u32()? };
@@ -151,17 +151,17 @@ fn told(fields: &mut Reader<'_>) -> Option<Told> {
             if !is_range(first, count as u64) || !is_place(place, &checksums) {
                 return None;
             }
-            Told::Data { volume, first, checksums, place }
+            DeltaEvent::Data { volume, first, checksums, place }
         }
         4 => {
             let (volume, first, count) = (fields.u32()?, fields.u64()?, fields.u32()?);
-            is_range(first, count.into()).then_some(Told::Clear { volume, first, count })?
+            is_range(first, count.into()).then_some(DeltaEvent::Clear { volume, first, count })?
         }
         5 => {
             let len = fields.count(1)?;
             let (control, rest) = fields.0.split_at(len);
             fields.0 = rest;
-            Told::control(control)
+            DeltaEvent::control(control)
         }
         _ => return None,
     })
@@ -198,15 +198,15 @@ mod tests {
             applied(Applied::Unmap { volume: 2, first: 8, count: 1 }),
             Event::Sealed(SegmentId(9), 4096),
         ];
-        let mut digest = Digest::default();
-        digest.add(events[0]);
-        assert_eq!(digest.len(), 0, "nothing is recorded before begin()");
-        digest.begin();
-        events.iter().for_each(|event| digest.add(*event));
-        let bytes = digest.take();
-        let told: Vec<_> = events.into_iter().map(|event| Told::of(event)).collect();
-        assert_eq!(decode(&bytes), Some(told));
-        assert_eq!((digest.len(), decode(&[])), (0, Some(Vec::new())));
+        let mut delta = DeltaBuilder::default();
+        delta.add(events[0]);
+        assert_eq!(delta.len(), 0, "nothing is recorded before begin()");
+        delta.begin();
+        events.iter().for_each(|event| delta.add(*event));
+        let bytes = delta.take();
+        let event: Vec<_> = events.into_iter().map(|event| DeltaEvent::of(event)).collect();
+        assert_eq!(decode(&bytes), Some(event));
+        assert_eq!((delta.len(), decode(&[])), (0, Some(Vec::new())));
         assert!((1..bytes.len()).any(|end| decode(&bytes[..end]).is_none()));
     }
 
@@ -228,10 +228,10 @@ mod tests {
             (clear(u64::MAX, 2), false),
             (clear(0, 0), false),
         ] {
-            let mut digest = Digest::default();
-            digest.begin();
-            digest.add(event);
-            assert_eq!(decode(&digest.take()).is_some(), is_one, "{event:?}");
+            let mut delta = DeltaBuilder::default();
+            delta.begin();
+            delta.add(event);
+            assert_eq!(decode(&delta.take()).is_some(), is_one, "{event:?}");
         }
     }
 

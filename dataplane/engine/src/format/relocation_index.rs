@@ -32,13 +32,13 @@ pub const fn bytes_max(segment_bytes: u32, align_bytes: usize) -> usize {
 
 /// The relocations into a segment so far, in order. Of two for the same source position, the later wins.
 #[derive(Default)]
-pub struct Arrivals(Vec<(SegmentId, Run)>);
+pub struct RelocationIndex(Vec<(SegmentId, Run)>);
 
-impl Arrivals {
+impl RelocationIndex {
     /// Records that `item` is now stored in segment `target`.
-    pub fn note(&mut self, target: SegmentId, item: &Item) {
+    pub fn push(&mut self, target: SegmentId, item: &Item) {
         if self.0.len() <= NOTED_MAX {
-            self.0.push(arrival(target, item));
+            self.0.push(relocation_of(target, item));
         }
     }
 
@@ -79,7 +79,7 @@ impl Arrivals {
 
 /// Returns the source segment of `item`, and the run that maps it to its position in `target`.
 #[must_use]
-pub fn arrival(target: SegmentId, item: &Item) -> (SegmentId, Run) {
+pub fn relocation_of(target: SegmentId, item: &Item) -> (SegmentId, Run) {
     let (from, granules) = (item.address.position, u32::from(item.granules));
     (item.address.segment, Run { from, granules, target, to: item.position })
 }
@@ -113,7 +113,7 @@ pub fn decode(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, Runs)>> 
 /// relocated from each. Returns `None` if the index is absent or corrupt.
 #[must_use]
 pub fn sources(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, u32)>> {
-    let granules = |runs: Runs| runs.parts().iter().map(|(_, granules)| granules).sum();
+    let granules = |runs: Runs| runs.targets().iter().map(|(_, granules)| granules).sum();
     Some(decode(tail, target)?.into_iter().map(|(source, runs)| (source, granules(runs))).collect())
 }
 
@@ -150,9 +150,9 @@ mod tests {
     }
 
     fn encoded(items: &[Item]) -> Option<Vec<u8>> {
-        let mut arrivals = Arrivals::default();
-        items.iter().for_each(|item| arrivals.note(TARGET, item));
-        arrivals.encode(LANE, TARGET, 8192, 512)
+        let mut index = RelocationIndex::default();
+        items.iter().for_each(|item| index.push(TARGET, item));
+        index.encode(LANE, TARGET, 8192, 512)
     }
 
     proptest! {
@@ -186,7 +186,7 @@ mod tests {
             bytes.extend(crc32c(&bytes).to_le_bytes());
             bytes.extend(MAGIC);
             for (_, runs) in decode(&bytes, TARGET).into_iter().flatten() {
-                let _ = (runs.translate(77), runs.parts());
+                let _ = (runs.translate(77), runs.targets());
             }
         }
     }

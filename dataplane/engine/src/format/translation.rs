@@ -20,7 +20,7 @@ pub struct Run {
 }
 
 /// The relocation targets of a segment, with the number of granules moved to each.
-pub type Parts = SmallVec<[(SegmentId, u32); 2]>;
+pub type Targets = SmallVec<[(SegmentId, u32); 2]>;
 
 /// Translates a relocated segment's positions, in granules. Positions that were dead at relocation have no
 /// translation.
@@ -31,14 +31,14 @@ pub type Parts = SmallVec<[(SegmentId, u32); 2]>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Runs {
     /// Ascending by `from`, not overlapping.
-    stretches: Box<[Stretch]>,
+    stretches: Box<[RunGroup]>,
     /// For each stretch, alternating lengths of a run and of the dead gap after it. The last run has no gap.
     steps: Box<[u8]>,
 }
 
 /// A sequence of runs that are contiguous in their target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stretch {
+struct RunGroup {
     from: u32,
     target: SegmentId,
     to: u32,
@@ -81,7 +81,7 @@ impl Runs {
 
     /// Merges the translations in `parts`. Of two runs for the same position, the later wins.
     #[must_use]
-    pub fn joined(mut parts: Vec<Self>) -> Self {
+    pub fn merged(mut parts: Vec<Self>) -> Self {
         if parts.len() == 1 {
             return parts.swap_remove(0);
         }
@@ -110,22 +110,22 @@ impl Runs {
     }
 
     /// Returns the runs that were relocated to segments other than `target`.
-    pub fn elsewhere(&self, target: SegmentId) -> impl Iterator<Item = Run> {
+    pub fn excluding_target(&self, target: SegmentId) -> impl Iterator<Item = Run> {
         self.all().filter(move |run| run.target != target)
     }
 
     /// Returns the relocation targets in ascending order, with the granules moved to each.
     #[must_use]
-    pub fn parts(&self) -> Parts {
-        let mut parts = Parts::new();
+    pub fn targets(&self) -> Targets {
+        let mut targets = Targets::new();
         for run in self.all() {
-            match parts.iter_mut().find(|(target, _)| *target == run.target) {
+            match targets.iter_mut().find(|(target, _)| *target == run.target) {
                 Some((_, granules)) => *granules += run.granules,
-                None => parts.push((run.target, run.granules)),
+                None => targets.push((run.target, run.granules)),
             }
         }
-        parts.sort_unstable();
-        parts
+        targets.sort_unstable();
+        targets
     }
 
     /// Appends the runs to `out` in their in-memory encoding. All must have the same target.
@@ -142,20 +142,20 @@ impl Runs {
     pub fn read(fields: &mut Reader<'_>, target: SegmentId) -> Option<Self> {
         let (count, len) = (fields.count(12)?, fields.u32()? as usize);
         let mut stretch =
-            || Some(Stretch { from: fields.u32()?, target, to: fields.u32()?, steps: fields.u32()? });
+            || Some(RunGroup { from: fields.u32()?, target, to: fields.u32()?, steps: fields.u32()? });
         let stretches: Vec<_> = (0..count).map(|_| stretch()).collect::<Option<_>>()?;
         let (steps, rest) = fields.0.split_at_checked(len)?;
         fields.0 = rest;
         let begins = stretches.first().map_or(len == 0, |first| first.steps == 0);
         let ends = stretches.iter().skip(1).map(|next| next.steps as usize).chain([len]);
-        let is_sound = |(stretch, end): (&Stretch, usize)| {
+        let is_valid = |(stretch, end): (&RunGroup, usize)| {
             let steps = end.checked_sub(stretch.steps as usize);
             steps.is_some_and(|steps| (1..=STEPS_MAX).contains(&steps))
                 && stretch.from.max(stretch.to) <= POSITION_MAX
         };
         let ascend = stretches.is_sorted_by_key(|stretch| stretch.from);
-        let are_sound = begins && ascend && stretches.iter().zip(ends).all(is_sound);
-        let runs = are_sound.then(|| Self { stretches: stretches.into(), steps: steps.into() })?;
+        let are_valid = begins && ascend && stretches.iter().zip(ends).all(is_valid);
+        let runs = are_valid.then(|| Self { stretches: stretches.into(), steps: steps.into() })?;
         // Reject overlapping runs, which would send a lookup to the wrong stretch.
         let mut end = 0;
         let are_apart = runs.of_all().all(|run| run.from >= std::mem::replace(&mut end, run.end()));
@@ -173,7 +173,7 @@ impl Runs {
 
     /// Returns the runs of the `nth` stretch.
     fn of_stretch(&self, nth: usize) -> impl Iterator<Item = Run> {
-        let Stretch { mut from, target, mut to, steps } = self.stretches[nth];
+        let RunGroup { mut from, target, mut to, steps } = self.stretches[nth];
         let end = self.stretches.get(nth + 1).map_or(self.steps.len(), |next| next.steps as usize);
         self.steps[steps as usize..end].chunks(2).map(move |step| {
             let granules = granules_of(step[0]);
@@ -215,7 +215,7 @@ impl Run {
 /// A builder for [`Runs`].
 #[derive(Default)]
 struct Packed {
-    stretches: Vec<Stretch>,
+    stretches: Vec<RunGroup>,
     steps: Vec<u8>,
     /// The end of the last run, in the source and in the target.
     end: (u32, u32),
@@ -229,7 +229,7 @@ impl Packed {
                 Some(gap) => self.put(gap),
                 None => {
                     let steps = self.steps.len() as u32;
-                    self.stretches.push(Stretch { from: run.from, target: run.target, to: run.to, steps });
+                    self.stretches.push(RunGroup { from: run.from, target: run.target, to: run.to, steps });
                 }
             }
             self.put(granules);
@@ -306,10 +306,10 @@ mod tests {
                 prop_assert_eq!(runs.translate(gap), None);
             }
             prop_assert_eq!(runs.translate(2), None);
-            let total: u32 = runs.parts().iter().map(|(_, granules)| granules).sum();
+            let total: u32 = runs.targets().iter().map(|(_, granules)| granules).sum();
             prop_assert_eq!(total, moves.iter().map(|run| run.granules).sum::<u32>());
-            let rest = Runs::of(runs.elsewhere(SegmentId(1)).collect());
-            prop_assert!(rest.parts().iter().all(|(target, _)| target.0 != 1));
+            let rest = Runs::of(runs.excluding_target(SegmentId(1)).collect());
+            prop_assert!(rest.targets().iter().all(|(target, _)| target.0 != 1));
         }
     }
 
@@ -324,10 +324,10 @@ mod tests {
                 part.iter().map(|(block, to)| Run { from: block * 64, granules: 64, target, to: to * 64 }).collect()
             };
             let all: Vec<_> = (1..).zip(&parts).map(moves).collect();
-            let joined = Runs::joined(all.iter().cloned().map(Runs::of).collect());
+            let merged = Runs::merged(all.iter().cloned().map(Runs::of).collect());
             let together = Runs::of(all.concat());
             for from in (0..40 * 64).step_by(32) {
-                prop_assert_eq!(joined.translate(from), together.translate(from));
+                prop_assert_eq!(merged.translate(from), together.translate(from));
             }
         }
     }
@@ -337,7 +337,7 @@ mod tests {
         let run = |from, granules, to| Run { from, granules, target: SegmentId(7), to };
         let runs = Runs::of(vec![run(8, 64, 100), run(72, 64, 164), run(200, 1, 228)]);
         assert_eq!(runs.all().count(), 2);
-        assert_eq!(runs.parts().as_slice(), [(SegmentId(7), 129)]);
+        assert_eq!(runs.targets().as_slice(), [(SegmentId(7), 129)]);
     }
 
     #[test]

@@ -14,46 +14,46 @@ pub struct Activity {
     /// Full checkpoints written.
     pub checkpoints: u64,
     /// Incremental checkpoints written between full ones.
-    pub amended: u64,
+    pub incremental_checkpoints: u64,
     /// Incremental checkpoints written while a full one was in progress.
-    pub amended_meanwhile: u64,
+    pub interim_checkpoints: u64,
     /// Full checkpoints that were started and aborted.
-    pub given_up: u64,
+    pub aborted_checkpoints: u64,
     /// Segments whose live data compaction relocated.
     pub victims: u64,
     /// Compaction victims that had no live data.
     pub empty_victims: u64,
     /// Blocks and map pages relocated.
-    pub moved: u64,
+    pub relocated: u64,
     /// Compaction victims with live data that were themselves relocation targets.
-    pub moved_again: u64,
+    pub relocated_again: u64,
     /// Snapshots reclaimed.
-    pub departed: u64,
+    pub snapshots_reclaimed: u64,
     /// Snapshots whose blocks were overwritten during their reclamation.
-    pub departed_under_writes: u64,
+    pub snapshots_reclaimed_under_writes: u64,
     /// Volume versions reclaimed after a deletion or a restore.
-    pub versions_left: u64,
+    pub versions_reclaimed: u64,
     /// Checkpoints written in the middle of a reclamation.
-    pub saved_between: u64,
+    pub checkpoints_during_reclamation: u64,
     /// Segments whose chunks were deleted.
     pub segments_deleted: u64,
     /// 1 if recovery applied metadata deltas, otherwise 0.
-    pub digests: u64,
+    pub deltas: u64,
     /// Control operations that recovery replayed, by kind: clones, restores, volume deletions, snapshot
     /// deletions, copies.
     pub replayed: [u64; 5],
     /// Copies done by reference (reflinks).
-    pub references: u64,
+    pub reflinks: u64,
     /// Copies that fell back to copying data, for example because too many blocks were reflinked.
-    pub unreferenced: u64,
+    pub reflink_fallbacks: u64,
     /// Blocks that compaction found live only because of reflinks.
-    pub moved_for_copies: u64,
+    pub relocated_for_reflinks: u64,
     /// Blocks whose map entries were rewritten to their current address.
     pub readdressed: u64,
     /// Relocation targets that recovery loaded from their relocation index.
-    pub told_at_end: u64,
+    pub targets_loaded_from_index: u64,
     /// Relocation targets that recovery loaded by scanning all of their batches.
-    pub told_by_batches: u64,
+    pub targets_loaded_from_batches: u64,
 }
 
 impl Activity {
@@ -62,30 +62,30 @@ impl Activity {
     pub fn named(&self) -> [(&'static str, u64); 25] {
         [
             ("checkpoint made", self.checkpoints),
-            ("checkpoint amended", self.amended),
-            ("checkpoint amended while another was made", self.amended_meanwhile),
-            ("recovery applied a digest", self.digests),
-            ("checkpoint given up", self.given_up),
+            ("checkpoint amended", self.incremental_checkpoints),
+            ("checkpoint amended while another was made", self.interim_checkpoints),
+            ("recovery applied a digest", self.deltas),
+            ("checkpoint given up", self.aborted_checkpoints),
             ("compaction moved", self.victims),
             ("victim without live", self.empty_victims),
-            ("block moved", self.moved),
-            ("compaction moved what it had moved before", self.moved_again),
-            ("snapshot let go", self.departed),
-            ("snapshot let go while its blocks were overwritten", self.departed_under_writes),
-            ("version let go", self.versions_left),
-            ("checkpoint made while something was let go", self.saved_between),
+            ("block moved", self.relocated),
+            ("compaction moved what it had moved before", self.relocated_again),
+            ("snapshot let go", self.snapshots_reclaimed),
+            ("snapshot let go while its blocks were overwritten", self.snapshots_reclaimed_under_writes),
+            ("version let go", self.versions_reclaimed),
+            ("checkpoint made while something was let go", self.checkpoints_during_reclamation),
             ("segment deleted", self.segments_deleted),
             ("recovery replayed a clone", self.replayed[0]),
             ("recovery replayed a restore", self.replayed[1]),
             ("recovery replayed the delete of a volume", self.replayed[2]),
             ("recovery replayed the delete of a snapshot", self.replayed[3]),
             ("recovery replayed a copy", self.replayed[4]),
-            ("blocks were copied as references", self.references),
-            ("blocks were copied as data: too many had copies", self.unreferenced),
-            ("compaction moved what copies alone held", self.moved_for_copies),
+            ("blocks were copied as references", self.reflinks),
+            ("blocks were copied as data: too many had copies", self.reflink_fallbacks),
+            ("compaction moved what copies alone held", self.relocated_for_reflinks),
             ("a moved block got its present address", self.readdressed),
-            ("recovery found moved blocks by the end of a segment", self.told_at_end),
-            ("recovery found moved blocks by the batches of a segment", self.told_by_batches),
+            ("recovery found moved blocks by the end of a segment", self.targets_loaded_from_index),
+            ("recovery found moved blocks by the batches of a segment", self.targets_loaded_from_batches),
         ]
     }
 }

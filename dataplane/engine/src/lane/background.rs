@@ -97,8 +97,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let requests = self.background.get();
         requests.asked > requests.ended
             || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
-            || self.core().has_pending_deletions()
-            || self.core().wants_recount()
+            || self.state().has_pending_deletions()
+            || self.state().wants_recount()
             || (self.is_short() && self.segments.next_number() != self.no_progress_segment.get())
             || self.is_leaf_cache_overfull()
             || self.needs_headroom()
@@ -107,11 +107,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the leaf cache is more than 25 % over its limit, so that leaves must be saved and
     /// evicted.
     pub(super) fn is_leaf_cache_overfull(&self) -> bool {
-        self.core().leaves.len() > self.leaves_max.get() + self.leaves_max.get() / 4
+        self.state().leaves.len() > self.leaves_max.get() + self.leaves_max.get() / 4
     }
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
-        let full = full || self.core().wants_recount() || !self.may_be_incremental();
+        let full = full || self.state().wants_recount() || !self.may_be_incremental();
         if full {
             self.readdress().await?;
             self.checkpoint_and_reclaim().await?;
@@ -141,7 +141,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes a full checkpoint and reclaims one batch of deleted snapshots and volumes.
     async fn checkpoint_and_reclaim(&self) -> Result<(), LaneError> {
-        self.core().begin_reclamation();
+        self.state().begin_reclamation();
         self.checkpoint().await?;
         if self.reclaim_batch().await? {
             self.checkpoint().await?;
@@ -163,7 +163,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if so few slots are free that compaction is due. The threshold is low, because space held
     /// free has no other use, but not zero, because writers consume free slots while compaction runs.
     fn is_short(&self) -> bool {
-        let part = self.config.free_part;
+        let part = self.config.free_share_min;
         part > 0
             && self.segments.stores().iter().any(|store| {
                 let info = store.info();

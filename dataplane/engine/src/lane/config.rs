@@ -23,17 +23,17 @@ pub struct LaneConfig {
     pub batch_bytes: usize,
     /// Total size of metadata deltas, in bytes, at which a full checkpoint is due; large volumes may exceed
     /// it. Recovery applies them at a few million writes per second.
-    pub digest_bytes_max: usize,
+    pub delta_bytes_max: usize,
     /// Compaction starts when less than this share of a store's slots is free, in units of 1/256; 0 disables
     /// it.
-    pub free_part: u32,
+    pub free_share_min: u32,
     /// Maximum number of segments compacted before a checkpoint frees them.
     pub victims_max: usize,
     /// Compaction uses one additional age-separated relocation stream per this many slots.
     pub slots_per_stream: u32,
     /// Maximum number of relocated segments in the table per segment with chunks. Above it, relocated blocks
     /// are readdressed before full checkpoints.
-    pub hosted_part: usize,
+    pub relocated_ratio_max: usize,
     /// Maximum size of the segment table, or of the volume and snapshot lists, in one checkpoint record, in
     /// bytes. Capped at 1/4 of a segment.
     pub table_bytes_max: usize,
@@ -57,11 +57,11 @@ impl Default for LaneConfig {
             leaves_max: 64 << 10,
             scratch_bytes: 32 << 20,
             batch_bytes: 1 << 20,
-            digest_bytes_max: 32 << 20,
-            free_part: 1,
+            delta_bytes_max: 32 << 20,
+            free_share_min: 1,
             victims_max: 8,
             slots_per_stream: 128,
-            hosted_part: 2,
+            relocated_ratio_max: 2,
             table_bytes_max: 4 << 20,
             scrub_bytes_per_second: 0,
             shared_blocks_max: 256 << 10,
@@ -77,13 +77,13 @@ pub struct Planted {
     /// Deletes chunks before the checkpoint that frees them is durable.
     pub delete_early: bool,
     /// Makes compaction treat blocks that only snapshots reference as dead.
-    pub forget_snapshots: bool,
+    pub ignore_snapshots: bool,
     /// Skips checksum verification on reads.
     pub skip_checksums: bool,
     /// Makes compaction treat blocks that only reflinks reference as dead.
-    pub forget_copies: bool,
+    pub ignore_reflinks: bool,
     /// Releases the range lock of a dropped operation while its log records are still in flight.
-    pub leave_early: bool,
+    pub unlock_early: bool,
     /// Makes a checkpoint record a log position beyond the operations that it includes.
     pub position_ahead: bool,
 }

@@ -29,7 +29,7 @@ pub enum LaneError {
     Full,
     /// A space reservation was refused.
     #[error("{bytes} bytes cannot be reserved, so that {what}, only {bytes_max}; nothing was changed")]
-    Unreserved {
+    ReservationRefused {
         /// The purpose of the reservation.
         what: &'static str,
         /// The requested size, in bytes.
@@ -39,10 +39,10 @@ pub enum LaneError {
     },
     /// Stored data or metadata is corrupt.
     #[error("stored data is damaged: {0}; nothing wrong was returned")]
-    Damaged(String),
+    Corrupt(String),
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
-    Absent(String),
+    Unavailable(String),
     /// A store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -60,7 +60,7 @@ impl LaneError {
     pub(super) const fn is_of_data(&self) -> bool {
         matches!(
             self,
-            Self::Damaged(_) | Self::Store(StoreError::NotFound | StoreError::Disk(DiskError::Medium(_)))
+            Self::Corrupt(_) | Self::Store(StoreError::NotFound | StoreError::Disk(DiskError::Medium(_)))
         )
     }
 }

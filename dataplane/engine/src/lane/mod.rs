@@ -36,16 +36,16 @@ use crate::log::{Applied, AppliedOp, Coordinator, Event, Log, Op, Sink};
 use crate::map::Entry;
 use crate::segment::Segments;
 
-use self::state::Core;
+use self::state::LaneState;
 use crate::signal::Signal;
 
 pub use self::activity::Activity;
 pub use self::config::{LaneConfig, Planted};
 pub use self::error::LaneError;
-pub use self::integrity::offline_check::{CheckReport, DamagedBlock, Holders, Maps};
-pub use self::integrity::repair::Copies;
-pub use self::integrity::scrub::{ScrubDamage, ScrubProgress, ScrubReport};
-pub use self::integrity::verify::{Damage, DamagedPlace, Verified};
+pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, ReferenceCounts};
+pub use self::integrity::repair::ReplicationStatus;
+pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};
+pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
 pub use self::io::volume_disk::VolumeDisk;
 pub(crate) use self::io::volume_disk::{disk_error, disk_info};
 pub use self::recovery::Recovery;
@@ -94,7 +94,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
     /// the next checkpoint must be full. `base_bytes` is the size of an incremental checkpoint excluding its
     /// metadata delta; `delta_bytes` is the total size of the deltas written on top of the base.
-    base: RefCell<Option<crate::format::checkpoint::State>>,
+    base: RefCell<Option<crate::format::checkpoint::Checkpoint>>,
     base_bytes: Cell<usize>,
     delta_bytes: Cell<usize>,
     /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
@@ -167,9 +167,9 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
 
 /// The state that the lane shares with its log, which applies completed operations to it.
 pub(crate) struct Shared {
-    core: RefCell<Core>,
+    state: RefCell<LaneState>,
     /// The metadata delta for the next incremental checkpoint.
-    digest: RefCell<crate::format::delta::Digest>,
+    delta: RefCell<crate::format::delta::DeltaBuilder>,
     /// Bytes logged since the last checkpoint barrier.
     logged_bytes: Cell<u64>,
     /// The first unrecoverable error. Once it is set, the lane rejects writes.
@@ -184,49 +184,49 @@ impl Sink for Rc<Shared> {
     /// each cache miss; back-to-back lookups let the CPU overlap the misses.
     fn prefetch(&self, op: &Op) {
         if let Op::Data { volume, first, .. } = op
-            && let Some(volume) = self.core.borrow().volumes.get(volume)
+            && let Some(volume) = self.state.borrow().volumes.get(volume)
         {
             let _ = std::hint::black_box(volume.tree.find(*first));
         }
     }
 
     fn applied(&self, op: &AppliedOp<'_>) {
-        self.digest.borrow_mut().add(Event::Applied(*op));
+        self.delta.borrow_mut().add(Event::Applied(*op));
         let applied = self.apply(op);
         if applied.is_err() {
             // Not expected: a volume's inner map pages are loaded before the volume is opened.
             self.failed
                 .borrow_mut()
-                .get_or_insert(LaneError::Damaged("an inner page is not in memory".into()));
+                .get_or_insert(LaneError::Corrupt("an inner page is not in memory".into()));
         }
         self.grown.notify();
     }
 
     fn segment_opened(&self, segment: SegmentId) {
-        self.digest.borrow_mut().add(Event::Opened(segment));
-        let mut core = self.core.borrow_mut();
-        let birth = core.birth;
-        if core.table.get(segment).is_none() {
-            core.table.add(segment, crate::ids::SegmentKind::Log, birth);
+        self.delta.borrow_mut().add(Event::Opened(segment));
+        let mut state = self.state.borrow_mut();
+        let birth = state.birth;
+        if state.table.get(segment).is_none() {
+            state.table.add(segment, crate::ids::SegmentKind::Log, birth);
         }
-        drop(core);
+        drop(state);
         // The new segment took a free slot, so compaction may be due.
         self.work.notify();
     }
 
     fn segment_sealed(&self, segment: SegmentId, length: u32) {
-        self.digest.borrow_mut().add(Event::Sealed(segment, length));
-        if let Some(segment) = self.core.borrow_mut().table.get_mut(segment) {
+        self.delta.borrow_mut().add(Event::Sealed(segment, length));
+        if let Some(segment) = self.state.borrow_mut().table.get_mut(segment) {
             segment.sealed = Some(length);
         }
     }
 }
 
 impl Shared {
-    fn of(core: Core) -> Self {
+    fn of(state: LaneState) -> Self {
         Self {
-            core: RefCell::new(core),
-            digest: RefCell::default(),
+            state: RefCell::new(state),
+            delta: RefCell::default(),
             logged_bytes: Cell::new(0),
             failed: RefCell::default(),
             grown: Signal::default(),
@@ -235,7 +235,7 @@ impl Shared {
     }
 
     fn apply(&self, op: &AppliedOp<'_>) -> Result<(), crate::map::Missing> {
-        let mut core = self.core.borrow_mut();
+        let mut state = self.state.borrow_mut();
         let data_bytes = match op.op {
             Applied::Data { checksums, .. } => stored_bytes(checksums) as u64,
             _ => 0,
@@ -243,7 +243,7 @@ impl Shared {
         self.logged_bytes.set(self.logged_bytes.get() + data_bytes + OPERATION_BYTES);
         match op.op {
             Applied::Data { volume, first, checksums, place } => {
-                let birth = core.birth;
+                let birth = state.birth;
                 let mut position = place.granule;
                 let mut entries = smallvec::SmallVec::<[Entry; 16]>::new();
                 for sum in checksums {
@@ -251,13 +251,13 @@ impl Shared {
                     entries.push(Entry::new(address, sum.granules, sum.crc, birth));
                     position += u32::from(sum.granules);
                 }
-                core.write(volume, first, &entries)
+                state.write(volume, first, &entries)
             }
             Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
-                core.clear(volume, first, u64::from(count))
+                state.clear(volume, first, u64::from(count))
             }
             Applied::Control(bytes) => match Control::decode(bytes) {
-                Some(control) => core.control(&control),
+                Some(control) => state.control(&control),
                 None => Ok(()),
             },
         }
@@ -269,8 +269,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.log.get().expect("an open lane has a log")
     }
 
-    fn core(&self) -> std::cell::RefMut<'_, Core> {
-        self.shared.core.borrow_mut()
+    fn state(&self) -> std::cell::RefMut<'_, LaneState> {
+        self.shared.state.borrow_mut()
     }
 
     /// Adds `bytes` to the net space reclaimed. A negative value records space consumed.
@@ -297,8 +297,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         error
     }
 
-    fn new(env: E, epoch: Epoch, config: LaneConfig, segments: Segments<C>, core: Core) -> Rc<Self> {
-        let shared = Shared::of(core);
+    fn new(env: E, epoch: Epoch, config: LaneConfig, segments: Segments<C>, state: LaneState) -> Rc<Self> {
+        let shared = Shared::of(state);
         let buffers = io::buffer_pools::Buffers::new(&env, config.scratch_bytes);
         let batches = io::batch_stream::batch_pool(
             &env,

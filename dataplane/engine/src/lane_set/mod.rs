@@ -18,8 +18,8 @@ use uuid::Uuid;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{LaneId, LaneKey, SegmentKind};
 use crate::lane::{
-    Compression, Copies, Lane, LaneConfig, LaneError, LaneReport, Recovery, ScrubProgress, SnapshotNumber,
-    VolumeDisk,
+    Compression, Lane, LaneConfig, LaneError, LaneReport, Recovery, ReplicationStatus, ScrubProgress,
+    SnapshotNumber, VolumeDisk,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, ReadHandles, RemotePool};
@@ -276,7 +276,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// be reserved, has the other groups reclaim space and retries.
     ///
     /// # Errors
-    /// As [`Self::create_replicated_volume`]; [`LaneError::Unreserved`].
+    /// As [`Self::create_replicated_volume`]; [`LaneError::ReservationRefused`].
     pub async fn create_thick_volume(
         &self,
         key: LaneKey,
@@ -287,7 +287,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     ) -> Result<(), LaneError> {
         let lane = self.lane_for_volume(key, copies, compression).await?;
         let mut made = lane.create_thick_volume(id, size_bytes).await;
-        if matches!(made, Err(LaneError::Unreserved { .. })) {
+        if matches!(made, Err(LaneError::ReservationRefused { .. })) {
             self.make_space(Some(key)).await;
             made = lane.create_thick_volume(id, size_bytes).await;
         }
@@ -303,7 +303,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.clone())).collect();
         for (_, lane) in lanes.into_iter().filter(|(key, _)| Some(*key) != but) {
             // Best effort: a group that fails simply reclaims nothing.
-            let _ = lane.make_space().await;
+            let _ = lane.reclaim_space().await;
         }
     }
 
@@ -336,7 +336,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
         let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
         if left.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint) {
-            return Err(LaneError::Absent("the group has data on devices and is not open".into()));
+            return Err(LaneError::Unavailable("the group has data on devices and is not open".into()));
         }
         if !left.is_empty() {
             // These segments were being created while the group was deleted. Without a checkpoint they are
@@ -487,8 +487,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     /// Returns the replication status of each open group.
     #[must_use]
-    pub fn replication(&self) -> BTreeMap<LaneKey, Copies> {
-        self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.copies())).collect()
+    pub fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus> {
+        self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.replication_status())).collect()
     }
 
     /// Rebuilds missing replicas, one group at a time. Calls `progress` with the bytes done and the total
@@ -499,7 +499,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
         self.inner.pool.look().await;
         let lanes: Vec<_> = self.inner.lanes.borrow().values().cloned().collect();
-        let left = |from: usize| lanes[from..].iter().map(|lane| lane.copies().bytes_short).sum::<u64>();
+        let left = |from: usize| {
+            lanes[from..].iter().map(|lane| lane.replication_status().degraded_bytes).sum::<u64>()
+        };
         let (mut before, mut made, mut failed) = (0, 0, Ok(()));
         for (at, lane) in lanes.iter().enumerate() {
             let others = left(at + 1);

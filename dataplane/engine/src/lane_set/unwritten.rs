@@ -79,8 +79,8 @@ impl Unwritten {
             live_bytes: 0,
             physical_bytes: 0,
             reclaimable_bytes: 0,
-            copies: spec.replicas as u8,
-            promised_segments: 0,
+            replicas: spec.replicas as u8,
+            reserved_segments: 0,
             known_segments: 0,
             logged_bytes: 0,
             backlog: 0,
@@ -136,7 +136,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
                 match self.open_replicated(key, spec.replicas).await {
-                    Err(LaneError::Damaged(_)) if !may_hold_data(&stores[0], &chunks).await => {
+                    Err(LaneError::Corrupt(_)) if !may_hold_data(&stores[0], &chunks).await => {
                         self.discard(key).await?;
                     }
                     opened => drop(opened?),
@@ -232,7 +232,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             None if unwritten.may_have_leftovers.get()
                 && self.coordinator().inventory() == Inventory::Partial =>
             {
-                return Err(LaneError::Absent("a missing device may hold a part of the group".into()));
+                return Err(LaneError::Unavailable("a missing device may hold a part of the group".into()));
             }
             None => self.create_in_reserved_space(key, replicas).await.inspect_err(|error| {
                 if !matches!(error, LaneError::Full | LaneError::Store(StoreError::NoDevice)) {

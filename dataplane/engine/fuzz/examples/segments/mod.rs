@@ -4,13 +4,14 @@ use ashlar_codec::crc32c;
 use ashlar_engine::debug::scan::scan;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
-    HeldState, LeavingState, Root, SegmentState, SharedState, SnapshotState, State, VolumeState,
+    Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
+    SnapshotVolumeRecord, VolumeRecord,
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
-use ashlar_engine::format::relocation_index::Arrivals;
+use ashlar_engine::format::relocation_index::RelocationIndex;
 use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
@@ -103,9 +104,9 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
         Control::DeleteSnapshot { number: 1 },
         Control::Restore { number: 2 },
         Control::Compress { method: Compression::Zstd },
-        Control::Copy { volume: VOLUME, first: 9, entries: [entry(64), Entry::EMPTY].into() },
-        Control::Nothing,
-        Control::Restoring,
+        Control::Reflink { volume: VOLUME, first: 9, entries: [entry(64), Entry::EMPTY].into() },
+        Control::Noop,
+        Control::RestoreIntent,
     ];
     let extent = |control: Control| {
         let bytes = control.encode();
@@ -153,8 +154,8 @@ fn pages() -> Vec<u8> {
 /// Encodes a batch of relocated blocks, and the relocation index that ends the segment.
 fn moved() -> (Vec<u8>, Vec<u8>) {
     let (bytes, items) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
-    let mut arrivals = Arrivals::default();
-    items.iter().for_each(|item| arrivals.note(SEGMENT, item));
+    let mut arrivals = RelocationIndex::default();
+    items.iter().for_each(|item| arrivals.push(SEGMENT, item));
     (bytes, arrivals.encode(LANE, SEGMENT, ALIGN, ALIGN).expect("it is short"))
 }
 
@@ -172,19 +173,20 @@ fn digest() -> Vec<u8> {
     out
 }
 
-fn checkpoint() -> State {
+fn checkpoint() -> Checkpoint {
     let root = Root { level: 1, page: entry(8) };
     let (size_bytes, origin, mapped, stored) = (1 << 30, Some((1, 2)), 5, 320);
-    let held = HeldState { volume: VOLUME, size_bytes, origin, mapped, stored, root };
+    let held = SnapshotVolumeRecord { volume: VOLUME, size_bytes, origin, mapped, stored, root };
     let id = VolumeId(Uuid::from_u128(8));
-    let volume = VolumeState { number: VOLUME, id, size_bytes, origin, mapped, stored, root };
-    let segment = |id, kind, hosts, sealed| SegmentState { id, kind, hosts, sealed, birth: 1, live: 40 };
-    State {
+    let volume = VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, root };
+    let segment =
+        |id, kind, hosts, sealed| SegmentRecord { id, kind, targets: hosts, sealed, birth: 1, live: 40 };
+    Checkpoint {
         lane: LANE,
         segment: SEGMENT,
         is_part: false,
-        lists_apart: false,
-        has_twin: true,
+        lists_in_parts: false,
+        has_duplicate: true,
         lost: 0,
         sequence: 9,
         epoch: Epoch(5),
@@ -203,19 +205,24 @@ fn checkpoint() -> State {
         restoring: false,
         fanout_bits: 9,
         volumes: vec![volume],
-        snapshots: vec![SnapshotState { number: 1, leaving: false, volumes: vec![held] }],
-        leaving: vec![LeavingState { volume: 3, floor: 0, birth: 1, root }],
+        snapshots: vec![SnapshotRecord { number: 1, deleted: false, volumes: vec![held] }],
+        discarded: vec![DiscardedVersionRecord { volume: 3, floor: 0, birth: 1, root }],
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
             segment(SegmentId(2), SegmentKind::Log, None, None),
             segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536)),
         ],
-        shared: vec![SharedState { address: entry(64).address(), granules: 64, original: true, copies: 1 }],
+        reflinks: vec![ReflinkRecord {
+            address: entry(64).address(),
+            granules: 64,
+            original: true,
+            count: 1,
+        }],
         thick: vec![VOLUME],
         open: vec![(SegmentId(7), 8192)],
-        earlier: vec![(SegmentId(5), 512)],
+        earlier_deltas: vec![(SegmentId(5), 512)],
         parts: vec![(SegmentId(5), 0)],
-        gone: vec![SegmentId(4)],
-        digest: digest(),
+        removed_segments: vec![SegmentId(4)],
+        delta: digest(),
     }
 }

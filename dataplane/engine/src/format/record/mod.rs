@@ -430,8 +430,8 @@ impl<'a> Record<'a> {
         is_next.then(|| SegmentId(u64_at(self.extents, 8) as u32))
     }
 
-    /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a reusable
-    /// scratch buffer.
+    /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a
+    /// reusable scratch buffer.
     pub fn for_each(&self, checksums: &mut Vec<BlockChecksum>, mut each: impl FnMut(Extent<'_>, usize)) {
         let (mut at, mut place) = (0, self.payload_at());
         while at < self.extents.len() {

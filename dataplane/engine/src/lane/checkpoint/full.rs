@@ -19,13 +19,14 @@ use ashlar_env::units::VolumeId;
 
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{
-    HeldState, LeavingState, Root, SegmentState, SnapshotState, Spot, State, VolumeState,
+    Checkpoint, CheckpointAddress, DiscardedVersionRecord, Root, SegmentRecord, SnapshotRecord,
+    SnapshotVolumeRecord, VolumeRecord,
 };
 use crate::format::compression::Compression;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::checkpoint::interim::Interim;
 use crate::lane::state::segment_table::{Location, Segment};
-use crate::lane::state::{Core, SnapshotNumber, Space, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, Space, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::save::unsaved;
@@ -40,9 +41,9 @@ pub(crate) struct CheckpointSegments<C: Chunks> {
     /// The sequence number of the last checkpoint write that was started.
     pub sequence: u64,
     /// The addresses of the last full checkpoint and of its parts.
-    pub parts: Vec<Spot>,
+    pub parts: Vec<CheckpointAddress>,
     /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
-    pub incrementals: Vec<Spot>,
+    pub incrementals: Vec<CheckpointAddress>,
 }
 
 impl<C: Chunks> CheckpointSegments<C> {
@@ -70,7 +71,7 @@ struct FrozenVolume {
 /// A snapshot as of the checkpoint barrier.
 struct FrozenSnapshot {
     number: SnapshotNumber,
-    leaving: bool,
+    deleted: bool,
     /// The snapshot's volumes: (volume, size in bytes, map).
     volumes: Vec<(VolumeNumber, u64, Tree)>,
 }
@@ -85,7 +86,7 @@ struct Frozen {
     volumes: Vec<FrozenVolume>,
     snapshots: Vec<FrozenSnapshot>,
     /// Versions that await reclamation: (volume, floor, birth, map).
-    leaving: Vec<(VolumeNumber, u32, u32, Tree)>,
+    discarded: Vec<(VolumeNumber, u32, u32, Tree)>,
     /// The volume versions that snapshots under reclamation are compared with, oldest first: (birth when
     /// reclamation began, generation, volume, map).
     heads: Vec<(u32, u64, VolumeNumber, Tree)>,
@@ -98,9 +99,9 @@ impl Frozen {
     fn trees(&self) -> impl Iterator<Item = &Tree> {
         let held = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
         let heads = self.heads.iter().map(|(.., tree)| tree);
-        let leaving = self.leaving.iter().map(|(.., tree)| tree);
+        let discarded = self.discarded.iter().map(|(.., tree)| tree);
         let volumes = self.volumes.iter().map(|volume| &volume.tree);
-        held.chain(heads).chain(leaving).chain(volumes)
+        held.chain(heads).chain(discarded).chain(volumes)
     }
 
     /// Returns the number of dirty level-1 map nodes, which the write throttle uses as progress steps.
@@ -131,7 +132,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             Err(_) => {
                 self.abort(&frozen);
-                self.activity.note(|activity| activity.given_up += 1);
+                self.activity.note(|activity| activity.aborted_checkpoints += 1);
             }
         }
         if is_standalone {
@@ -152,7 +153,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
-        self.core().reclaimed_uncommitted = None;
+        self.state().reclaimed_uncommitted = None;
         self.is_settled.set(true);
         self.is_readdressing.set(false);
         let mut unneeded = self.take_old();
@@ -169,16 +170,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.config.planted.position_ahead {
             position.sequence += 1;
         }
-        let mut core = self.core();
-        core.frozen = Some(core.generation);
-        core.frozen_at =
+        let mut state = self.state();
+        state.frozen = Some(state.generation);
+        state.frozen_at =
             Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
-        core.generation += 1;
-        let unsaved_bytes = std::mem::take(&mut core.unsaved_bytes);
-        let before = self.shared.digest.borrow_mut().begin();
+        state.generation += 1;
+        let unsaved_bytes = std::mem::take(&mut state.unsaved_bytes);
+        let before = self.shared.delta.borrow_mut().begin();
         *self.interim.borrow_mut() = Interim::after(position, before);
-        let core = &*core;
-        let volumes = core.volumes.iter().map(|(&number, volume)| FrozenVolume {
+        let state = &*state;
+        let volumes = state.volumes.iter().map(|(&number, volume)| FrozenVolume {
             number,
             id: volume.id,
             size_bytes: volume.size_bytes,
@@ -186,17 +187,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             thick: volume.thick.is_some(),
             tree: volume.tree.clone(),
         });
-        let snapshots = core.snapshots.iter().map(|(&number, snapshot)| {
+        let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
             let held =
                 snapshot.volumes.iter().map(|(&volume, held)| (volume, held.size_bytes, held.tree.clone()));
-            FrozenSnapshot { number, leaving: snapshot.is_deleted(), volumes: held.collect() }
+            FrozenSnapshot { number, deleted: snapshot.is_deleted(), volumes: held.collect() }
         });
-        let leaving = core
-            .leaving
+        let discarded = state
+            .discarded
             .iter()
-            .map(|version| (version.volume, core.floor_of(version), version.birth, version.tree.clone()))
+            .map(|version| (version.volume, state.floor_of(version), version.birth, version.tree.clone()))
             .collect();
-        let reclamations = core.snapshots.values().filter_map(|snapshot| snapshot.reclamation());
+        let reclamations = state.snapshots.values().filter_map(|snapshot| snapshot.reclamation());
         let heads = reclamations.flat_map(|reclamation| {
             let head = |(number, tree): (&VolumeNumber, &Tree)| {
                 (reclamation.birth, reclamation.generation, *number, tree.clone())
@@ -207,13 +208,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         heads.sort_by_key(|(birth, generation, ..)| (*birth, *generation));
         Frozen {
             position,
-            birth: core.birth,
-            restoring: core.restoring,
-            compression: core.compression,
-            next_volume: core.next_volume,
+            birth: state.birth,
+            restoring: state.restoring,
+            compression: state.compression,
+            next_volume: state.next_volume,
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
-            leaving,
+            discarded,
             heads,
             logged_bytes: self.shared.logged_bytes.get(),
             unsaved_bytes,
@@ -231,39 +232,39 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             None if !frozen.volumes.is_empty()
                 && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
             {
-                return self.write_full(self.state(frozen)).await;
+                return self.write_full(self.record(frozen)).await;
             }
             None => self.stream(SegmentKind::Map).await?,
         };
-        self.core().volatile_from.get_or_insert(stream.end());
+        self.state().volatile_from.get_or_insert(stream.end());
         let saved = self.save_all(frozen, &mut stream).await;
         if saved.is_ok() {
-            self.core().volatile_from = None;
+            self.state().volatile_from = None;
         }
         *self.pages.borrow_mut() = Some(stream);
         saved?;
-        let state = self.state(frozen);
-        self.write_full(state).await
+        let record = self.record(frozen);
+        self.write_full(record).await
     }
 
     /// Durably writes the record of a full checkpoint, preceded by parts for any lists that do not fit in it.
-    async fn write_full(&self, mut state: State) -> Result<(), LaneError> {
+    async fn write_full(&self, mut record: Checkpoint) -> Result<(), LaneError> {
         let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
-        for mut part in state.divide(bytes_max) {
-            let (spot, _) = self.write_state(&mut part).await?;
-            state.parts.push(spot);
+        for mut part in record.split_parts(bytes_max) {
+            let (address, _) = self.write_state(&mut part).await?;
+            record.parts.push(address);
         }
-        let table_bytes: usize = state.segments.iter().map(SegmentState::bytes).sum();
-        let (spot, bytes) = self.write_state(&mut state).await?;
-        state.segments = Vec::new();
-        state.parts.push(spot);
+        let table_bytes: usize = record.segments.iter().map(SegmentRecord::bytes).sum();
+        let (address, bytes) = self.write_state(&mut record).await?;
+        record.segments = Vec::new();
+        record.parts.push(address);
         if let Some(place) = &mut *self.checkpoints.borrow_mut() {
-            place.parts.clone_from(&state.parts);
-            place.incrementals.clone_from(&state.earlier);
+            place.parts.clone_from(&record.parts);
+            place.incrementals.clone_from(&record.earlier_deltas);
         }
         self.base_bytes.set(bytes - table_bytes);
-        self.delta_bytes.set(self.interim.borrow().digest_bytes);
-        *self.base.borrow_mut() = Some(state);
+        self.delta_bytes.set(self.interim.borrow().delta_bytes);
+        *self.base.borrow_mut() = Some(record);
         Ok(())
     }
 
@@ -283,7 +284,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let pages = self.pages.borrow_mut().take();
         if let Some(mut pages) = pages {
             self.finish_stream(&mut pages).await?;
-            self.core().volatile_from = None;
+            self.state().volatile_from = None;
             self.seal_stream(pages).await?;
         }
         let moved = std::mem::take(&mut *self.moved.borrow_mut());
@@ -319,7 +320,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (_, _, number, tree) in heads {
             self.save(*number, tree, stream).await?;
         }
-        for (number, _, _, tree) in &frozen.leaving {
+        for (number, _, _, tree) in &frozen.discarded {
             self.save(*number, tree, stream).await?;
         }
         for volume in &frozen.volumes {
@@ -329,43 +330,43 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
-    fn state(&self, frozen: &Frozen) -> State {
-        self.core().table.save();
+    fn record(&self, frozen: &Frozen) -> Checkpoint {
+        self.state().table.save();
         let lost = self.lost_now();
         let interim = self.interim.borrow();
-        let core = self.core();
+        let state = self.state();
         let held = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
-            let held = core.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
+            let held = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
             let (mapped, stored) = at_barrier(held.map(|held| held.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = held.and_then(|held| held.origin);
             let (volume, size_bytes) = (*volume, *size_bytes);
-            HeldState { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
+            SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
         };
-        let snapshots = frozen.snapshots.iter().map(|snapshot| SnapshotState {
+        let snapshots = frozen.snapshots.iter().map(|snapshot| SnapshotRecord {
             number: snapshot.number,
-            leaving: snapshot.leaving,
+            deleted: snapshot.deleted,
             volumes: snapshot.volumes.iter().map(|volume| held(snapshot.number, volume)).collect(),
         });
         let volumes = frozen.volumes.iter().map(|volume| {
-            let (mapped, stored) = at_barrier(core.volumes.get(&volume.number).map(|volume| volume.space));
+            let (mapped, stored) = at_barrier(state.volumes.get(&volume.number).map(|volume| volume.space));
             let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
             let (origin, root) = (volume.origin, root_of(&volume.tree));
-            VolumeState { number, id, size_bytes, origin, mapped, stored, root }
+            VolumeRecord { number, id, size_bytes, origin, mapped, stored, root }
         });
-        let leaving = frozen.leaving.iter().map(|(volume, floor, birth, tree)| LeavingState {
+        let discarded = frozen.discarded.iter().map(|(volume, floor, birth, tree)| DiscardedVersionRecord {
             volume: *volume,
             floor: *floor,
             birth: *birth,
             root: root_of(tree),
         });
-        State {
+        Checkpoint {
             lane: self.id,
             // Set by `append_state`, which chooses the segment.
             segment: SegmentId(0),
             is_part: false,
-            lists_apart: false,
-            has_twin: true,
+            lists_in_parts: false,
+            has_duplicate: true,
             lost,
             sequence: 0,
             epoch: self.epoch,
@@ -376,33 +377,36 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             next_volume: frozen.next_volume,
             compression: frozen.compression,
             restoring: frozen.restoring,
-            fanout_bits: core.shape.bits() as u8,
+            fanout_bits: state.shape.bits() as u8,
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
-            leaving: leaving.collect(),
-            segments: core.table.sorted().into_iter().map(segment_state).collect(),
-            shared: core.table.shared.at_barrier().collect(),
+            discarded: discarded.collect(),
+            segments: state.table.sorted().into_iter().map(segment_state).collect(),
+            reflinks: state.table.reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.open_streams(),
-            earlier: interim.since.clone(),
+            earlier_deltas: interim.since.clone(),
             parts: Vec::new(),
-            gone: Vec::new(),
-            digest: Vec::new(),
+            removed_segments: Vec::new(),
+            delta: Vec::new(),
         }
     }
 
-    /// Durably writes `state` under the next sequence number. Returns its address and its size in bytes.
-    pub(crate) async fn write_state(&self, state: &mut State) -> Result<(Spot, usize), LaneError> {
+    /// Durably writes `record` under the next sequence number. Returns its address and its size in bytes.
+    pub(crate) async fn write_state(
+        &self,
+        record: &mut Checkpoint,
+    ) -> Result<(CheckpointAddress, usize), LaneError> {
         // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
-        if let Some(what) = self.core().table.damage() {
-            return Err(LaneError::Damaged(what.to_owned()));
+        if let Some(what) = self.state().table.corruption() {
+            return Err(LaneError::Corrupt(what.to_owned()));
         }
         let mut place =
             self.checkpoints.borrow_mut().take().expect("only one checkpoint is written at a time");
         // Never reuse a sequence number: a failed write may still have reached a device intact.
         place.sequence += 1;
-        state.sequence = place.sequence;
-        let written = self.append_state(&mut place, state).await;
+        record.sequence = place.sequence;
+        let written = self.append_state(&mut place, record).await;
         *self.checkpoints.borrow_mut() = Some(place);
         written
     }
@@ -415,36 +419,37 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         place.old.extract_if(.., |old| !needed.contains(old)).collect()
     }
 
-    /// Appends `state` to the checkpoint segment, starting a new segment if it does not fit.
+    /// Appends `record` to the checkpoint segment, starting a new segment if it does not fit.
     async fn append_state(
         &self,
         place: &mut CheckpointSegments<C>,
-        state: &mut State,
-    ) -> Result<(Spot, usize), LaneError> {
-        state.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
-        let mut bytes = state.encode();
+        record: &mut Checkpoint,
+    ) -> Result<(CheckpointAddress, usize), LaneError> {
+        record.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
+        let mut bytes = record.encode();
         // Encoding a metadata delta takes milliseconds.
         yield_now().await;
         let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
         if len > self.segments.segment_bytes() as usize {
-            return Err(LaneError::Damaged(format!(
+            return Err(LaneError::Corrupt(format!(
                 "what the lane's state takes beside its lists, {len} bytes, is more than a segment holds"
             )));
         }
         // With 1 replica the record is written twice, to survive corruption of one copy: see `find`.
-        let has_twin = !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
-        let is_known = std::mem::replace(&mut state.has_twin, has_twin) == has_twin;
-        let room = len * (1 + usize::from(has_twin));
+        let has_duplicate =
+            !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
+        let is_known = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
+        let room = len * (1 + usize::from(has_duplicate));
         let fits = place.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= room);
         if !fits {
             let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
-            state.segment = next.segment();
+            record.segment = next.segment();
             if let Some(full) = place.writer.replace(next) {
                 place.old.push(full.segment());
             }
         }
         if !fits || !is_known {
-            bytes = state.encode();
+            bytes = record.encode();
         }
         let writer = place.writer.as_mut().expect("a checkpoint segment is open");
         // Use a dedicated pool: all buffers are needed at once, however many there are.
@@ -459,21 +464,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             pieces.push(piece.freeze());
             yield_now().await;
         }
-        if has_twin {
+        if has_duplicate {
             pieces.extend_from_within(..);
         }
         let offset = writer.append(&pieces).await?;
-        Ok(((state.segment, offset), len))
+        Ok(((record.segment, offset), len))
     }
 
     /// Updates the in-memory state after the checkpoint has become durable.
     fn thaw(&self, frozen: &Frozen) {
-        let mut core = self.core();
-        let cut = core.frozen.expect("a checkpoint is running");
-        let dead: Vec<_> = core.remove_dead_segments(frozen.position.segment);
-        core.dead.extend(dead);
-        core.settle(cut);
-        drop(core);
+        let mut state = self.state();
+        let cut = state.frozen.expect("a checkpoint is running");
+        let dead: Vec<_> = state.remove_dead_segments(frozen.position.segment);
+        state.dead.extend(dead);
+        state.settle(cut);
+        drop(state);
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {
             self.shared.logged_bytes.set(self.shared.logged_bytes.get() - frozen.logged_bytes);
@@ -482,19 +487,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Rolls back a failed checkpoint, so that the next one includes its changes.
     fn abort(&self, frozen: &Frozen) {
-        let mut core = self.core();
-        core.frozen = None;
-        core.unsaved_bytes += frozen.unsaved_bytes;
-        core.settle_counts();
-        drop(core);
+        let mut state = self.state();
+        state.frozen = None;
+        state.unsaved_bytes += frozen.unsaved_bytes;
+        state.settle_counts();
+        drop(state);
         // Some pages of the last full checkpoint may already have been superseded.
         self.forget_base();
     }
 
     /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
     fn take_dead(&self) -> Vec<SegmentId> {
-        let mut core = self.core();
-        if core.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut core.dead) }
+        let mut state = self.state();
+        if state.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut state.dead) }
     }
 }
 
@@ -511,12 +516,12 @@ fn at_barrier(space: Option<Space>) -> (i64, i64) {
 /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
 /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
 /// checkpoint is durable.
-pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentState {
+pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
     let is_named = segment.saved > 0 || segment.live.now() > 0;
-    SegmentState {
+    SegmentRecord {
         id,
         kind: segment.kind,
-        hosts: match &segment.place {
+        targets: match &segment.place {
             Location::Here => None,
             Location::Relocated { parts, .. } if is_named => {
                 Some(parts.iter().map(|(target, _)| *target).collect())
@@ -530,8 +535,8 @@ pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentStat
 }
 
 /// Returns the relocation targets of all segments that had live data at the last full checkpoint's barrier.
-pub(crate) fn targets_of_live(core: &Core) -> BTreeSet<SegmentId> {
-    let live = core.table.all().filter(|(_, segment)| segment.saved > 0);
+pub(crate) fn targets_of_live(state: &LaneState) -> BTreeSet<SegmentId> {
+    let live = state.table.all().filter(|(_, segment)| segment.saved > 0);
     let relocated = live.filter_map(|(_, segment)| match &segment.place {
         Location::Here => None,
         Location::Relocated { parts, .. } => Some(parts.iter().map(|(target, _)| *target)),

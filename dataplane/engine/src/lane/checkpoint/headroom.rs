@@ -31,14 +31,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// should be written while it still fits.
     pub(crate) fn needs_headroom(&self) -> bool {
         let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
-        let room_bytes = (self.core().live_bytes() / LIVE_PART).max(free_bytes / FREE_PART);
+        let room_bytes = (self.state().live_bytes() / LIVE_PART).max(free_bytes / FREE_PART);
         self.unsaved_bytes_max.set(room_bytes.max(UNSAVED_BYTES_MIN));
         self.may_need_headroom()
     }
 
     /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
     pub(crate) fn may_need_headroom(&self) -> bool {
-        self.core().unsaved_bytes > self.unsaved_bytes_max.get()
+        self.state().unsaved_bytes > self.unsaved_bytes_max.get()
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
@@ -51,7 +51,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn lacks_headroom(&self) -> bool {
-        let lacks = || self.core().unsaved_bytes > self.unsaved_bytes_max.get() / 4 * 5;
+        let lacks = || self.state().unsaved_bytes > self.unsaved_bytes_max.get() / 4 * 5;
         // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
         lacks()
             && self.needs_headroom()

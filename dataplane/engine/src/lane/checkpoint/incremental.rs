@@ -21,10 +21,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::format::checkpoint::{Spot, State};
+use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::checkpoint::full::{CheckpointSegments, segment_state};
-use crate::lane::state::Core;
+use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::{Changes, Entry};
@@ -48,8 +48,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
     /// their limits, and nothing else requires a full checkpoint.
     pub(crate) fn may_be_incremental(&self) -> bool {
-        let pending = self.shared.digest.borrow().len();
-        self.delta_bytes.get() + pending <= self.digest_bytes_max()
+        let pending = self.shared.delta.borrow().len();
+        self.delta_bytes.get() + pending <= self.delta_bytes_max()
             && self.incrementals_left(pending) > 0
             && !self.renew.get()
             && !self.is_readdressing.get()
@@ -63,16 +63,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// version of every node changed after it until a full checkpoint saves it, and recovery needs the same
     /// amount of memory again.
     fn snapshots_hold_maps(&self) -> bool {
-        let core = self.core();
-        let leaves_bytes = self.leaves_max.get() * core.shape.fanout() * size_of::<Entry>();
-        core.unsaved_bytes > leaves_bytes as u64
-            && core.snapshots.values().next_back().is_some_and(|latest| !latest.settled)
+        let state = self.state();
+        let leaves_bytes = self.leaves_max.get() * state.shape.fanout() * size_of::<Entry>();
+        state.unsaved_bytes > leaves_bytes as u64
+            && state.snapshots.values().next_back().is_some_and(|latest| !latest.settled)
     }
 
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
-    /// each has a delta of `digest_bytes` bytes.
-    pub(crate) fn incrementals_left(&self, digest_bytes: usize) -> usize {
-        if self.base.borrow().is_none() || self.core().has_pending_deletions() {
+    /// each has a delta of `delta_bytes` bytes.
+    pub(crate) fn incrementals_left(&self, delta_bytes: usize) -> usize {
+        if self.base.borrow().is_none() || self.state().has_pending_deletions() {
             return 0;
         }
         // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
@@ -81,7 +81,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let room = self.segments.segment_bytes() as usize / 4 * 3 / twice;
         let kept = self.checkpoints.borrow().as_ref().map_or(0, |place| place.old.len());
         let kept_max = KEPT_MAX.max((self.segments.store(0).info().slots / SLOTS_PER_KEPT) as usize);
-        (kept_max + 1).saturating_sub(kept) * (room / (self.base_bytes.get() + digest_bytes).max(1))
+        (kept_max + 1).saturating_sub(kept) * (room / (self.base_bytes.get() + delta_bytes).max(1))
     }
 
     /// Returns the limit on the total size of the metadata deltas, in bytes.
@@ -90,15 +90,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// nearly every random write dirties another leaf. It then pays to wait until leaves have several changes
     /// each, provided that the changes fit in half of the leaf cache and that recovery reads fewer bytes of
     /// deltas than of maps.
-    pub(crate) fn digest_bytes_max(&self) -> usize {
-        let core = self.core();
-        let mapped: i64 = core.volumes.values().map(|volume| volume.space.mapped.now()).sum();
-        let (mapped, fanout) = (mapped.max(0) as usize, core.shape.fanout());
+    pub(crate) fn delta_bytes_max(&self) -> usize {
+        let state = self.state();
+        let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
+        let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
         let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
         let apart = memory / (CHANGED_LEAF_BYTES + Changes::EACH_BYTES);
         let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::EACH_BYTES;
         let held = apart.max(together) * DELTA_BYTES_PER_WRITE;
-        self.config.digest_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
+        self.config.delta_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
     }
 
     /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
@@ -116,7 +116,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Invalidates the base, which forces the next checkpoint to be a full one.
     pub(crate) fn forget_base(&self) {
         *self.base.borrow_mut() = None;
-        self.shared.digest.borrow_mut().end();
+        self.shared.delta.borrow_mut().end();
     }
 
     /// Checkpoints all operations applied so far, incrementally if possible, and deletes the segments that
@@ -128,28 +128,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.checkpoint().await;
         }
         let logged_bytes = self.shared.logged_bytes.get();
-        self.core().free_empty_chunks(position.segment);
-        let digest = self.shared.digest.borrow_mut().take();
-        self.write_incremental(position, digest, None).await?;
+        self.state().free_empty_chunks(position.segment);
+        let delta = self.shared.delta.borrow_mut().take();
+        self.write_incremental(position, delta, None).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged_bytes);
-        self.activity.note(|activity| activity.amended += 1);
+        self.activity.note(|activity| activity.incremental_checkpoints += 1);
         self.adjust_reservation(false).await;
         self.settle_space(position.segment).await
     }
 
-    /// Durably writes an incremental checkpoint whose delta `digest` leads to log position `position`, and
+    /// Durably writes an incremental checkpoint whose delta `delta` leads to log position `position`, and
     /// returns its address. `pages` is the map segment that a concurrent full checkpoint is writing, with its
     /// durable length in bytes.
     pub(crate) async fn write_incremental(
         &self,
         position: Position,
-        digest: Vec<u8>,
+        delta: Vec<u8>,
         pages: Option<(SegmentId, u32)>,
-    ) -> Result<Spot, LaneError> {
-        let digest_bytes = digest.len();
-        let mut state = self.amended(position, digest);
-        state.open.extend(pages);
-        let (spot, bytes) = match self.write_state(&mut state).await {
+    ) -> Result<CheckpointAddress, LaneError> {
+        let delta_bytes = delta.len();
+        let mut record = self.incremental_checkpoints(position, delta);
+        record.open.extend(pages);
+        let (address, bytes) = match self.write_state(&mut record).await {
             Ok(written) => written,
             Err(error) => {
                 // The delta is lost; its operations are now recorded only in the log.
@@ -157,49 +157,49 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return Err(error);
             }
         };
-        if digest_bytes > 0 {
+        if delta_bytes > 0 {
             self.checkpoints
                 .borrow_mut()
                 .as_mut()
                 .expect("no checkpoint write is in flight")
                 .incrementals
-                .push(spot);
+                .push(address);
         }
-        self.base_bytes.set(bytes - digest_bytes);
-        self.delta_bytes.set(self.delta_bytes.get() + digest_bytes);
-        Ok(spot)
+        self.base_bytes.set(bytes - delta_bytes);
+        self.delta_bytes.set(self.delta_bytes.get() + delta_bytes);
+        Ok(address)
     }
 
-    /// Builds the record of an incremental checkpoint: the base plus `digest`, which leads to `position`.
-    fn amended(&self, position: Position, digest: Vec<u8>) -> State {
+    /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
+    fn incremental_checkpoints(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
         let lost = self.lost_now();
         let base = self.base.borrow();
         let place = self.checkpoints.borrow();
-        let core = self.core();
-        let (mut segments, mut gone) = (Vec::new(), Vec::new());
-        for (id, segment) in core.table.changed() {
+        let state = self.state();
+        let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
+        for (id, segment) in state.table.changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
                 Some(segment) => segments.push(segment_state((id, segment))),
-                None => gone.push(id),
+                None => removed_segments.push(id),
             }
         }
-        State {
+        Checkpoint {
             lost,
             epoch: self.epoch,
             position,
             next_segment: self.segments.next_number(),
             segments,
-            gone,
+            removed_segments,
             open: self.open_streams(),
-            earlier: place.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
-            digest,
+            earlier_deltas: place.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
+            delta,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()
         }
     }
 }
 
-impl Core {
+impl LaneState {
     /// Queues the chunks of sealed segments without live data for deletion, but leaves the segments in the
     /// table. Log segments from `position` on, where replay starts, are retained.
     fn free_empty_chunks(&mut self, position: SegmentId) {

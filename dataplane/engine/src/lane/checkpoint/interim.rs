@@ -10,7 +10,7 @@
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::format::checkpoint::Spot;
+use crate::format::checkpoint::CheckpointAddress;
 use crate::ids::BLOCK_BYTES;
 use crate::lane::checkpoint::incremental::DELTA_BYTES_PER_WRITE;
 use crate::lane::io::batch_stream::Stream;
@@ -25,15 +25,15 @@ pub(crate) struct Interim {
     before: Vec<u8>,
     /// The checkpoints with deltas after the barrier, the log position that they lead to, and the total size
     /// of those deltas in bytes.
-    pub since: Vec<Spot>,
+    pub since: Vec<CheckpointAddress>,
     pub position: Position,
-    pub digest_bytes: usize,
+    pub delta_bytes: usize,
 }
 
 impl Interim {
     /// Starts tracking at the barrier `cut`. `before` is the delta up to it that has not been checkpointed.
     pub const fn after(cut: Position, before: Vec<u8>) -> Self {
-        Self { cut, before, since: Vec::new(), position: cut, digest_bytes: 0 }
+        Self { cut, before, since: Vec::new(), position: cut, delta_bytes: 0 }
     }
 }
 
@@ -42,18 +42,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) fn log_budget_during_checkpoint(&self, logged: u64) -> u64 {
         // Stay below the limit that stalls writers, so that they continue while the checkpoint finishes.
         let unsaved = self.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
-        let digest_bytes = (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
+        let delta_bytes = (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
             .max(DELTA_BYTES_PER_WRITE);
         // Use only half of the delta budget, so that the next full checkpoint is not due immediately.
-        let wanted = self.digest_bytes_max() / 2 / digest_bytes;
-        let incremental_count = self.incrementals_left(digest_bytes).min(wanted) as u64;
+        let wanted = self.delta_bytes_max() / 2 / delta_bytes;
+        let incremental_count = self.incrementals_left(delta_bytes).min(wanted) as u64;
         unsaved.max(incremental_count * self.config.checkpoint_bytes)
     }
 
     /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
     /// running full checkpoint writes its map pages to.
     pub(crate) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
-        let pending = self.shared.digest.borrow().len().max(self.interim.borrow().before.len());
+        let pending = self.shared.delta.borrow().len().max(self.interim.borrow().before.len());
         let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
         if !is_due || self.incrementals_left(pending) == 0 {
             return Ok(());
@@ -70,15 +70,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let position = self.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
         let logged = self.shared.logged_bytes.get();
-        let digest = self.shared.digest.borrow_mut().take();
-        let digest_bytes = digest.len();
-        let spot = self.write_incremental(position, digest, Some(pages)).await?;
+        let delta = self.shared.delta.borrow_mut().take();
+        let delta_bytes = delta.len();
+        let address = self.write_incremental(position, delta, Some(pages)).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged);
-        self.activity.note(|activity| activity.amended_meanwhile += 1);
+        self.activity.note(|activity| activity.interim_checkpoints += 1);
         let mut interim = self.interim.borrow_mut();
-        interim.since.push(spot);
+        interim.since.push(address);
         interim.position = position;
-        interim.digest_bytes += digest_bytes;
+        interim.delta_bytes += delta_bytes;
         Ok(())
     }
 }

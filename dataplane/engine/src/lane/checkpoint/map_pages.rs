@@ -78,14 +78,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         saved: Vec<u64>,
         stream: &mut Stream<C>,
     ) -> Result<(), LaneError> {
-        if self.core().leaves.len() <= self.leaves_max.get() {
+        if self.state().leaves.len() <= self.leaves_max.get() {
             return Ok(());
         }
         self.finish_stream(stream).await?;
-        self.core().volatile_from = Some(stream.end());
+        self.state().volatile_from = Some(stream.end());
         for some in saved.chunks(EVICTED_PER_YIELD) {
             some.iter().for_each(|block| tree.release_leaf(*block));
-            self.core().shrink(self.leaves_max.get(), 2 * some.len());
+            self.state().shrink(self.leaves_max.get(), 2 * some.len());
             yield_now().await;
         }
         Ok(())
@@ -93,10 +93,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Evicts saved leaves until the cache is within its limit.
     pub(crate) async fn evict_all_excess(&self) {
-        let tries = 2 * self.core().leaves.len();
+        let tries = 2 * self.state().leaves.len();
         for _ in 0..=tries / EVICTED_PER_YIELD {
-            self.core().shrink(self.leaves_max.get(), EVICTED_PER_YIELD);
-            if !self.core().is_crowded {
+            self.state().shrink(self.leaves_max.get(), EVICTED_PER_YIELD);
+            if !self.state().is_crowded {
                 break;
             }
             yield_now().await;
@@ -112,8 +112,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         loop {
             let missing: Vec<_> = {
-                let mut core = self.core();
-                let mut accounting = core.accounting_for(volume);
+                let mut state = self.state();
+                let mut accounting = state.accounting_for(volume);
                 let merge = |leaf: &Unsaved| {
                     let merged = tree.merge_leaf(&leaf.node, leaf.first, &mut accounting);
                     merged.err().map(|missing| (leaf.clone(), missing))
@@ -131,9 +131,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     tree.shape(),
                     missing.page,
                     &page,
-                    &mut self.core().accounting_for(volume),
+                    &mut self.state().accounting_for(volume),
                 );
-                merged.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))?;
+                merged.map_err(|_| LaneError::Corrupt(format!("a page of the map of volume {volume}")))?;
                 yield_now().await;
             }
         }
@@ -167,12 +167,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             page = Entry::new(address, item.granules, crc, item.birth);
         }
         let old = node.set_saved(page);
-        let mut core = self.core();
+        let mut state = self.state();
         if level == 0 && node.list() {
-            core.leaves.push_back((volume, unsaved.first));
+            state.leaves.push_back((volume, unsaved.first));
         }
-        core.table.take(page, true);
-        core.accounting_for(volume).release(old, node.birth(), node.generation());
+        state.table.take(page, true);
+        state.accounting_for(volume).release(old, node.birth(), node.generation());
         Ok(())
     }
 }

@@ -5,17 +5,19 @@
 
 use std::collections::BTreeMap;
 
-use crate::format::checkpoint::{HELD_BYTES, SegmentState, SnapshotState, State, VOLUME_BYTES};
+use crate::format::checkpoint::{
+    Checkpoint, SNAPSHOT_VOLUME_BYTES, SegmentRecord, SnapshotRecord, VOLUME_BYTES,
+};
 
-impl State {
+impl Checkpoint {
     /// Splits off the parts to write before this record: all of the segment table except its last `bytes_max`
     /// bytes, and all volumes and snapshots if together they exceed `bytes_max`. Each part's list takes at
     /// most `bytes_max` bytes, unless it has a single element.
-    pub fn divide(&mut self, bytes_max: usize) -> Vec<Self> {
-        let held: usize = self.snapshots.iter().map(SnapshotState::bytes).sum();
+    pub fn split_parts(&mut self, bytes_max: usize) -> Vec<Self> {
+        let held: usize = self.snapshots.iter().map(SnapshotRecord::bytes).sum();
         let lists = self.volumes.len() * VOLUME_BYTES + held;
         let mut parts = if lists > bytes_max { self.take_lists(bytes_max) } else { Vec::new() };
-        let mut table = split(std::mem::take(&mut self.segments), bytes_max, SegmentState::bytes);
+        let mut table = split(std::mem::take(&mut self.segments), bytes_max, SegmentRecord::bytes);
         self.segments = table.pop().unwrap_or_default();
         parts.extend(table.into_iter().map(|segments| self.part(segments)));
         parts
@@ -23,11 +25,12 @@ impl State {
 
     /// Moves the volume and snapshot lists out into parts.
     fn take_lists(&mut self, bytes_max: usize) -> Vec<Self> {
-        self.lists_apart = true;
+        self.lists_in_parts = true;
         let volumes = split(std::mem::take(&mut self.volumes), bytes_max, |_| VOLUME_BYTES);
         let pieces = std::mem::take(&mut self.snapshots).into_iter();
-        let pieces = pieces.flat_map(|snapshot| pieces_of(snapshot, (bytes_max / HELD_BYTES).max(1)));
-        let snapshots = split(pieces.collect(), bytes_max, SnapshotState::bytes);
+        let pieces =
+            pieces.flat_map(|snapshot| pieces_of(snapshot, (bytes_max / SNAPSHOT_VOLUME_BYTES).max(1)));
+        let snapshots = split(pieces.collect(), bytes_max, SnapshotRecord::bytes);
         let volumes = volumes.into_iter().map(|volumes| Self { volumes, ..self.part(Vec::new()) });
         let snapshots = snapshots.into_iter().map(|snapshots| Self { snapshots, ..self.part(Vec::new()) });
         volumes.chain(snapshots).collect()
@@ -35,29 +38,29 @@ impl State {
 
     /// Returns a part of this checkpoint that contains only `segments`.
     #[must_use]
-    pub fn part(&self, segments: Vec<SegmentState>) -> Self {
+    pub fn part(&self, segments: Vec<SegmentRecord>) -> Self {
         Self {
             is_part: true,
             volumes: Vec::new(),
             snapshots: Vec::new(),
-            leaving: Vec::new(),
+            discarded: Vec::new(),
             segments,
-            shared: Vec::new(),
+            reflinks: Vec::new(),
             thick: Vec::new(),
             open: Vec::new(),
-            earlier: Vec::new(),
+            earlier_deltas: Vec::new(),
             parts: Vec::new(),
-            gone: Vec::new(),
-            digest: Vec::new(),
+            removed_segments: Vec::new(),
+            delta: Vec::new(),
             ..*self
         }
     }
 
     /// Merges `parts` into this record. For each segment, the record's own entry takes precedence over the
     /// parts, and a later part over an earlier one.
-    pub fn join(&mut self, mut parts: Vec<Self>) {
+    pub fn merge_parts(&mut self, mut parts: Vec<Self>) {
         // Otherwise the lists are inline, and those of the base checkpoint among the parts are duplicates.
-        if std::mem::take(&mut self.lists_apart) {
+        if std::mem::take(&mut self.lists_in_parts) {
             for part in &mut parts {
                 self.volumes.append(&mut part.volumes);
                 part.snapshots.drain(..).for_each(|snapshot| self.add_piece(snapshot));
@@ -66,13 +69,13 @@ impl State {
         let own = std::mem::take(&mut self.segments);
         let all = parts.into_iter().flat_map(|part| part.segments).chain(own);
         let mut all: BTreeMap<_, _> = all.map(|segment| (segment.id, segment)).collect();
-        self.gone.drain(..).for_each(|gone| drop(all.remove(&gone)));
+        self.removed_segments.drain(..).for_each(|removed_segments| drop(all.remove(&removed_segments)));
         self.segments = all.into_values().collect();
         self.parts.clear();
     }
 
     /// Appends `snapshot`, or extends the last snapshot if it has the same number.
-    fn add_piece(&mut self, snapshot: SnapshotState) {
+    fn add_piece(&mut self, snapshot: SnapshotRecord) {
         match self.snapshots.last_mut().filter(|last| last.number == snapshot.number) {
             Some(last) => last.volumes.extend(snapshot.volumes),
             None => self.snapshots.push(snapshot),
@@ -81,12 +84,12 @@ impl State {
 }
 
 /// Splits `snapshot` into pieces of at most `volumes_max` volumes.
-fn pieces_of(snapshot: SnapshotState, volumes_max: usize) -> Vec<SnapshotState> {
+fn pieces_of(snapshot: SnapshotRecord, volumes_max: usize) -> Vec<SnapshotRecord> {
     if snapshot.volumes.len() <= volumes_max {
         return vec![snapshot];
     }
     let pieces = snapshot.volumes.chunks(volumes_max);
-    pieces.map(|volumes| SnapshotState { volumes: volumes.to_vec(), ..snapshot }).collect()
+    pieces.map(|volumes| SnapshotRecord { volumes: volumes.to_vec(), ..snapshot }).collect()
 }
 
 /// Splits `all` into groups of at most `bytes_max` bytes, or of a single element. `bytes` gives an element's
@@ -110,24 +113,24 @@ fn split<T>(all: Vec<T>, bytes_max: usize, bytes: impl Fn(&T) -> usize) -> Vec<V
 mod tests {
     use super::*;
     use crate::format::checkpoint::tests::sample;
-    use crate::format::checkpoint::{HeldState, VolumeState};
+    use crate::format::checkpoint::{SnapshotVolumeRecord, VolumeRecord};
     use crate::ids::SegmentId;
 
     /// Builds a state with `snapshots` snapshots, each of all `volumes` volumes.
-    fn crowded(volumes: u32, snapshots: u32) -> State {
+    fn crowded(volumes: u32, snapshots: u32) -> Checkpoint {
         let (volume, held) = (sample().volumes.remove(0), sample().snapshots.remove(0).volumes.remove(0));
         let all = || 1..=volumes;
-        let snapshot = |number| SnapshotState {
+        let snapshot = |number| SnapshotRecord {
             number,
-            leaving: number == 2,
-            volumes: all().map(|volume| HeldState { volume, ..held }).collect(),
+            deleted: number == 2,
+            volumes: all().map(|volume| SnapshotVolumeRecord { volume, ..held }).collect(),
         };
-        State {
+        Checkpoint {
             is_part: false,
-            volumes: all().map(|number| VolumeState { number, ..volume }).collect(),
+            volumes: all().map(|number| VolumeRecord { number, ..volume }).collect(),
             snapshots: (1..=snapshots).map(snapshot).collect(),
             parts: Vec::new(),
-            gone: Vec::new(),
+            removed_segments: Vec::new(),
             ..sample()
         }
     }
@@ -145,20 +148,20 @@ mod tests {
             (9, 40, 1 << 20),
         ] {
             let whole = crowded(volumes, snapshots);
-            let (mut state, case) = (whole.clone(), format!("{volumes} {snapshots} {bytes_max}"));
-            let parts = state.divide(bytes_max);
-            let beside = state.part(Vec::new()).encode().len();
+            let (mut record, case) = (whole.clone(), format!("{volumes} {snapshots} {bytes_max}"));
+            let parts = record.split_parts(bytes_max);
+            let beside = record.part(Vec::new()).encode().len();
             for part in &parts {
                 let things = part.volumes.len() + part.snapshots.len() + part.segments.len();
                 assert!(part.is_part && (things == 1 || part.encode().len() <= beside + bytes_max), "{case}");
             }
             assert_eq!(
-                state.lists_apart,
+                record.lists_in_parts,
                 (volumes * 69 + snapshots * (9 + 53 * volumes)) as usize > bytes_max,
                 "{case}"
             );
-            state.join(parts);
-            assert_eq!(state, whole, "{case}");
+            record.merge_parts(parts);
+            assert_eq!(record, whole, "{case}");
         }
     }
 
@@ -167,32 +170,32 @@ mod tests {
         for bytes_max in [300, 1 << 20] {
             let whole = crowded(3, 5);
             let mut base = whole.clone();
-            let mut parts = base.divide(bytes_max);
-            let mut incrementals = State { segments: Vec::new(), ..base.clone() };
+            let mut parts = base.split_parts(bytes_max);
+            let mut incrementals = Checkpoint { segments: Vec::new(), ..base.clone() };
             parts.push(base);
-            incrementals.join(parts);
+            incrementals.merge_parts(parts);
             assert_eq!(incrementals, whole);
         }
     }
 
     #[test]
     fn the_latest_entry_for_a_segment_wins() {
-        let segment = |id, live| SegmentState { id: SegmentId(id), live, ..sample().segments.remove(1) };
-        let state = |segments, gone: &[u32]| State {
+        let segment = |id, live| SegmentRecord { id: SegmentId(id), live, ..sample().segments.remove(1) };
+        let record = |segments, removed_segments: &[u32]| Checkpoint {
             segments,
-            gone: gone.iter().copied().map(SegmentId).collect(),
+            removed_segments: removed_segments.iter().copied().map(SegmentId).collect(),
             ..sample()
         };
-        let mut last = state(vec![segment(2, 30), segment(9, 31)], &[3, 8]);
-        last.join(vec![
-            state(vec![segment(1, 10), segment(2, 11)], &[]),
-            state(vec![segment(1, 20), segment(3, 21), segment(4, 22)], &[]),
+        let mut last = record(vec![segment(2, 30), segment(9, 31)], &[3, 8]);
+        last.merge_parts(vec![
+            record(vec![segment(1, 10), segment(2, 11)], &[]),
+            record(vec![segment(1, 20), segment(3, 21), segment(4, 22)], &[]),
         ]);
         assert_eq!(
             last,
-            State {
+            Checkpoint {
                 parts: Vec::new(),
-                ..state(vec![segment(1, 20), segment(2, 30), segment(4, 22), segment(9, 31)], &[],)
+                ..record(vec![segment(1, 20), segment(2, 30), segment(4, 22), segment(9, 31)], &[],)
             }
         );
     }

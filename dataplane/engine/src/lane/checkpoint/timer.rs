@@ -23,12 +23,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// crash.
     pub(crate) async fn release_empty_log_segments(&self) {
         let is_due = {
-            let core = self.0.core();
-            let mut log = core.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
+            let state = self.0.state();
+            let mut log = state.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
             // A pending deletion ends with a checkpoint, and may take too long to wait for.
-            log.any(|(_, segment)| segment.sealed == Some(0)) && !core.has_pending_deletions()
+            log.any(|(_, segment)| segment.sealed == Some(0)) && !state.has_pending_deletions()
         };
-        if is_due && self.0.config.free_part > 0 {
+        if is_due && self.0.config.free_share_min > 0 {
             // The lane records a failure itself.
             let _ = self.0.request(Request::Checkpoint).await;
         }

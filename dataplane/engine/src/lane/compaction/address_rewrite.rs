@@ -20,7 +20,7 @@ use ashlar_env::spawn::yield_now;
 use crate::chunks::Chunks;
 use crate::lane::io::range_lock::{Range, Ranges};
 use crate::lane::state::map_diff::Seen;
-use crate::lane::state::{Core, VolumeNumber, blocks_of};
+use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Missing, Tree};
 
@@ -39,7 +39,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
         // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
         let is_at_rest = self.shared.logged_bytes.get() == 0;
-        if is_at_rest || !self.is_settled.get() || !self.core().may_readdress(self.config.hosted_part) {
+        if is_at_rest
+            || !self.is_settled.get()
+            || !self.state().may_readdress(self.config.relocated_ratio_max)
+        {
             return Ok(());
         }
         let mut left = LEAVES.min(self.leaves_max.get() / 4).max(1);
@@ -47,7 +50,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while left > 0 && wraps < 2 {
             let (from, first) = self.readdressed.get();
             let next = self
-                .core()
+                .state()
                 .volumes
                 .range(from..)
                 .next()
@@ -78,8 +81,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut moved = Vec::new();
         let see = |seen: Seen<'_>| {
             let Seen::Leaf { first, this, .. } = seen else { return ControlFlow::Continue(()) };
-            let core = self.core();
-            let is_moved = |(_, entry): &(u64, Entry)| core.present(volume, *entry).is_some();
+            let state = self.state();
+            let is_moved = |(_, entry): &(u64, Entry)| state.present(volume, *entry).is_some();
             moved.extend((first..).zip(this.iter().copied()).filter(is_moved));
             *left -= 1;
             if *left == 0 || !moved.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -94,7 +97,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for some in moved.chunks(TOGETHER) {
             for (block, entry) in some {
                 loop {
-                    let done = self.core().readdress(volume, *block, *entry, &self.ranges);
+                    let done = self.state().readdress(volume, *block, *entry, &self.ranges);
                     match done {
                         Ok(false) => break,
                         Ok(true) => {
@@ -112,9 +115,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
-impl Core {
-    fn may_readdress(&self, hosted_part: usize) -> bool {
-        !self.has_pending_deletions() && self.table.is_long(hosted_part)
+impl LaneState {
+    fn may_readdress(&self, relocated_ratio_max: usize) -> bool {
+        !self.has_pending_deletions() && self.table.is_long(relocated_ratio_max)
     }
 
     /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
@@ -126,7 +129,7 @@ impl Core {
         let held = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
         let floor = self.origins.get(&volume).copied().unwrap_or(0);
         let is_own = entry.birth() > floor.max(held.map_or(0, |(number, _)| *number));
-        (is_own && !self.table.shared.contains(entry.address()))
+        (is_own && !self.table.reflinks.contains(entry.address()))
             .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
     }
 

@@ -23,7 +23,7 @@ use crate::format::translation::{Run, Runs};
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::segment_table::Location;
-use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Missing, Tree};
 
@@ -68,7 +68,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Runs one compaction round and returns true if it emptied a victim. With `urgent`, chooses the victims
     /// that free space soonest, regardless of long-term write amplification.
     pub(crate) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
-        assert!(!self.core().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
+        assert!(!self.state().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
         let victims = self.victims(urgent).await;
         if victims.is_empty() {
             return Ok(false);
@@ -131,7 +131,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return victims;
             }
         }
-        let all = self.core().table.all().map(|(id, _)| id).collect();
+        let all = self.state().table.all().map(|(id, _)| id).collect();
         self.best_of(all, urgent, is_large).await
     }
 
@@ -159,22 +159,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// `urgent`, the score is the negated number of granules that the live data would occupy after
     /// relocation.
     pub(crate) fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
-        let core = self.core();
+        let state = self.state();
         let position = self.log().position().segment;
         let pages = self.pages.borrow().as_ref().map(Stream::segment);
         let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
         let (batch, payload) = self.packing();
         for id in segments.iter().copied() {
-            let Some(segment) = core.table.get(id) else { continue };
+            let Some(segment) = state.table.get(id) else { continue };
             let replayed = segment.kind == SegmentKind::Log && id >= position;
-            if segment.sealed.is_none() || !core.table.is_here(id) || replayed || pages == Some(id) {
+            if segment.sealed.is_none() || !state.table.is_here(id) || replayed || pages == Some(id) {
                 continue;
             }
             if self.immovable.borrow().contains(&id) {
                 continue;
             }
             // The size after relocation, including the overhead of batch headers and items.
-            let live = (core.table.live_in(id).max(0) * batch / payload).min(capacity);
+            let live = (state.table.live_in(id).max(0) * batch / payload).min(capacity);
             if (capacity - live) * 256 < capacity * GAIN_MIN {
                 continue;
             }
@@ -201,7 +201,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads `victim` into `bytes` and returns its live items, with checksums verified. Skips the read if the
     /// segment has no live data.
     async fn read_live(&self, victim: SegmentId, bytes: &mut Vec<u8>) -> Result<Vec<Item>, LaneError> {
-        if self.core().table.live_in(victim) == 0 {
+        if self.state().table.live_in(victim) == 0 {
             return Ok(Vec::new());
         }
         self.segment_bytes(victim, bytes).await?;
@@ -242,16 +242,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for stream in streams.iter_mut().flatten() {
             self.finish_stream(stream).await?;
         }
-        let relocated = !self.core().table.sources(victim).is_empty();
+        let relocated = !self.state().table.sources(victim).is_empty();
         self.activity.note(|activity| {
-            activity.moved += live.len() as u64;
+            activity.relocated += live.len() as u64;
             activity.victims += u64::from(!live.is_empty());
             activity.empty_victims += u64::from(live.is_empty());
-            activity.moved_again += u64::from(relocated && !live.is_empty());
+            activity.relocated_again += u64::from(relocated && !live.is_empty());
         });
-        self.core().record_relocation(victim, moves);
+        self.state().record_relocation(victim, moves);
         if self.config.planted.delete_early {
-            self.core().dead.retain(|segment| *segment != victim);
+            self.state().dead.retain(|segment| *segment != victim);
             self.segments.delete(victim, self.epoch).await?;
         }
         yield_now().await;
@@ -268,7 +268,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let start = item.position as usize * GRANULE_BYTES;
             let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
             if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
-                return Err(LaneError::Damaged(format!(
+                return Err(LaneError::Corrupt(format!(
                     "segment {} at byte {start}, block {} of volume {}: wrong checksum",
                     victim.0, item.block, item.volume
                 )));
@@ -284,8 +284,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (at, some) in items.chunks(TOGETHER).enumerate() {
             self.throttle.within_step(at * TOGETHER, items.len());
             let unsure: Vec<_> = {
-                let core = self.core();
-                some.iter().filter(|item| !core.is_dead(victim, item)).collect()
+                let state = self.state();
+                some.iter().filter(|item| !state.is_dead(victim, item)).collect()
             };
             for item in unsure {
                 live.extend(self.live_item(victim, item, &mut versions).await?);
@@ -305,11 +305,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<Option<Item>, LaneError> {
         let here = Address { segment, position: item.position };
         // An aborted relocation leaves stale duplicates of data that is stored elsewhere.
-        let is_here = self.core().table.resolve(item.address) == Some(here);
+        let is_here = self.state().table.resolve(item.address) == Some(here);
         if is_here && self.is_live(item, versions).await? {
             return Ok(Some(*item));
         }
-        let is_named_here = self.core().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
+        let is_named_here = self.state().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
         if item.address == here || !is_named_here {
             return Ok(None);
         }
@@ -320,17 +320,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if a version or a reflink still references `item`.
     pub(crate) async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         loop {
-            let generation = self.core().generation;
+            let generation = self.state().generation;
             if self.is_held(item, versions).await? {
                 return Ok(true);
             }
-            if self.core().table.shared.has_copies(item.address) && !self.config.planted.forget_copies {
-                self.activity.note(|activity| activity.moved_for_copies += 1);
+            if self.state().table.reflinks.has_copies(item.address) && !self.config.planted.ignore_reflinks {
+                self.activity.note(|activity| activity.relocated_for_reflinks += 1);
                 return Ok(true);
             }
             // Retry if, during a page read, a snapshot may have captured the item before the volume overwrote
             // it.
-            if self.core().generation == generation {
+            if self.state().generation == generation {
                 return Ok(false);
             }
         }
@@ -338,13 +338,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if one of the versions that exist at the time of the call references `item`.
     async fn is_held(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
-        let candidates = self.core().candidates(item, self.config.planted.forget_snapshots);
+        let candidates = self.state().candidates(item, self.config.planted.ignore_snapshots);
         for candidate in candidates {
             match candidate {
                 Candidate::Head => loop {
                     let found = {
-                        let core = self.core();
-                        let Some(volume) = core.volumes.get(&item.volume) else { break };
+                        let state = self.state();
+                        let Some(volume) = state.volumes.get(&item.volume) else { break };
                         look(&volume.tree, item)
                     };
                     match found {
@@ -402,15 +402,15 @@ fn look(tree: &Tree, item: &Item) -> Result<bool, Missing> {
     Ok(!found.is_empty() && found.address() == item.address)
 }
 
-impl Core {
+impl LaneState {
     /// Returns true if a single in-memory lookup proves that `item`, stored in `segment`, is dead. This fast
     /// path covers most overwritten blocks.
     fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
-            && self.leaving.is_empty()
+            && self.discarded.is_empty()
             && self.snapshots.range(item.birth..).next().is_none()
-            && ![item.address, here].into_iter().any(|address| self.table.shared.has_copies(address));
+            && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_copies(address));
         let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
         if item.block >= volume.tree.shape().span(volume.tree.level()) {
             return true;
@@ -439,10 +439,10 @@ impl Core {
             // few, so check the next version as well.
             all.push(first_from(item.birth.saturating_add(1)));
         }
-        let leaving = self.leaving.iter().enumerate().filter(|(_, version)| version.volume == volume);
-        let leaving =
-            leaving.map(|(at, version)| Candidate::Version((volume, None, at), version.tree.clone()));
-        all.extend(leaving);
+        let discarded = self.discarded.iter().enumerate().filter(|(_, version)| version.volume == volume);
+        let discarded =
+            discarded.map(|(at, version)| Candidate::Version((volume, None, at), version.tree.clone()));
+        all.extend(discarded);
         all
     }
 
@@ -458,7 +458,7 @@ impl Core {
             if let Some(Location::Relocated { runs: before, .. }) =
                 self.table.get(source).map(|segment| &segment.place)
             {
-                runs.extend(before.elsewhere(victim));
+                runs.extend(before.excluding_target(victim));
             }
             self.table.move_to(source, Runs::of(runs));
         }

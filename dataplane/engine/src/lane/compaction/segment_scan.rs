@@ -24,7 +24,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         segment: SegmentId,
         bytes: &mut Vec<u8>,
     ) -> Result<(), LaneError> {
-        let sealed = self.core().table.get(segment).and_then(|segment| segment.sealed);
+        let sealed = self.state().table.get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
         if let Some(whole) = self.read_from_any_replica(segment).await {
             *bytes = whole;
@@ -49,14 +49,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Parses `bytes`, the contents of `segment`, into its items in storage order.
     pub(crate) fn items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
-        let found = self.core().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
+        let found = self.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
         let (items, end) = match kind {
             SegmentKind::Log => self.log_items(segment, birth, bytes),
             _ => self.batch_items(segment, bytes),
         };
         match sealed {
-            Some(len) if end < len as usize => Err(LaneError::Damaged(format!(
+            Some(len) if end < len as usize => Err(LaneError::Corrupt(format!(
                 "segment {} has {len} bytes, and what begins at byte {end} is damaged",
                 segment.0
             ))),
@@ -93,7 +93,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     let control = bytes.get(at + place..at + place + len as usize);
                     if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
                         // An out-of-order snapshot has a lower number than its predecessor in the log: see
-                        // `Core::is_late`.
+                        // `LaneState::is_late`.
                         birth = birth.max(number + 1);
                     }
                 }

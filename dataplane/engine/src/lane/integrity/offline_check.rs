@@ -12,13 +12,13 @@ use crate::format::control::Control;
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::background::Request;
 use crate::lane::state::map_diff::Met;
-use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};
 
 /// A corrupt block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct DamagedBlock {
+pub struct CorruptBlock {
     /// The volume's number in the lane.
     pub volume: VolumeNumber,
     /// The earliest snapshot that references the block; `None` if only the current volume does.
@@ -33,10 +33,10 @@ pub struct DamagedBlock {
 const ROUNDS: usize = 4;
 
 /// The references to a stored block: (originals, reflinks).
-pub type Holders = (i64, i64);
+pub type ReferenceCounts = (i64, i64);
 
 /// A number of blocks, and the granules that they occupy.
-pub type Amount = (i64, i64);
+pub type Usage = (i64, i64);
 
 /// The findings of a consistency check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,33 +46,33 @@ pub struct CheckReport {
     /// Map pages read.
     pub pages: u64,
     /// A human-readable description of each corruption.
-    pub damaged: Vec<String>,
+    pub corruptions: Vec<String>,
     /// The corruptions that affect data blocks.
-    pub blocks_damaged: Vec<DamagedBlock>,
+    pub corrupt_blocks: Vec<CorruptBlock>,
     /// True if a map was partly unreadable. The blocks under the unreadable pages are unverified, and the
     /// count comparisons are meaningless.
     pub is_partial: bool,
     /// Segments with a wrong live count: (segment, granules recorded, granules found).
     pub miscounted: Vec<(SegmentId, i64, i64)>,
     /// Stored blocks with wrong reference counts: (address, recorded, found).
-    pub miscounted_copies: Vec<(Address, Holders, Holders)>,
+    pub miscounted_reflinks: Vec<(Address, ReferenceCounts, ReferenceCounts)>,
 }
 
 impl CheckReport {
     /// Returns true if the check found no corruption and no wrong count.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.damaged.is_empty() && self.miscounted.is_empty() && self.miscounted_copies.is_empty()
+    pub fn is_valid(&self) -> bool {
+        self.corruptions.is_empty() && self.miscounted.is_empty() && self.miscounted_reflinks.is_empty()
     }
 }
 
 /// The result of scanning the maps of all versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Maps {
+pub struct MapReport {
     /// Versions with wrong space usage counters: (name, recorded, found).
-    pub miscounted: Vec<(String, Amount, Amount)>,
+    pub miscounted: Vec<(String, Usage, Usage)>,
     /// The name and content hash of each version. The hash ignores block locations, so only writes change it.
-    pub checksums: Vec<(String, u64)>,
+    pub hashes: Vec<(String, u64)>,
 }
 
 /// A version and its predecessor. Blocks that they share are verified with the predecessor.
@@ -90,12 +90,12 @@ struct Found {
     /// Granules by segment, counting each stored block once.
     granules: FxHashMap<SegmentId, i64>,
     /// The references to each reflinked block: (originals, reflinks).
-    shared: BTreeMap<Address, Holders>,
+    shared: BTreeMap<Address, ReferenceCounts>,
 }
 
 impl Found {
-    fn add(&mut self, entry: Entry, core: &Core) {
-        if entry.is_reflink() || core.table.shared.contains(entry.address()) {
+    fn add(&mut self, entry: Entry, state: &LaneState) {
+        if entry.is_reflink() || state.table.reflinks.contains(entry.address()) {
             let (original, copies) = self.shared.entry(entry.address()).or_default();
             *(if entry.is_reflink() { &mut *copies } else { &mut *original }) += 1;
             if *original + *copies > 1 {
@@ -106,15 +106,15 @@ impl Found {
     }
 
     /// Compares the recorded reflink reference counts with the references found.
-    fn compare_shared(&mut self, core: &Core, report: &mut CheckReport) {
-        for (address, original, copies) in core.table.shared.all() {
+    fn compare_shared(&mut self, state: &LaneState, report: &mut CheckReport) {
+        for (address, original, copies) in state.table.reflinks.all() {
             let found = self.shared.remove(&address).unwrap_or_default();
             if found != (original, copies) {
-                report.miscounted_copies.push((address, (original, copies), found));
+                report.miscounted_reflinks.push((address, (original, copies), found));
             }
         }
         let unknown = std::mem::take(&mut self.shared).into_iter();
-        report.miscounted_copies.extend(unknown.map(|(address, found)| (address, (0, 0), found)));
+        report.miscounted_reflinks.extend(unknown.map(|(address, found)| (address, (0, 0), found)));
     }
 }
 
@@ -128,7 +128,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Counts are exact only once all changes are merged and no reclamation is pending.
         inner.merge_all().await?;
         let mut rounds = 0;
-        while inner.core().has_pending_deletions() {
+        while inner.state().has_pending_deletions() {
             rounds += 1;
             if rounds > ROUNDS {
                 return Err(LaneError::Full);
@@ -140,19 +140,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for version in inner.versions() {
             inner.check_version(&version, &mut report, &mut counts).await;
         }
-        let core = inner.core();
-        counts.compare_shared(&core, &mut report);
+        let state = inner.state();
+        counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;
-        for (id, segment) in core.table.sorted() {
+        for (id, segment) in state.table.sorted() {
             let (counted, found) = (segment.live.now(), counts.remove(&id).unwrap_or(0));
             if counted != found {
                 report.miscounted.push((id, counted, found));
             }
         }
         for (id, found) in counts {
-            report.damaged.push(format!("segment {} is not in the table and holds {found} granules", id.0));
+            report
+                .corruptions
+                .push(format!("segment {} is not in the table and holds {found} granules", id.0));
         }
-        report.damaged.sort();
+        report.corruptions.sort();
         Ok(report)
     }
 }
@@ -162,12 +164,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ///
     /// # Errors
     /// Any error from a checkpoint or a read.
-    pub async fn maps(&self) -> Result<Maps, LaneError> {
+    pub async fn maps(&self) -> Result<MapReport, LaneError> {
         let inner = &*self.0;
         inner.merge_all().await?;
-        let mut maps = Maps::default();
+        let mut maps = MapReport::default();
         for version in inner.versions() {
-            let told = inner.core().space_of(version.volume, version.snapshot);
+            let recorded = inner.state().space_of(version.volume, version.snapshot);
             let nothing = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
             let (mut found, mut sum) = ((0, 0), FxHasher::default());
             let meet = |met| match met {
@@ -178,17 +180,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 _ => {}
             };
             inner.walk(version.volume, &version.tree, &nothing, 0, meet).await?;
-            if told.is_some_and(|told| told != found) {
-                maps.miscounted.push((version.name.clone(), told.unwrap_or_default(), found));
+            if recorded.is_some_and(|recorded| recorded != found) {
+                maps.miscounted.push((version.name.clone(), recorded.unwrap_or_default(), found));
             }
-            maps.checksums.push((version.name, sum.finish()));
+            maps.hashes.push((version.name, sum.finish()));
         }
         Ok(maps)
     }
 }
 
-impl Core {
-    fn space_of(&self, volume: VolumeNumber, snapshot: Option<SnapshotNumber>) -> Option<Amount> {
+impl LaneState {
+    fn space_of(&self, volume: VolumeNumber, snapshot: Option<SnapshotNumber>) -> Option<Usage> {
         let space = match snapshot {
             Some(number) => self.snapshots.get(&number)?.volumes.get(&volume)?.space,
             None => self.volumes.get(&volume)?.space,
@@ -200,32 +202,32 @@ impl Core {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes a full checkpoint of all submitted operations, including writes whose futures were dropped.
     async fn merge_all(&self) -> Result<(), LaneError> {
-        self.log_control(Control::Nothing).await?;
+        self.log_control(Control::Noop).await?;
         self.request(Request::Checkpoint).await
     }
 
     /// Returns all versions, with those of each volume in creation order.
     fn versions(&self) -> Vec<Version> {
-        let core = self.core();
+        let state = self.state();
         let mut last: FxHashMap<VolumeNumber, Tree> = FxHashMap::default();
-        for (number, volume) in &core.volumes {
+        for (number, volume) in &state.volumes {
             let origin =
-                volume.origin.and_then(|(snapshot, of)| core.snapshots.get(&snapshot)?.volumes.get(&of));
+                volume.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
             if let Some(origin) = origin {
                 last.insert(*number, origin.tree.clone());
             }
         }
-        let held = core.snapshots.values().flat_map(|snapshot| &snapshot.volumes);
+        let held = state.snapshots.values().flat_map(|snapshot| &snapshot.volumes);
         for (number, held) in held {
             let origin =
-                held.origin.and_then(|(snapshot, of)| core.snapshots.get(&snapshot)?.volumes.get(&of));
+                held.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
             if let Some(origin) = origin {
                 last.insert(*number, origin.tree.clone());
             }
         }
         let mut versions = Vec::new();
         let mut add = |volume: VolumeNumber, snapshot: Option<SnapshotNumber>, tree: &Tree| {
-            let nothing = || Tree::at_level(core.shape, 0, Entry::EMPTY);
+            let nothing = || Tree::at_level(state.shape, 0, Entry::EMPTY);
             let before = last.insert(volume, tree.clone()).unwrap_or_else(nothing);
             let name = match snapshot {
                 Some(snapshot) => format!("volume {volume} in snapshot {snapshot}"),
@@ -233,12 +235,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             };
             versions.push(Version { volume, snapshot, name, tree: tree.clone(), before });
         };
-        for (number, snapshot) in &core.snapshots {
+        for (number, snapshot) in &state.snapshots {
             for (volume, held) in &snapshot.volumes {
                 add(*volume, Some(*number), &held.tree);
             }
         }
-        for (number, volume) in &core.volumes {
+        for (number, volume) in &state.volumes {
             add(*number, None, &volume.tree);
         }
         versions
@@ -247,7 +249,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn check_version(&self, version: &Version, report: &mut CheckReport, counts: &mut Found) {
         let mut blocks = Vec::new();
         let Version { volume, name, tree, before, snapshot } = version;
-        let mut count = |entry: Entry| counts.add(entry, &self.core());
+        let mut count = |entry: Entry| counts.add(entry, &self.state());
         let meet = |met| match met {
             Met::Page(page) => {
                 report.pages += 1;
@@ -262,17 +264,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let walked = self.walk(*volume, tree, before, 0, meet).await;
         if let Err(error) = walked {
             report.is_partial = true;
-            report.damaged.push(format!("{name}: the map cannot be read to its end: {error}"));
+            report.corruptions.push(format!("{name}: the map cannot be read to its end: {error}"));
         }
         for (block, entry) in blocks {
             report.blocks += 1;
             // `page` reads and verifies any stored bytes, including data blocks.
             if let Err(error) = self.page(entry).await {
-                let place = self.core().table.resolve(entry.address());
+                let place = self.state().table.resolve(entry.address());
                 let place = place.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
-                report.blocks_damaged.push(DamagedBlock { volume, snapshot, block, place });
-                report.damaged.push(format!("{name}, block {block}: {}", describe_read_error(&error)));
+                report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, place });
+                report.corruptions.push(format!("{name}, block {block}: {}", describe_read_error(&error)));
             }
         }
     }
@@ -281,7 +283,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 /// Describes why a block is unreadable. It was read as a page, so the original error would name a map page.
 fn describe_read_error(error: &LaneError) -> String {
     match error {
-        LaneError::Damaged(_) => "wrong checksum".into(),
+        LaneError::Corrupt(_) => "wrong checksum".into(),
         error => error.to_string(),
     }
 }

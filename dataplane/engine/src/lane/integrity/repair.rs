@@ -32,15 +32,15 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// The replication status of a lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copies {
+pub struct ReplicationStatus {
     /// The configured number of replicas.
     pub wanted: usize,
     /// The number of under-replicated segments.
-    pub segments_short: u64,
+    pub degraded_segments: u64,
     /// The size of the under-replicated segments, in bytes.
-    pub bytes_short: u64,
+    pub degraded_bytes: u64,
     /// Under-replicated segments for which a device is available now.
-    pub segments_to_make: u64,
+    pub rebuildable_segments: u64,
     /// Replicas rebuilt since the lane was opened.
     pub repaired: u64,
     /// Rebuilds that failed because no replica had the corrupt part intact.
@@ -69,26 +69,26 @@ struct MissingReplica {
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the replication status, as far as it is known without device I/O.
     #[must_use]
-    pub fn copies(&self) -> Copies {
+    pub fn replication_status(&self) -> ReplicationStatus {
         let inner = &*self.0;
         let wanted = inner.segments.stores().len();
         let (repaired, unrepaired) = (inner.repair.repaired.get(), inner.repair.unrepaired.get());
-        let mut copies = Copies { wanted, repaired, unrepaired, ..Copies::default() };
+        let mut status = ReplicationStatus { wanted, repaired, unrepaired, ..ReplicationStatus::default() };
         if !inner.segments.is_replicated() {
-            return copies;
+            return status;
         }
         for (segment, _, len) in inner.segments_with_chunks() {
             if inner.healthy(segment).len() < wanted {
-                copies.segments_short += 1;
-                copies.bytes_short += u64::from(len);
+                status.degraded_segments += 1;
+                status.degraded_bytes += u64::from(len);
             }
         }
         // Checkpoint segments are not in the segment table.
         let is_short = |segment: &SegmentId| inner.healthy(*segment).len() < wanted;
-        copies.segments_short += u64::from(inner.with_checkpoints().iter().any(is_short));
+        status.degraded_segments += u64::from(inner.with_checkpoints().iter().any(is_short));
         let makes: BTreeSet<_> = inner.wanting().iter().map(|wanting| wanting.segment).collect();
-        copies.segments_to_make = makes.len() as u64 + u64::from(inner.has_under_replicated_stream());
-        copies
+        status.rebuildable_segments = makes.len() as u64 + u64::from(inner.has_under_replicated_stream());
+        status
     }
 
     /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
@@ -109,17 +109,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the number of segments with live data that have no replica on any device in the pool.
     #[must_use]
     pub fn lost_segments(&self) -> usize {
-        let (core, segments) = (self.0.core(), &self.0.segments);
+        let (state, segments) = (self.0.state(), &self.0.segments);
         let is_lost = |(id, segment): &(SegmentId, &crate::lane::state::segment_table::Segment)| {
             let is_present = |replica_index| {
                 segments.store(replica_index).stat(segments.find(*id, segment.kind, replica_index)).is_some()
             };
-            core.table.is_here(*id)
+            state.table.is_here(*id)
                 && self.0.healthy(*id).is_empty()
                 && !segments.replica_set(*id).iter().any(is_present)
-                && !core.table.is_empty(*id)
+                && !state.table.is_empty(*id)
         };
-        core.table.all().filter(is_lost).count()
+        state.table.all().filter(is_lost).count()
     }
 
     /// Rebuilds every missing or failed replica for which a device is available, and returns the number
@@ -233,28 +233,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
-        let core = self.core();
-        let found = core.table.get(segment).filter(|_| core.table.is_here(segment))?;
+        let state = self.state();
+        let found = state.table.get(segment).filter(|_| state.table.is_here(segment))?;
         Some((found.kind, found.sealed?))
     }
 
     /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
     fn sealed_here(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
-        let core = self.core();
+        let state = self.state();
         let sealed = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
-            let len = segment.sealed.filter(|_| core.table.is_here(id) && self.segments.contains(id))?;
+            let len = segment.sealed.filter(|_| state.table.is_here(id) && self.segments.contains(id))?;
             Some((id, segment.kind, len))
         };
-        core.table.sorted().into_iter().filter_map(sealed).collect()
+        state.table.sorted().into_iter().filter_map(sealed).collect()
     }
 
     /// Returns all segments that have chunks: (number, false if relocated, length in bytes or 0 if unsealed).
     /// Includes open segments, and those that compaction has emptied, which the last checkpoint may still
     /// need.
     fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
-        let core = self.core();
-        let kept = core.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
-        kept.map(|(id, segment)| (id, core.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
+        let state = self.state();
+        let kept = state.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
+        kept.map(|(id, segment)| (id, state.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
     }
 
     /// Returns the stores that have a replica of `segment` on a healthy device.
@@ -537,14 +537,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             need = total;
         }
-        let is_sound = match kind {
+        let is_valid = match kind {
             SegmentKind::Log => decode_header(&bytes).is_ok_and(|record| {
                 let own = record.header.segment == segment && record.header.lane == self.id;
                 own && verify_payload(&record, &bytes).is_ok()
             }),
             _ => self.is_sound_batch(segment, at, &bytes),
         };
-        is_sound.then_some(bytes)
+        is_valid.then_some(bytes)
     }
 
     fn is_sound_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {

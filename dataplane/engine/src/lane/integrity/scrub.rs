@@ -37,11 +37,11 @@ use crate::segment::timeout_error;
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Maximum number of corruption records retained per lane.
-const DAMAGES_MAX: usize = 1000;
+const CORRUPTIONS_MAX: usize = 1000;
 
 /// A corruption that scrubbing found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ScrubDamage {
+pub struct ScrubCorruption {
     /// The volume's UUID, if the volume is known and still exists.
     pub volume: Option<VolumeId>,
     /// The volume's number in the lane, if known.
@@ -70,7 +70,7 @@ pub struct ScrubReport {
     /// Bytes read since the lane was opened.
     pub bytes: u64,
     /// Known corruption: found in the current or last pass, and still present.
-    pub damages: Vec<ScrubDamage>,
+    pub corruptions: Vec<ScrubCorruption>,
 }
 
 /// The progress of a lane's scrubbing.
@@ -86,7 +86,7 @@ pub struct ScrubProgress {
     /// When the last pass ended, if one has since the lane was opened.
     pub ended: Option<Instant>,
     /// The number of known corruptions.
-    pub damaged: u64,
+    pub corruptions: u64,
 }
 
 /// The scrub state of a lane.
@@ -97,7 +97,7 @@ pub(crate) struct Scrub {
     segments: u64,
     segments_done: u64,
     bytes: u64,
-    damages: BTreeMap<DamageKey, ScrubDamage>,
+    corruptions: BTreeMap<CorruptionKey, ScrubCorruption>,
 }
 
 impl Scrub {
@@ -109,7 +109,7 @@ impl Scrub {
 }
 
 /// Segment, replica index and byte offset.
-pub(crate) type DamageKey = (SegmentId, u8, u32);
+pub(crate) type CorruptionKey = (SegmentId, u8, u32);
 
 /// Why the verification of a segment stopped early.
 enum Stop {
@@ -152,7 +152,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let _ = inner.request(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
-        scrub.damages.retain(|(segment, ..), _| inner.core().table.is_here(*segment));
+        scrub.corruptions.retain(|(segment, ..), _| inner.state().table.is_here(*segment));
         scrub.passes += 1;
     }
 
@@ -160,14 +160,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn scrub_progress(&self) -> ScrubProgress {
         let scrub = self.0.scrub.borrow();
-        ScrubProgress { damaged: scrub.damages.len() as u64, ..scrub.progress }
+        ScrubProgress { corruptions: scrub.corruptions.len() as u64, ..scrub.progress }
     }
 
     /// Returns the bytes scrubbed since the lane was opened, and the number of known corruptions.
     #[must_use]
     pub fn scrub_totals(&self) -> (u64, u64) {
         let scrub = self.0.scrub.borrow();
-        (scrub.bytes, scrub.damages.len() as u64)
+        (scrub.bytes, scrub.corruptions.len() as u64)
     }
 }
 
@@ -175,13 +175,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
     fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
-        let core = self.core();
+        let state = self.state();
         let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
-            let len = segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| core.table.is_here(id))?;
+            let len =
+                segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| state.table.is_here(id))?;
             let copies = self.segments.replica_set(id).len() as u64;
             Some((id, segment.kind, len as usize, copies * u64::from(len)))
         };
-        core.table.sorted().into_iter().filter_map(durable).collect()
+        state.table.sorted().into_iter().filter_map(durable).collect()
     }
 
     /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
@@ -194,22 +195,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Records corruption that was found outside a scrub pass.
-    pub(crate) fn note_damage(&self, damage: ScrubDamage) {
-        let damages = &mut self.scrub.borrow_mut().damages;
-        if damages.len() < DAMAGES_MAX {
-            damages.insert((damage.segment, damage.replica, damage.byte), damage);
+    pub(crate) fn note_damage(&self, corruption: ScrubCorruption) {
+        let corruptions = &mut self.scrub.borrow_mut().corruptions;
+        if corruptions.len() < CORRUPTIONS_MAX {
+            corruptions.insert((corruption.segment, corruption.replica, corruption.byte), corruption);
         }
     }
 
     /// Returns the locations of the known corrupt data blocks.
-    pub(crate) fn known_damages(&self) -> BTreeSet<DamageKey> {
+    pub(crate) fn known_damages(&self) -> BTreeSet<CorruptionKey> {
         let scrub = self.scrub.borrow();
-        scrub.damages.iter().filter(|(_, damage)| damage.block.is_some()).map(|(key, _)| *key).collect()
+        scrub
+            .corruptions
+            .iter()
+            .filter(|(_, corruption)| corruption.block.is_some())
+            .map(|(key, _)| *key)
+            .collect()
     }
 
     /// Removes the corruption records in `known` that are not in `found`.
-    pub(crate) fn forget_damages(&self, known: &BTreeSet<DamageKey>, found: &BTreeSet<DamageKey>) {
-        self.scrub.borrow_mut().damages.retain(|key, _| !known.contains(key) || found.contains(key));
+    pub(crate) fn forget_damages(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
+        self.scrub.borrow_mut().corruptions.retain(|key, _| !known.contains(key) || found.contains(key));
     }
 
     pub(crate) fn scrub_report(&self) -> ScrubReport {
@@ -219,7 +225,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             segments: scrub.segments,
             segments_done: scrub.segments_done,
             bytes: scrub.bytes,
-            damages: scrub.damages.values().cloned().collect(),
+            corruptions: scrub.corruptions.values().cloned().collect(),
         }
     }
 }
@@ -245,20 +251,20 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let flaws = match sound {
             Ok(()) => Vec::new(),
             Err(Stop::Gone) => return,
-            Err(Stop::Flawed) => match self.damages().await {
-                Ok(damages) => damages,
+            Err(Stop::Flawed) => match self.corruptions().await {
+                Ok(corruptions) => corruptions,
                 Err(_) => return,
             },
         };
         // Repair from other replicas immediately; repaired corruption is not reported.
-        let mended = !flaws.is_empty() && self.repair_replica().await;
-        let flaws = if mended { Vec::new() } else { flaws };
+        let repaired = !flaws.is_empty() && self.repair_replica().await;
+        let flaws = if repaired { Vec::new() } else { flaws };
         let mut scrub = self.inner.scrub.borrow_mut();
         let replica = self.replica_index;
-        scrub.damages.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
-        for damage in flaws {
-            if scrub.damages.len() < DAMAGES_MAX {
-                scrub.damages.insert((damage.segment, replica, damage.byte), damage);
+        scrub.corruptions.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
+        for corruption in flaws {
+            if scrub.corruptions.len() < CORRUPTIONS_MAX {
+                scrub.corruptions.insert((corruption.segment, replica, corruption.byte), corruption);
             }
         }
     }
@@ -266,7 +272,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Rebuilds the replica from the others, if they have the corrupt parts intact. Returns true on success.
     async fn repair_replica(&self) -> bool {
         let inner = self.inner;
-        let is_open = || inner.core().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
+        let is_open =
+            || inner.state().table.get(self.segment).is_some_and(|segment| segment.sealed.is_none());
         if inner.segments.is_replicated() && is_open() && inner.roll().await.is_err() {
             return false;
         }
@@ -354,7 +361,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         inner.scrub.borrow_mut().bytes += len as u64;
         let nanos = (len as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1))) as u64;
         inner.env.sleep_until(began.plus(Duration::from_nanos(nanos))).await;
-        if inner.check().is_err() || !inner.core().table.is_here(self.segment) {
+        if inner.check().is_err() || !inner.state().table.is_here(self.segment) {
             return Err(Stop::Gone);
         }
         match read {
@@ -368,7 +375,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 
     /// Reads the entire segment and returns the corruption in data that a version still references.
-    async fn damages(&self) -> Step<Vec<ScrubDamage>> {
+    async fn corruptions(&self) -> Step<Vec<ScrubCorruption>> {
         let mut bytes = Vec::with_capacity(self.len);
         while bytes.len() < self.len {
             let len = (self.len - bytes.len()).min(PIECE_BYTES);
@@ -388,7 +395,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let found = scan(id, true, self.align(), &bytes);
         let items = self.inner.items(self.segment, &bytes).unwrap_or_default();
         let mut versions = BTreeMap::new();
-        let mut damages = Vec::new();
+        let mut corruptions = Vec::new();
         for flaw in found.corrupt {
             let item = items.iter().find(|item| item.position as usize * GRANULE_BYTES == flaw.byte as usize);
             if let Some(item) = item
@@ -396,15 +403,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             {
                 continue;
             }
-            damages.push(self.damage(flaw));
+            corruptions.push(self.corruption(flaw));
         }
-        if self.inner.core().table.is_here(self.segment) { Ok(damages) } else { Err(Stop::Gone) }
+        if self.inner.state().table.is_here(self.segment) { Ok(corruptions) } else { Err(Stop::Gone) }
     }
 
-    fn damage(&self, flaw: CorruptRange) -> ScrubDamage {
-        let core = self.inner.core();
-        let volume = flaw.volume.and_then(|number| core.volumes.get(&number)).map(|volume| volume.id);
-        ScrubDamage {
+    fn corruption(&self, flaw: CorruptRange) -> ScrubCorruption {
+        let state = self.inner.state();
+        let volume = flaw.volume.and_then(|number| state.volumes.get(&number)).map(|volume| volume.id);
+        ScrubCorruption {
             volume,
             number: flaw.volume,
             block: flaw.block,

@@ -45,8 +45,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn extent(&self, volume: VolumeNumber, block: u64) -> Result<(bool, u64), LaneError> {
         loop {
             let found = {
-                let core = self.core();
-                core.volumes.get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
+                let state = self.state();
+                state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.tree.extent(block)
             };
             match found {
                 Ok(found) => return Ok(found),

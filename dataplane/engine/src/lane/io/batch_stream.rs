@@ -9,7 +9,7 @@ use ashlar_env::buf::{BufMut, BufPool, CLASS_BYTES, PoolPlan};
 
 use crate::chunks::Chunks;
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
-use crate::format::relocation_index::Arrivals;
+use crate::format::relocation_index::RelocationIndex;
 use crate::format::translation::granules;
 use crate::ids::SegmentKind;
 use crate::lane::{Inner, LaneError};
@@ -29,7 +29,7 @@ pub struct Stream<C: Chunks> {
     payload_bytes: usize,
     lead: usize,
     /// The relocation index to write at the end of the segment, and the bytes reserved for it there.
-    arrivals: Arrivals,
+    index: RelocationIndex,
     index_reserve_bytes: usize,
     /// The append of the previous batch.
     in_flight: Option<Append>,
@@ -48,9 +48,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Creates a segment of the given `kind`, and a stream that writes to it.
     pub(crate) async fn stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
         let writer = SegmentWriter::create(&self.segments, kind, self.epoch).await?;
-        let mut core = self.core();
-        let birth = core.birth;
-        core.table.add(writer.segment(), kind, birth);
+        let mut state = self.state();
+        let birth = state.birth;
+        state.table.add(writer.segment(), kind, birth);
         let lead = match kind {
             // Align the payload, so that blocks can be read directly into host buffers.
             SegmentKind::Relocated => self.segments.align_bytes() as usize,
@@ -67,7 +67,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             items: Vec::new(),
             payload_bytes: 0,
             lead,
-            arrivals: Arrivals::default(),
+            index: RelocationIndex::default(),
             index_reserve_bytes,
             in_flight: None,
         })
@@ -109,7 +109,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if stream.kind == SegmentKind::Map {
             item.address = address;
         } else {
-            stream.arrivals.note(address.segment, &item);
+            stream.index.push(address.segment, &item);
         }
         stream.payload_bytes += bytes.len();
         stream.items.push(item);
@@ -163,9 +163,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
     pub(crate) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
-        let arrivals = std::mem::take(&mut stream.arrivals);
+        let index = std::mem::take(&mut stream.index);
         if let Some(said) =
-            arrivals.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
+            index.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
         {
             let mut batch = self.batch_memory().await;
             batch[..said.len()].copy_from_slice(&said);
@@ -173,7 +173,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             stream.writer.append(&[batch.freeze()]).await?;
         }
         let (segment, len) = stream.writer.seal().await?;
-        if let Some(segment) = self.core().table.get_mut(segment) {
+        if let Some(segment) = self.state().table.get_mut(segment) {
             segment.sealed = Some(len);
         }
         Ok(())

@@ -10,7 +10,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the name and amount of each resource that operations currently hold.
     #[doc(hidden)]
     #[must_use]
-    pub fn held(&self) -> Vec<(&'static str, u64)> {
+    pub fn held_resources(&self) -> Vec<(&'static str, u64)> {
         let inner = &*self.0;
         let all = [
             ("places among the changes in flight", inner.ranges.len() as u64),

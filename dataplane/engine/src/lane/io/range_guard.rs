@@ -53,11 +53,11 @@ impl<E: Env, C: Chunks> RangeGuard<E, C> {
 impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
     fn drop(&mut self) {
         let inner = &self.inner;
-        if self.ended || inner.check().is_err() || inner.config.planted.leave_early {
+        if self.ended || inner.check().is_err() || inner.config.planted.unlock_early {
             return inner.ranges.leave(self.ticket);
         }
         // The operation's log records may still be applied, and a later read-modify-write must see them.
-        let after = inner.log().append(Op::Control(Buf::from_heap(Control::Nothing.encode().into())));
+        let after = inner.log().append(Op::Control(Buf::from_heap(Control::Noop.encode().into())));
         inner.orphans.borrow_mut().push((self.ticket, after));
         inner.orphaned.notify();
     }

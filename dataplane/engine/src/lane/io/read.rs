@@ -86,9 +86,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn was_moved(&self, entries: &[Entry]) -> bool {
-        let core = self.core();
-        let here =
-            |entry: &&Entry| entry.is_empty() || core.table.resolve(entry.address()) == Some(entry.address());
+        let state = self.state();
+        let here = |entry: &&Entry| {
+            entry.is_empty() || state.table.resolve(entry.address()) == Some(entry.address())
+        };
         entries.iter().filter(here).count() != entries.len()
     }
 
@@ -96,7 +97,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         match fault {
             Fault::Store(error) => LaneError::Store(error.clone()),
             Fault::Checksum => {
-                LaneError::Damaged(format!("volume {volume}, near block {first}: wrong checksum"))
+                LaneError::Corrupt(format!("volume {volume}, near block {first}: wrong checksum"))
             }
         }
     }
@@ -112,8 +113,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while entries.len() < count {
             let block = first + entries.len() as u64;
             let found = {
-                let core = self.core();
-                let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                let state = self.state();
+                let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
                 if block >= crate::lane::state::blocks_of(found.size_bytes) {
                     return Err(LaneError::OutOfRange);
                 }
@@ -134,27 +135,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Err(error) => {
                 // A checkpoint may have rewritten the page and freed its old location.
                 let still = {
-                    let core = self.core();
-                    core.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
+                    let state = self.state();
+                    state.volumes.get(&volume).map(|volume| volume.tree.find(missing.block))
                 };
                 return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
             }
         };
-        let mut core = self.core();
+        let mut state = self.state();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
-        core.shrink(self.leaves_max.get(), EVICTION_TRIES);
-        if core.install(volume, missing, &page) {
+        state.shrink(self.leaves_max.get(), EVICTION_TRIES);
+        if state.install(volume, missing, &page) {
             return Ok(());
         }
-        Err(LaneError::Damaged(format!("a page of the map of volume {volume}")))
+        Err(LaneError::Corrupt(format!("a page of the map of volume {volume}")))
     }
 
     /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
     pub(crate) async fn load_inner(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         loop {
             let missing = {
-                let core = self.core();
-                core.volumes.get(&volume).map_or(Vec::new(), |volume| volume.tree.missing_inner(TOGETHER))
+                let state = self.state();
+                state.volumes.get(&volume).map_or(Vec::new(), |volume| volume.tree.missing_inner(TOGETHER))
             };
             if missing.is_empty() {
                 return Ok(());
@@ -187,9 +188,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         missing: Missing,
     ) -> Result<(), LaneError> {
         let page = self.page(missing.page).await?;
-        let mut core = self.core();
-        let installed = tree.install(missing, &page, &mut core.accounting_for(volume));
-        installed.map_err(|_| LaneError::Damaged(format!("a page of the map of volume {volume}")))
+        let mut state = self.state();
+        let installed = tree.install(missing, &page, &mut state.accounting_for(volume));
+        installed.map_err(|_| LaneError::Corrupt(format!("a page of the map of volume {volume}")))
     }
 
     /// Reads and verifies a map page, retrying across replicas.
@@ -207,13 +208,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         Err(match last {
             Fault::Store(error) => LaneError::Store(error),
-            Fault::Checksum => LaneError::Damaged("a page of the map has a wrong checksum".into()),
+            Fault::Checksum => LaneError::Corrupt("a page of the map has a wrong checksum".into()),
         })
     }
 
     /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
     async fn stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
-        let place = self.core().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
+        let place = self.state().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
         let start = place.position as usize * GRANULE_BYTES;
         let len = usize::from(entry.granules()) * GRANULE_BYTES;
         let (from, to) = self.cover(start, start + len);
@@ -308,13 +309,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Groups the mapped `entries` into physically contiguous runs. Returns `None` if an address does not
     /// resolve.
     fn runs(&self, entries: &[Entry]) -> Option<List<Run>> {
-        let core = self.core();
+        let state = self.state();
         let mut runs = self.runs.take();
         for (at, entry) in entries.iter().enumerate() {
             if entry.is_empty() {
                 continue;
             }
-            let place = core.table.resolve(entry.address())?;
+            let place = state.table.resolve(entry.address())?;
             let start = place.position as usize * GRANULE_BYTES;
             let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
             match runs.last_mut() {

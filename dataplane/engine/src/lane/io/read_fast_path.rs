@@ -57,8 +57,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         start: u64,
         out: &mut [u8],
     ) -> Option<Found<C::Chunk>> {
-        let core = self.shared.core.borrow();
-        let tree = &core.volumes.get(&volume)?.tree;
+        let state = self.shared.state.borrow();
+        let tree = &state.volumes.get(&volume)?.tree;
         let trusts = self.config.planted.skip_checksums;
         let first = start >> BLOCK_SHIFT;
         let mut together = None::<(Address, List<u32>)>;
@@ -71,7 +71,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if entry.granules() != BLOCK_GRANULES {
                 return None;
             }
-            let place = core.table.resolve(entry.address())?;
+            let place = state.table.resolve(entry.address())?;
             if let Some((start, checksums)) = &mut together {
                 let before = checksums.len() as u32 * u32::from(BLOCK_GRANULES);
                 if place != (Address { position: start.position + before, ..*start }) {

@@ -119,18 +119,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if entries.iter().all(|entry| entry.is_empty()) {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
-        let thick = self.core().is_thick(piece.from) || self.core().is_thick(piece.to);
+        let thick = self.state().is_thick(piece.from) || self.state().is_thick(piece.to);
         // A readdressed block's new address is not yet durable, so the log must not refer to it.
         if thick
             || self.is_readdressing.get()
-            || self.core().table.shared.len() + entries.len() > self.config.shared_blocks_max
+            || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
         {
-            self.activity.note(|activity| activity.unreferenced += 1);
+            self.activity.note(|activity| activity.reflink_fallbacks += 1);
             return self.copy_blocks_as_data(piece, source, target, blocks).await;
         }
-        self.activity.note(|activity| activity.references += 1);
+        self.activity.note(|activity| activity.reflinks += 1);
         let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(0)).collect();
-        self.log_control_inside(Control::Copy { volume: piece.to, first: target, entries }).await
+        self.log_control_inside(Control::Reflink { volume: piece.to, first: target, entries }).await
     }
 
     async fn copy_blocks_as_data(

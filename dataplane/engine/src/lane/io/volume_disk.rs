@@ -92,7 +92,7 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
 
 impl<E: Env, C: Chunks> VolumeDisk<E, C> {
     fn size_bytes(&self) -> u64 {
-        self.lane.0.core().volumes.get(&self.volume).map_or(0, |volume| volume.size_bytes)
+        self.lane.0.state().volumes.get(&self.volume).map_or(0, |volume| volume.size_bytes)
     }
 
     fn check(&self, start: u64, len: u64) -> Result<(), LaneError> {
@@ -183,8 +183,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
     pub(crate) fn check_inside(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
-        let core = self.core();
-        let size_bytes = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
+        let state = self.state();
+        let size_bytes = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
         let inside = start.checked_add(len).is_some_and(|end| end <= size_bytes);
         if inside { Ok(()) } else { Err(LaneError::OutOfRange) }
     }
@@ -254,7 +254,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
 
     fn allocated_bytes(&self) -> Option<u64> {
         let (mapped_bytes, _) =
-            crate::lane::space::report::bytes(self.lane.0.core().volumes.get(&self.volume)?.space);
+            crate::lane::space::report::bytes(self.lane.0.state().volumes.get(&self.volume)?.space);
         Some(mapped_bytes)
     }
 

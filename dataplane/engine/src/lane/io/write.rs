@@ -55,7 +55,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if zeros == count {
             return self.append_inside(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
-        let compression = self.core().compression;
+        let compression = self.state().compression;
         let is_packed = compression != Compression::None || in_a_row >= HOLE_BLOCKS_MIN;
         let data_bytes = if is_packed { (count - zeros) * BLOCK_BYTES } else { data.len() };
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
@@ -97,7 +97,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         loop {
             // Skip unmapped ranges: a thin volume may be far larger than the data ever written to it.
-            first = self.core().volumes.get(&volume).map_or(end, |found| found.tree.empty_subtree_end(first));
+            first =
+                self.state().volumes.get(&volume).map_or(end, |found| found.tree.empty_subtree_end(first));
             if first >= end {
                 return Ok(());
             }

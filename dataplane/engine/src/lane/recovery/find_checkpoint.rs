@@ -11,10 +11,10 @@ use ashlar_env::Env;
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::format::checkpoint::{Spot, State};
+use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::checkpoint::full::targets_of_live;
-use crate::lane::state::Core;
+use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::CheckpointMin;
 use crate::salvage::read_skipping_bad_sectors;
@@ -41,7 +41,7 @@ impl From<FindError> for LaneError {
         match find_error {
             FindError::Store(error) => error.into(),
             FindError::Newer => {
-                Self::Damaged("a newer version of Ashlar has written its checkpoint; run that one".into())
+                Self::Corrupt("a newer version of Ashlar has written its checkpoint; run that one".into())
             }
         }
     }
@@ -50,7 +50,7 @@ impl From<FindError> for LaneError {
 /// The result of scanning the checkpoint segments.
 pub(crate) struct Found {
     /// The newest valid checkpoint.
-    pub state: State,
+    pub record: Checkpoint,
     /// True if a newer checkpoint was started but is torn by a crash or corrupt.
     pub is_torn: bool,
     /// All checkpoint segments.
@@ -74,20 +74,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // The contents of a missing relocation target are unknown, so rely on the checkpoint's list of
         // targets.
-        let live_sources = found.state.segments.iter().filter(|segment| segment.live > 0);
-        let hosts = live_sources.flat_map(|segment| segment.hosts.iter().flatten().copied());
+        let live_sources = found.record.segments.iter().filter(|segment| segment.live > 0);
+        let targets = live_sources.flat_map(|segment| segment.targets.iter().flatten().copied());
         let is_whole = || {
-            self.lost(|_| hosts.collect()) <= found.state.lost
-                && self.has_log_from(found.state.position.segment)
+            self.lost(|_| targets.collect()) <= found.record.lost
+                && self.has_log_from(found.record.position.segment)
         };
         match applied {
             Ok(()) if is_whole() => return Ok(()),
             Ok(()) | Err(LaneError::Store(StoreError::NotFound)) => {}
             failed => return failed,
         }
-        Err(LaneError::Damaged(format!(
+        Err(LaneError::Corrupt(format!(
             "a checkpoint after number {} cannot be read, and what that one needs is gone. Nothing was changed",
-            found.state.sequence
+            found.record.sequence
         )))
     }
 
@@ -105,10 +105,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         false
     }
 
-    /// Counts the segments without a chunk that have live data or are among `hosts`, capped at [`u16::MAX`].
-    /// Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
-    fn lost(&self, hosts: impl FnOnce(&Core) -> BTreeSet<SegmentId>) -> u16 {
-        if self.segments.is_replicated() { 0 } else { self.needed(&self.without_chunk(), hosts) }
+    /// Counts the segments without a chunk that have live data or are among `targets`, capped at
+    /// [`u16::MAX`]. Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
+    fn lost(&self, targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
+        if self.segments.is_replicated() { 0 } else { self.needed(&self.without_chunk(), targets) }
     }
 
     /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
@@ -118,28 +118,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return 0;
         }
         let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
-        lost.retain(|id| self.core().table.is_here(*id));
+        lost.retain(|id| self.state().table.is_here(*id));
         let needed = self.needed(&lost, targets_of_live);
         self.lost.replace(Some(lost));
         needed
     }
 
     fn without_chunk(&self) -> Vec<SegmentId> {
-        let core = self.core();
+        let state = self.state();
         let is_there =
             |id: SegmentId, kind| self.segments.store(0).stat(self.segments.find(id, kind, 0)).is_some();
-        let gone =
-            core.table.all().filter(|(id, segment)| core.table.is_here(*id) && !is_there(*id, segment.kind));
+        let gone = state
+            .table
+            .all()
+            .filter(|(id, segment)| state.table.is_here(*id) && !is_there(*id, segment.kind));
         gone.map(|(id, _)| id).collect()
     }
 
-    fn needed(&self, lost: &[SegmentId], hosts: impl FnOnce(&Core) -> BTreeSet<SegmentId>) -> u16 {
+    fn needed(&self, lost: &[SegmentId], targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
         if lost.is_empty() {
             return 0;
         }
-        let core = self.core();
-        let hosts = hosts(&core);
-        let is_needed = |id: &&SegmentId| !core.table.is_empty(**id) || hosts.contains(id);
+        let state = self.state();
+        let targets = targets(&state);
+        let is_needed = |id: &&SegmentId| !state.table.is_empty(**id) || targets.contains(id);
         lost.iter().filter(is_needed).count().try_into().unwrap_or(u16::MAX)
     }
 }
@@ -147,20 +149,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 /// The last valid checkpoint in a segment, and the highest sequence number whose write was started there.
 #[derive(Default)]
 struct Last {
-    state: Option<State>,
+    record: Option<Checkpoint>,
     begun: u64,
 }
 
-/// Returns true if `state` was never committed and a later epoch has since recovered from an older
-/// checkpoint. That recovery may have deleted segments that `state` refers to.
-fn is_abandoned(state: &State, committed: Option<CheckpointMin>) -> bool {
-    committed.is_some_and(|committed| state.sequence > committed.sequence && state.epoch < committed.epoch)
+/// Returns true if `record` was never committed and a later epoch has since recovered from an older
+/// checkpoint. That recovery may have deleted segments that `record` refers to.
+fn is_abandoned(record: &Checkpoint, committed: Option<CheckpointMin>) -> bool {
+    committed.is_some_and(|committed| record.sequence > committed.sequence && record.epoch < committed.epoch)
 }
 
 /// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane.
 ///
 /// # Errors
-/// [`LaneError::Damaged`] if there is none, or the error of a store that might hold the newest one.
+/// [`LaneError::Corrupt`] if there is none, or the error of a store that might hold the newest one.
 pub(crate) async fn newest<C: Chunks>(
     segments: &Segments<C>,
     committed: Option<CheckpointMin>,
@@ -182,7 +184,7 @@ pub(crate) async fn newest<C: Chunks>(
             // gone.
             Err(error) => return Err(error.into()),
         };
-        let sequence = |last: &Last| last.state.as_ref().map(|state| state.sequence);
+        let sequence = |last: &Last| last.record.as_ref().map(|record| record.sequence);
         ends.push((stat.id.segment, replica_index, sequence(&last)));
         let begun = found.begun.max(last.begun);
         if sequence(&last) > sequence(&found) {
@@ -193,54 +195,57 @@ pub(crate) async fn newest<C: Chunks>(
     for &place in &places {
         segments.open(place, SegmentKind::Checkpoint, segments.all());
     }
-    let Last { state: Some(mut state), begun } = found else {
-        return Err(LaneError::Damaged("there is no whole checkpoint of the group on this node".into()));
+    let Last { record: Some(mut record), begun } = found else {
+        return Err(LaneError::Corrupt("there is no whole checkpoint of the group on this node".into()));
     };
     let mut parts = Vec::new();
-    for spot in &state.parts {
-        parts.push(state_at(segments, *spot).await?);
+    for address in &record.parts {
+        parts.push(state_at(segments, *address).await?);
     }
-    state.join(parts);
+    record.merge_parts(parts);
     let is_behind = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
-        *segment == state.segment && *last != Some(state.sequence)
+        *segment == record.segment && *last != Some(record.sequence)
     };
     let behind = ends.iter().filter(is_behind).map(|(_, replica_index, _)| *replica_index).collect();
-    Ok(Found { is_torn: begun > state.sequence, state, places: places.into_iter().collect(), behind })
+    Ok(Found { is_torn: begun > record.sequence, record, places: places.into_iter().collect(), behind })
 }
 
-/// Reads the metadata deltas that `state` depends on, followed by its own, oldest first.
+/// Reads the metadata deltas that `record` depends on, followed by its own, oldest first.
 pub(crate) async fn read_deltas<C: Chunks>(
     segments: &Segments<C>,
-    state: &State,
+    record: &Checkpoint,
 ) -> Result<Vec<Vec<u8>>, LaneError> {
     let mut all = Vec::new();
-    for spot in &state.earlier {
-        all.push(state_at(segments, *spot).await?.digest);
+    for address in &record.earlier_deltas {
+        all.push(state_at(segments, *address).await?.delta);
     }
-    all.push(state.digest.clone());
+    all.push(record.delta.clone());
     Ok(all)
 }
 
-/// Reads the record at `spot`, which another checkpoint depends on, from any replica that has it.
-async fn state_at<C: Chunks>(segments: &Segments<C>, spot: Spot) -> Result<State, LaneError> {
-    let (segment, at) = spot;
+/// Reads the record at `address`, which another checkpoint depends on, from any replica that has it.
+async fn state_at<C: Chunks>(
+    segments: &Segments<C>,
+    address: CheckpointAddress,
+) -> Result<Checkpoint, LaneError> {
+    let (segment, at) = address;
     for Replica { chunk, .. } in segments.replicas(segment) {
         let list = List { segments, segment, chunk: &chunk };
-        if let Ok(Seen::Whole(state, _)) = list.one_of_two(at as usize, 0).await {
-            return Ok(*state);
+        if let Ok(Seen::Whole(record, _)) = list.one_of_two(at as usize, 0).await {
+            return Ok(*record);
         }
     }
-    Err(part_lost(spot))
+    Err(part_lost(address))
 }
 
-fn part_lost((segment, at): Spot) -> LaneError {
-    LaneError::Damaged(format!("a part of the checkpoint, in segment {} at byte {at}", segment.0))
+fn part_lost((segment, at): CheckpointAddress) -> LaneError {
+    LaneError::Corrupt(format!("a part of the checkpoint, in segment {} at byte {at}", segment.0))
 }
 
 /// The contents of an offset at which a checkpoint may start.
 enum Seen {
     /// A valid checkpoint, and the offset at which the next one may start.
-    Whole(Box<State>, usize),
+    Whole(Box<Checkpoint>, usize),
     /// An invalid checkpoint with this sequence number, without a valid duplicate.
     Begun(u64),
     Nothing,
@@ -259,10 +264,10 @@ impl<C: Chunks> List<'_, C> {
         let (mut at, mut len) = (0, 0);
         loop {
             match self.one_of_two(at, len).await? {
-                Seen::Whole(state, end) => {
-                    last.begun = last.begun.max(state.sequence);
-                    if !state.is_part && !is_abandoned(&state, committed) {
-                        last.state = Some(*state);
+                Seen::Whole(record, end) => {
+                    last.begun = last.begun.max(record.sequence);
+                    if !record.is_part && !is_abandoned(&record, committed) {
+                        last.record = Some(*record);
                     }
                     (at, len) = (end, end - at);
                 }
@@ -283,9 +288,9 @@ impl<C: Chunks> List<'_, C> {
             // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
             first = self.checkpoint_at(at).await;
         }
-        if let Ok(Some((state, len))) = first {
-            let end = at + len * (1 + usize::from(state.has_twin));
-            return Ok(Seen::Whole(Box::new(state), end));
+        if let Ok(Some((record, len))) = first {
+            let end = at + len * (1 + usize::from(record.has_duplicate));
+            return Ok(Seen::Whole(Box::new(record), end));
         }
         if matches!(first, Err(FindError::Newer)) {
             return Err(FindError::Newer);
@@ -310,9 +315,9 @@ impl<C: Chunks> List<'_, C> {
             return None;
         }
         let page = read(self.chunk, at, align).await.ok()?;
-        let start = at + State::length(&page)?.next_multiple_of(align);
-        let (state, len) = self.checkpoint_at(start).await.ok()??;
-        (state.has_twin && start == at + len).then(|| Seen::Whole(Box::new(state), start + len))
+        let start = at + Checkpoint::length(&page)?.next_multiple_of(align);
+        let (record, len) = self.checkpoint_at(start).await.ok()??;
+        (record.has_duplicate && start == at + len).then(|| Seen::Whole(Box::new(record), start + len))
     }
 
     /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
@@ -329,17 +334,17 @@ impl<C: Chunks> List<'_, C> {
             read_skipping_bad_sectors(self.chunk, &pool, (from as u32, len as u32), align as u32, &mut bytes)
                 .await?;
             for (page, nth) in bytes.chunks_exact(align).zip(0..) {
-                let Some(own_len) = State::length(page).filter(|_| self.is_own(page)) else { continue };
+                let Some(own_len) = Checkpoint::length(page).filter(|_| self.is_own(page)) else { continue };
                 let start = from + nth * align;
                 if start > at && start - at == own_len.next_multiple_of(align) {
                     match self.checkpoint_at(start).await {
-                        Ok(Some((state, len))) => return Ok(Seen::Whole(Box::new(state), start + len)),
+                        Ok(Some((record, len))) => return Ok(Seen::Whole(Box::new(record), start + len)),
                         // The record is intact, so an older checkpoint must not be used in its place.
                         Err(FindError::Newer) => return Err(FindError::Newer),
                         _ => {}
                     }
                 }
-                seen = State::sequence(page).map_or(seen, Seen::Begun);
+                seen = Checkpoint::sequence(page).map_or(seen, Seen::Begun);
             }
             from += len;
         }
@@ -348,12 +353,12 @@ impl<C: Chunks> List<'_, C> {
 
     /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no
     /// valid one.
-    async fn checkpoint_at(&self, at: usize) -> Result<Option<(State, usize)>, FindError> {
+    async fn checkpoint_at(&self, at: usize) -> Result<Option<(Checkpoint, usize)>, FindError> {
         let (align, limit) = (self.segments.align_bytes() as usize, self.segments.segment_bytes() as usize);
         if at + align > limit {
             return Ok(None);
         }
-        let Some(len) = State::length(&read(self.chunk, at, align).await?) else { return Ok(None) };
+        let Some(len) = Checkpoint::length(&read(self.chunk, at, align).await?) else { return Ok(None) };
         let len = len.next_multiple_of(align);
         if at + len > limit {
             return Ok(None);
@@ -362,16 +367,16 @@ impl<C: Chunks> List<'_, C> {
         if !self.is_own(&bytes) {
             return Ok(None);
         }
-        if State::is_newer(&bytes) {
+        if Checkpoint::is_newer(&bytes) {
             return Err(FindError::Newer);
         }
-        Ok(State::decode(&bytes).map(|state| (state, len)))
+        Ok(Checkpoint::decode(&bytes).map(|record| (record, len)))
     }
 
     /// Returns true if the record names this lane and segment. Bytes after the last checkpoint may be stale
     /// data from an earlier use of the slot.
     fn is_own(&self, bytes: &[u8]) -> bool {
-        State::place(bytes) == Some((self.segments.lane(), self.segment))
+        Checkpoint::location(bytes) == Some((self.segments.lane(), self.segment))
     }
 }
 

@@ -25,9 +25,9 @@ use ashlar_env::join::join;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Reservation, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
-use crate::format::checkpoint::{SegmentState, State};
+use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
-use crate::format::delta::{Told, decode};
+use crate::format::delta::{DeltaEvent, decode};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
@@ -37,7 +37,7 @@ use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Location, Segment};
-use crate::lane::state::{Core, DiscardedVersion, Volume, snapshot_of, tree_of};
+use crate::lane::state::{DiscardedVersion, LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
@@ -67,7 +67,7 @@ pub struct Recovery {
 }
 
 fn unreachable_segments(count: usize) -> LaneError {
-    LaneError::Absent(format!(
+    LaneError::Unavailable(format!(
         "live data in {count} of its segments has no replica on the devices that are present"
     ))
 }
@@ -82,7 +82,7 @@ impl From<RecoverError> for LaneError {
             error @ RecoverError::Interrupted { .. } => {
                 Self::Store(StoreError::Disk(DiskError::Medium(error.to_string())))
             }
-            error => Self::Damaged(error.to_string()),
+            error => Self::Corrupt(error.to_string()),
         }
     }
 }
@@ -112,7 +112,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for store in segments.stores() {
             store.fence(id.key, epoch).await?;
         }
-        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), Core::new(config.shape));
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), LaneState::new(config.shape));
         *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(0, Vec::new()));
         assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
         let log =
@@ -125,7 +125,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Opens and recovers the lane on `stores`.
     ///
     /// # Errors
-    /// [`LaneError::Damaged`] if there is no valid checkpoint, or if the log or a map page is unreadable;
+    /// [`LaneError::Corrupt`] if there is no valid checkpoint, or if the log or a map page is unreadable;
     /// otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
     pub async fn open(
         env: E,
@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Opens a lane that is on `stores`, with the coordinator that holds its earlier decisions.
     ///
     /// # Errors
-    /// [`LaneError::Absent`] if a missing device may hold data that no present device has, or if the
+    /// [`LaneError::Unavailable`] if a missing device may hold data that no present device has, or if the
     /// coordinator cannot commit. Otherwise the errors of [`Self::open`]. No data is lost in either case.
     pub async fn open_with(
         env: E,
@@ -151,11 +151,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inventory = coordinator.inventory();
         if inventory == Inventory::Partial && stores.len() == 1 {
             // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
-            return Err(LaneError::Absent("the group has 1 replica and a device is missing".into()));
+            return Err(LaneError::Unavailable("the group has 1 replica and a device is missing".into()));
         }
         match Self::recover(env, stores, id, coordinator, config, inventory).await {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
-            Err(LaneError::Damaged(what)) if inventory == Inventory::Partial => Err(LaneError::Absent(
+            Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
                 format!("the devices that are present cannot supply the group ({what})"),
             )),
             Err(LaneError::Store(StoreError::NotFound)) if inventory == Inventory::Partial => {
@@ -176,71 +176,71 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let segments = segments_of(&env, stores, id, &config);
         let known = coordinator.checkpoint(id);
         let found = newest(&segments, known).await?;
-        let state = &found.state;
-        if let Some(known) = known.filter(|known| state.sequence < known.sequence) {
-            let (found, wanted) = (state.sequence, known.sequence);
-            return Err(LaneError::Absent(format!(
+        let record = &found.record;
+        if let Some(known) = known.filter(|known| record.sequence < known.sequence) {
+            let (found, wanted) = (record.sequence, known.sequence);
+            return Err(LaneError::Unavailable(format!(
                 "checkpoint {found} was found, and {wanted} is the newest"
             )));
         }
-        let shape = Shape::new(u32::from(state.fanout_bits))
-            .ok_or_else(|| LaneError::Damaged("the checkpoint has an impossible shape of maps".into()))?;
+        let shape = Shape::new(u32::from(record.fanout_bits))
+            .ok_or_else(|| LaneError::Corrupt("the checkpoint has an impossible shape of maps".into()))?;
         let config = LaneConfig { shape, ..config };
-        let newest = segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(state.epoch);
+        let newest = segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(record.epoch);
         let committed = known.map_or(Epoch(0), |known| known.epoch);
-        let before = newest.max(state.epoch).max(committed);
-        replay::check_numbers(state, before)?;
-        replay::check_maps(state, shape)?;
+        let before = newest.max(record.epoch).max(committed);
+        replay::check_numbers(record, before)?;
+        replay::check_maps(record, shape)?;
         let epoch = Epoch(before.0 + 1);
-        let core = core_of(state, shape);
-        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), core);
-        let digests = read_deltas(&segments, state).await?;
+        let state = state_from_checkpoint(record, shape);
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state);
+        let deltas = read_deltas(&segments, record).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
-        segments.drop_replicas(state.segment, found.behind);
+        segments.drop_replicas(record.segment, found.behind);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
-        let sequence = state.sequence.max(epoch.0 << 32);
+        let sequence = record.sequence.max(epoch.0 << 32);
         *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.places.clone()));
         if inventory != Inventory::Complete {
             // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
             // number would let such a segment pass for one of ours when its device returns.
-            let epochs = (epoch.0 - state.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
-            segments.skip_to(state.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
+            let epochs = (epoch.0 - record.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
+            segments.skip_to(record.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
         }
-        inner.load_segment_table(state, inventory).await?;
+        inner.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
         assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
-        if !inner.commit_checkpoint_of(state.sequence, state.position.segment).await {
-            return Err(LaneError::Absent("the control state cannot be written".into()));
+        if !inner.commit_checkpoint_of(record.sequence, record.position.segment).await {
+            return Err(LaneError::Unavailable("the control state cannot be written".into()));
         }
         if segments.is_replicated() {
             // Must come first: it determines which replicas are read from now on.
-            inner.seal_open(state, inventory).await?;
+            inner.seal_open(record, inventory).await?;
         }
-        let applied = inner.apply(digests).await;
+        let applied = inner.apply(deltas).await;
         inner.reject_superseded(&found, applied)?;
         // The deltas have made log segments live that the last full checkpoint did not count.
-        inner.check_reachable(state, inventory)?;
+        inner.check_reachable(record, inventory)?;
         if !segments.is_replicated() {
-            inner.seal_open(state, inventory).await?;
+            inner.seal_open(record, inventory).await?;
         }
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         inner.shared.logged_bytes.set(0);
 
         let unfinished = inner.delete_unfinished().await?;
         let mut events = Vec::new();
-        let each = |event: Event<'_>| events.push(Told::of(event));
-        let from = state.position;
+        let each = |event: Event<'_>| events.push(DeltaEvent::of(event));
+        let from = record.position;
         let recovered = recover(&env, &segments, &*coordinator, epoch, from, &config.log, each).await?;
-        let mut recovery = Recovery { checkpoint: state.sequence, ..Recovery::default() };
+        let mut recovery = Recovery { checkpoint: record.sequence, ..Recovery::default() };
         for event in events {
             // Open and seal events are reported even for empty segments, so they do not count as operations.
-            recovery.replayed += u64::from(!matches!(event, Told::Opened(_) | Told::Sealed(..)));
+            recovery.replayed += u64::from(!matches!(event, DeltaEvent::Opened(_) | DeltaEvent::Sealed(..)));
             inner.replay(event).await?;
         }
-        inner.core().count_unshared();
+        inner.state().count_unshared();
         inner.adjust_reservation(true).await;
         recovery.orphans = unfinished + inner.delete_orphans(recovered.position.segment).await?;
         let shared = Rc::clone(&inner.shared);
@@ -329,37 +329,38 @@ fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &
 }
 
 /// Builds the in-memory state from a checkpoint.
-fn core_of(state: &State, shape: Shape) -> Core {
-    let mut core = Core::new(shape);
-    // The last snapshot taken may not have the highest number (see `Core::is_late`). New writes must be born
-    // after all of them.
-    core.birth = state.snapshots.iter().fold(state.birth, |birth, snapshot| birth.max(snapshot.number + 1));
-    core.next_snapshot = core.birth;
-    core.next_volume = state.next_volume;
-    core.compression = state.compression;
-    core.restoring = state.restoring;
-    core.generation = 1;
-    for volume in &state.volumes {
+fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
+    let mut state = LaneState::new(shape);
+    // The last snapshot taken may not have the highest number (see `LaneState::is_late`). New writes must be
+    // born after all of them.
+    state.birth =
+        record.snapshots.iter().fold(record.birth, |birth, snapshot| birth.max(snapshot.number + 1));
+    state.next_snapshot = state.birth;
+    state.next_volume = record.next_volume;
+    state.compression = record.compression;
+    state.restoring = record.restoring;
+    state.generation = 1;
+    for volume in &record.volumes {
         let tree = tree_of(shape, volume.root);
         let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
-        let thick = state.thick.contains(&volume.number).then_some(Thick::UNKNOWN);
+        let thick = record.thick.contains(&volume.number).then_some(Thick::UNKNOWN);
         let space = volume.into();
-        core.volumes.insert(volume.number, Volume { id, size_bytes, tree, origin, space, thick });
+        state.volumes.insert(volume.number, Volume { id, size_bytes, tree, origin, space, thick });
     }
-    for snapshot in &state.snapshots {
-        core.snapshots.insert(snapshot.number, snapshot_of(shape, snapshot));
+    for snapshot in &record.snapshots {
+        state.snapshots.insert(snapshot.number, snapshot_of(shape, snapshot));
     }
-    let volumes = state.volumes.iter().map(|volume| (volume.number, volume.origin));
-    let held = state.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    let volumes = record.volumes.iter().map(|volume| (volume.number, volume.origin));
+    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     for (volume, origin) in volumes.chain(held.map(|held| (held.volume, held.origin))) {
-        core.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
+        state.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
     }
-    state.shared.iter().for_each(|block| core.table.shared.restore(*block));
-    for version in &state.leaving {
+    record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
+    for version in &record.discarded {
         let (volume, floor, tree) = (version.volume, version.floor, tree_of(shape, version.root));
-        core.leaving.push(DiscardedVersion { volume, floor, birth: version.birth, tree, saved: true });
+        state.discarded.push(DiscardedVersion { volume, floor, birth: version.birth, tree, saved: true });
     }
-    core
+    state
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
@@ -375,11 +376,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the checkpoint's segment table and the relocation indexes. Writes nothing.
-    async fn load_segment_table(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
-        self.segments.skip_to(state.next_segment.saturating_sub(1));
+    async fn load_segment_table(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+        self.segments.skip_to(record.next_segment.saturating_sub(1));
         let mut all_targets = BTreeSet::new();
-        for SegmentState { id, kind, hosts, sealed, birth, live } in state.segments.iter().cloned() {
-            let place = match hosts {
+        for SegmentRecord { id, kind, targets, sealed, birth, live } in record.segments.iter().cloned() {
+            let place = match targets {
                 None => {
                     let replica_set = self.complete(id, kind, sealed);
                     if self.segments.open(id, kind, replica_set) == 0 {
@@ -388,72 +389,73 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     }
                     Location::Here
                 }
-                Some(hosts) => {
-                    all_targets.extend(hosts.iter().copied());
+                Some(targets) => {
+                    all_targets.extend(targets.iter().copied());
                     // Placeholder sizes; the real ones are read from the targets below.
-                    let parts = hosts.into_iter().map(|target| (target, 1)).collect();
+                    let parts = targets.into_iter().map(|target| (target, 1)).collect();
                     Location::Relocated { parts, runs: Rc::default() }
                 }
             };
-            // A segment with the checkpoint's birth was written after the last snapshot: see `core_of`.
-            let birth = if birth == state.birth { self.core().birth } else { birth };
+            // A segment with the checkpoint's birth was written after the last snapshot: see
+            // `state_from_checkpoint`.
+            let birth = if birth == record.birth { self.state().birth } else { birth };
             let segment = Segment { kind, sealed, birth, live: Counter::of(live), saved: live, place };
-            self.core().table.restore(id, segment);
+            self.state().table.restore(id, segment);
         }
-        self.check_reachable(state, inventory)?;
+        self.check_reachable(record, inventory)?;
         let mut moves = BTreeMap::<_, Vec<_>>::new();
         // Anything beyond the durable length at the checkpoint belongs to an unfinished later compaction.
         let durable =
-            |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+            |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let all_targets: Vec<_> = all_targets.into_iter().collect();
-        for hosts in all_targets.chunks(TOGETHER) {
+        for targets in all_targets.chunks(TOGETHER) {
             // Pack the runs in small groups: unpacked they take 5x the memory per block, and a large lane has
             // hundreds of millions of blocks.
             for moved in
-                join(hosts.iter().map(|target| self.read_relocations(*target, durable(*target), inventory)))
+                join(targets.iter().map(|target| self.read_relocations(*target, durable(*target), inventory)))
                     .await
             {
                 moved?.into_iter().for_each(|(source, runs)| moves.entry(source).or_default().push(runs));
             }
         }
         for (source, moves) in moves {
-            self.core().table.move_to(source, Runs::joined(moves));
+            self.state().table.move_to(source, Runs::merged(moves));
         }
         Ok(())
     }
 
     /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
     /// the segments from the checkpoint's position on.
-    fn check_reachable(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+    fn check_reachable(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
         if inventory != Inventory::Partial {
             return Ok(());
         }
-        let core = self.core();
+        let state = self.state();
         let is_unreachable = |(id, segment): &(SegmentId, &Segment)| {
-            let is_replayed = segment.kind == SegmentKind::Log && *id >= state.position.segment;
+            let is_replayed = segment.kind == SegmentKind::Log && *id >= record.position.segment;
             let has_replica = match segment.sealed {
                 Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
                 None => !self.segments.replica_set(*id).is_empty(),
             };
-            core.table.is_here(*id) && !is_replayed && !has_replica && !core.table.is_empty(*id)
+            state.table.is_here(*id) && !is_replayed && !has_replica && !state.table.is_empty(*id)
         };
-        match core.table.all().filter(is_unreachable).count() {
+        match state.table.all().filter(is_unreachable).count() {
             0 => Ok(()),
             count => Err(unreachable_segments(count)),
         }
     }
 
     /// Seals the batch segments that were open at the checkpoint.
-    async fn seal_open(&self, state: &State, inventory: Inventory) -> Result<(), LaneError> {
+    async fn seal_open(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
         let durable =
-            |id: SegmentId| state.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
-        let open = |segment: &&SegmentState| {
+            |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+        let open = |segment: &&SegmentRecord| {
             let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Relocated);
-            batches && segment.sealed.is_none() && segment.hosts.is_none()
+            batches && segment.sealed.is_none() && segment.targets.is_none()
         };
-        for segment in state.segments.iter().filter(open) {
+        for segment in record.segments.iter().filter(open) {
             let durable = durable(segment.id);
-            let least = durable.unwrap_or(state.pages_bytes);
+            let least = durable.unwrap_or(record.pages_bytes);
             self.seal_batches(segment.id, segment.kind, durable, least, inventory).await?;
         }
         Ok(())
@@ -492,25 +494,25 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
                 Inventory::UnidentifiedSlots => {
-                    self.core().table.retain_without_index(target);
+                    self.state().table.retain_without_index(target);
                     Ok(Vec::new())
                 }
                 Inventory::Partial => Err(unreachable_segments(1)),
             };
         }
-        let sources: BTreeSet<SegmentId> = self.core().table.sources(target).iter().copied().collect();
+        let sources: BTreeSet<SegmentId> = self.state().table.sources(target).iter().copied().collect();
         let end = durable.unwrap_or_else(|| self.length_max(target));
-        let said = if durable.is_none() { self.arrivals(target, end).await } else { None };
+        let said = if durable.is_none() { self.index(target, end).await } else { None };
         if let Some(mut moves) = said {
             moves.retain(|(source, _)| sources.contains(source));
-            self.activity.note(|activity| activity.told_at_end += 1);
+            self.activity.note(|activity| activity.targets_loaded_from_index += 1);
             return Ok(moves);
         }
-        self.activity.note(|activity| activity.told_by_batches += 1);
+        self.activity.note(|activity| activity.targets_loaded_from_batches += 1);
         let mut moved = Vec::new();
         let collect = |items: Vec<Item>| {
             let named = items.iter().filter(|item| sources.contains(&item.address.segment));
-            moved.extend(named.map(|item| relocation_index::arrival(target, item)));
+            moved.extend(named.map(|item| relocation_index::relocation_of(target, item)));
         };
         if self.each_batch(target, end, collect).await? < end && inventory == Inventory::Partial {
             return Err(unreachable_segments(1));
@@ -520,7 +522,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
     /// replica has a valid one.
-    async fn arrivals(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+    async fn index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.index_bytes_max().min(end as usize);
         for nth in 0..self.segments.replica_set(target).len() {
             let buf = self.buffers.device.alloc(len).await;
@@ -600,7 +602,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns an upper bound on a segment's length in bytes: the sealed length of a replica, if any is
     /// sealed.
     fn length_max(&self, segment: SegmentId) -> u32 {
-        let kind = self.core().table.get(segment).map(|segment| segment.kind);
+        let kind = self.state().table.get(segment).map(|segment| segment.kind);
         let replica_set = self.segments.replica_set(segment);
         let sealed =
             replica_set.iter().find_map(|replica_index| self.sealed_on(segment, kind?, replica_index));
@@ -627,7 +629,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let replica_set = self.segments.replica_set(segment);
         if replica_set == ReplicaSet::EMPTY {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
-            let table = &mut self.core().table;
+            let table = &mut self.state().table;
             if table.is_empty(segment) && table.sources(segment).is_empty() {
                 table.get_mut(segment).expect("the checkpoint lists it").sealed = Some(0);
             }
@@ -643,7 +645,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
         if length < least {
-            if inventory == Inventory::Partial && !self.core().table.is_empty(segment) {
+            if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
                 return Err(unreachable_segments(1));
             }
             self.immovable.borrow_mut().insert(segment);
@@ -674,7 +676,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             last?;
         }
         self.segments.drop_replicas(segment, failed);
-        if let Some(segment) = self.core().table.get_mut(segment) {
+        if let Some(segment) = self.state().table.get_mut(segment) {
             segment.sealed = Some(length);
         }
         Ok(())
@@ -701,35 +703,35 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
-    async fn apply(&self, digests: Vec<Vec<u8>>) -> Result<(), LaneError> {
+    async fn apply(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.load_all().await?;
-        self.activity.note(|activity| activity.digests += u64::from(digests.iter().any(|it| !it.is_empty())));
-        for digest in digests {
-            let said = decode(&digest).ok_or_else(|| LaneError::Damaged("a digest of the log".into()))?;
-            for told in said {
-                self.replay(told).await?;
+        self.activity.note(|activity| activity.deltas += u64::from(deltas.iter().any(|it| !it.is_empty())));
+        for delta in deltas {
+            let said = decode(&delta).ok_or_else(|| LaneError::Corrupt("a digest of the log".into()))?;
+            for event in said {
+                self.replay(event).await?;
             }
         }
         Ok(())
     }
 
     async fn load_all(&self) -> Result<(), LaneError> {
-        let volumes: Vec<_> = self.core().volumes.keys().copied().collect();
+        let volumes: Vec<_> = self.state().volumes.keys().copied().collect();
         for volume in volumes {
             self.load_inner(volume).await?;
         }
         Ok(())
     }
 
-    async fn replay(&self, event: Told) -> Result<(), LaneError> {
+    async fn replay(&self, event: DeltaEvent) -> Result<(), LaneError> {
         self.shared.replay(&event, self.segments.segment_bytes())?;
-        let Told::Control(control) = event else { return Ok(()) };
+        let DeltaEvent::Control(control) = event else { return Ok(()) };
         let kind = match control {
             Control::Clone { .. } => Some(0),
             Control::Restore { .. } => Some(1),
             Control::Delete { .. } => Some(2),
             Control::DeleteSnapshot { .. } => Some(3),
-            Control::Copy { .. } => Some(4),
+            Control::Reflink { .. } => Some(4),
             _ => None,
         };
         if let Some(kind) = kind {
@@ -746,11 +748,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// number of chunks deleted.
     async fn delete_unfinished(&self) -> Result<u64, LaneError> {
         let unfinished: Vec<_> = {
-            let core = self.core();
-            let is_unknown = |id: ChunkId| match core.table.get(id.segment) {
+            let state = self.state();
+            let is_unknown = |id: ChunkId| match state.table.get(id.segment) {
                 None => matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated),
                 // With several replicas, a later recovery could still choose an older checkpoint.
-                Some(_) => !self.segments.is_replicated() && !core.table.is_here(id.segment),
+                Some(_) => !self.segments.is_replicated() && !state.table.is_here(id.segment),
             };
             self.segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
         };
@@ -781,9 +783,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Deletes unreferenced chunks and stale replicas. Returns the number of chunks deleted.
     async fn delete_orphans(&self, new: SegmentId) -> Result<u64, LaneError> {
         let orphans: Vec<_> = {
-            let core = self.core();
+            let state = self.state();
             let is_stale = |replica_index: u8, id: ChunkId| {
-                let is_complete = core.table.get(id.segment).is_some_and(|segment| segment.sealed.is_some());
+                let is_complete = state.table.get(id.segment).is_some_and(|segment| segment.sealed.is_some());
                 let others = !self.segments.replica_set(id.segment).is_empty();
                 self.segments.is_replicated()
                     && is_complete
@@ -791,7 +793,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     && !self.segments.is_replica(replica_index, id)
             };
             let is_orphan = |replica_index: u8, id: ChunkId| {
-                let is_known = core.table.is_here(id.segment) && !is_stale(replica_index, id);
+                let is_known = state.table.is_here(id.segment) && !is_stale(replica_index, id);
                 id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
             };
             let chunks = self.segments.list().into_iter();
@@ -800,8 +802,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.delete_all(&orphans).await?;
         // A dead segment may have had only a stale replica, which recovery has deleted. Its handle must not
         // pass for a replica on a device that left the pool.
-        let core = self.core();
-        for (id, segment) in core.table.all().filter(|(id, _)| core.table.is_empty(*id)) {
+        let state = self.state();
+        for (id, segment) in state.table.all().filter(|(id, _)| state.table.is_empty(*id)) {
             let is_deleted = |replica_index: &u8| {
                 self.segments
                     .store(*replica_index)

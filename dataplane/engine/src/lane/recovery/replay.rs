@@ -9,12 +9,12 @@
 //! An operation that lost a race is a no-op, as it was originally: a write to a deleted volume, or beyond the
 //! end of a volume that shrank.
 
-use crate::format::checkpoint::State;
+use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
-use crate::format::delta::Told;
+use crate::format::delta::DeltaEvent;
 use crate::format::record::BLOCK_END_MAX;
 use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::lane::state::{Core, Snapshot, SnapshotNumber, VolumeNumber, blocks_of, tree_of};
+use crate::lane::state::{LaneState, Snapshot, SnapshotNumber, VolumeNumber, blocks_of, tree_of};
 use crate::lane::{LaneError, Shared};
 use crate::log::{Applied, AppliedOp, Sink};
 use crate::map::{Entry, Shape};
@@ -28,54 +28,58 @@ fn check(can_be: bool, what: impl FnOnce() -> String) -> Checked {
 
 impl Shared {
     /// Validates and applies one event. `segment_bytes` is the capacity of a segment.
-    pub(crate) fn replay(self: &std::rc::Rc<Self>, told: &Told, segment_bytes: u32) -> Result<(), LaneError> {
-        let checked = self.core.borrow().check_event(told, segment_bytes);
-        checked.map_err(|what| LaneError::Damaged(format!("the log says what cannot be: {what}")))?;
-        let applied = match *told {
-            Told::Opened(segment) => {
+    pub(crate) fn replay(
+        self: &std::rc::Rc<Self>,
+        event: &DeltaEvent,
+        segment_bytes: u32,
+    ) -> Result<(), LaneError> {
+        let checked = self.state.borrow().check_event(event, segment_bytes);
+        checked.map_err(|what| LaneError::Corrupt(format!("the log says what cannot be: {what}")))?;
+        let applied = match *event {
+            DeltaEvent::Opened(segment) => {
                 self.segment_opened(segment);
                 Ok(())
             }
-            Told::Sealed(segment, length) => {
+            DeltaEvent::Sealed(segment, length) => {
                 self.segment_sealed(segment, length);
                 Ok(())
             }
-            Told::Data { volume, first, ref checksums, place } => {
+            DeltaEvent::Data { volume, first, ref checksums, place } => {
                 self.apply(&AppliedOp { sequence: 0, op: Applied::Data { volume, first, checksums, place } })
             }
-            Told::Clear { volume, first, count } => {
+            DeltaEvent::Clear { volume, first, count } => {
                 self.apply(&AppliedOp { sequence: 0, op: Applied::Unmap { volume, first, count } })
             }
-            Told::Control(ref control) => self.core.borrow_mut().control(control),
-            Told::Unknown => {
+            DeltaEvent::Control(ref control) => self.state.borrow_mut().control(control),
+            DeltaEvent::Unknown => {
                 let what = "the log has a change that this version of Ashlar does not know. If a newer one has run here, run that one";
-                return Err(LaneError::Damaged(what.into()));
+                return Err(LaneError::Corrupt(what.into()));
             }
         };
-        applied.map_err(|_| LaneError::Damaged("a page of a map is not where the log needs it".into()))?;
-        if let Told::Control(Control::Snapshot { number }) = told {
-            let mut core = self.core.borrow_mut();
-            core.next_snapshot = core.next_snapshot.max(number + 1);
+        applied.map_err(|_| LaneError::Corrupt("a page of a map is not where the log needs it".into()))?;
+        if let DeltaEvent::Control(Control::Snapshot { number }) = event {
+            let mut state = self.state.borrow_mut();
+            state.next_snapshot = state.next_snapshot.max(number + 1);
         }
         Ok(())
     }
 }
 
-impl Core {
-    fn check_event(&self, told: &Told, segment_bytes: u32) -> Checked {
-        match *told {
-            Told::Opened(segment) => self.check_log(segment, false),
-            Told::Sealed(segment, length) => {
+impl LaneState {
+    fn check_event(&self, event: &DeltaEvent, segment_bytes: u32) -> Checked {
+        match *event {
+            DeltaEvent::Opened(segment) => self.check_log(segment, false),
+            DeltaEvent::Sealed(segment, length) => {
                 self.check_log(segment, false)?;
                 check(length <= segment_bytes, || format!("segment {} has {length} bytes", segment.0))
             }
-            Told::Data { volume, place, .. } => {
+            DeltaEvent::Data { volume, place, .. } => {
                 self.check_volume(volume)?;
                 self.check_log(place.segment, true)
             }
-            Told::Clear { volume, .. } => self.check_volume(volume),
-            Told::Control(ref control) => self.check_control(control),
-            Told::Unknown => Ok(()),
+            DeltaEvent::Clear { volume, .. } => self.check_volume(volume),
+            DeltaEvent::Control(ref control) => self.check_control(control),
+            DeltaEvent::Unknown => Ok(()),
         }
     }
 
@@ -117,13 +121,13 @@ impl Core {
                 let held = held.ok_or_else(|| format!("snapshot {number} was restored, and is not there"))?;
                 check_saved(number, held)
             }
-            Control::Copy { volume, ref entries, .. } => {
+            Control::Reflink { volume, ref entries, .. } => {
                 self.check_volume(volume)?;
                 let is_there =
                     |entry: &Entry| entry.is_empty() || self.table.get(entry.address().segment).is_some();
                 check(entries.iter().all(is_there), || "a copy is of blocks that are in no segment".into())
             }
-            Control::Compress { .. } | Control::Nothing | Control::Restoring => Ok(()),
+            Control::Compress { .. } | Control::Noop | Control::RestoreIntent => Ok(()),
         }
     }
 
@@ -151,42 +155,42 @@ const NUMBER_MAX: u32 = u32::MAX - (1 << 16);
 const COUNT_END: u64 = 1 << 51;
 
 /// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
-pub(crate) fn check_numbers(state: &State, epoch: Epoch) -> Result<(), LaneError> {
-    let snapshots = state.snapshots.iter().map(|snapshot| snapshot.number);
-    let segments = state.segments.iter().map(|segment| segment.id.0);
-    let others = [state.birth, state.next_volume, state.next_segment];
+pub(crate) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
+    let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number);
+    let segments = record.segments.iter().map(|segment| segment.id.0);
+    let others = [record.birth, record.next_volume, record.next_segment];
     let last = snapshots.chain(segments).chain(others).max().unwrap_or(0);
-    let volumes = state.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
-    let held = state.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
+    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     let held = held.flat_map(|held| [held.mapped, held.stored]);
-    let mut counts = volumes.chain(held).chain(state.segments.iter().map(|segment| segment.live));
+    let mut counts = volumes.chain(held).chain(record.segments.iter().map(|segment| segment.live));
     let what = if last > NUMBER_MAX {
         format!("number {last}")
-    } else if epoch.0 >= 1 << 31 || state.sequence >= 1 << 63 {
-        format!("epoch {} and number {}", epoch.0, state.sequence)
+    } else if epoch.0 >= 1 << 31 || record.sequence >= 1 << 63 {
+        format!("epoch {} and number {}", epoch.0, record.sequence)
     } else if let Some(count) = counts.find(|count| count.unsigned_abs() >= COUNT_END) {
         format!("a count of {count}")
     } else {
         return Ok(());
     };
-    Err(LaneError::Damaged(format!("the checkpoint has {what}, which nobody can have reached")))
+    Err(LaneError::Corrupt(format!("the checkpoint has {what}, which nobody can have reached")))
 }
 
 /// Checks that each map root in a checkpoint has a valid level and covers its volume.
-pub(crate) fn check_maps(state: &State, shape: Shape) -> Result<(), LaneError> {
-    let volumes = state.volumes.iter().map(|volume| (volume.root, volume.size_bytes));
-    let held = state.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+pub(crate) fn check_maps(record: &Checkpoint, shape: Shape) -> Result<(), LaneError> {
+    let volumes = record.volumes.iter().map(|volume| (volume.root, volume.size_bytes));
+    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     let held = held.map(|held| (held.root, held.size_bytes));
-    let leaving = state.leaving.iter().map(|version| (version.root, 0));
+    let discarded = record.discarded.iter().map(|version| (version.root, 0));
     let level_max = shape.root_level(BLOCK_END_MAX);
-    let mut all = volumes.chain(held).chain(leaving);
+    let mut all = volumes.chain(held).chain(discarded);
     let can_be = all.all(|(root, size_bytes)| {
         u32::from(root.level) <= level_max && tree_of(shape, root).covers(blocks_of(size_bytes))
     });
     if can_be {
         Ok(())
     } else {
-        Err(LaneError::Damaged("a map in the checkpoint is not as large as its volume".into()))
+        Err(LaneError::Corrupt("a map in the checkpoint is not as large as its volume".into()))
     }
 }
 
@@ -204,33 +208,42 @@ mod tests {
 
     const SEGMENT_BYTES: u32 = 1 << 20;
 
-    const fn create(volume: VolumeNumber) -> Told {
+    const fn create(volume: VolumeNumber) -> DeltaEvent {
         let id = VolumeId(uuid::Uuid::from_u128(volume as u128));
-        Told::Control(Control::Create { volume, id, size_bytes: 1 << 20, thick: false })
+        DeltaEvent::Control(Control::Create { volume, id, size_bytes: 1 << 20, thick: false })
     }
 
-    fn clone(volume: VolumeNumber, snapshot: SnapshotNumber) -> Told {
+    fn clone(volume: VolumeNumber, snapshot: SnapshotNumber) -> DeltaEvent {
         let id = VolumeId(uuid::Uuid::from_u128(volume.into()));
-        Told::Control(Control::Clone { volume, id, snapshot, of: 1 })
+        DeltaEvent::Control(Control::Clone { volume, id, snapshot, of: 1 })
     }
 
-    fn data(volume: VolumeNumber, first: u64, segment: u32) -> Told {
+    fn data(volume: VolumeNumber, first: u64, segment: u32) -> DeltaEvent {
         let place = BlockLocation { segment: SegmentId(segment), granule: 64 };
-        Told::Data { volume, first, checksums: smallvec![BlockChecksum { granules: 64, crc: 1 }], place }
+        DeltaEvent::Data {
+            volume,
+            first,
+            checksums: smallvec![BlockChecksum { granules: 64, crc: 1 }],
+            place,
+        }
     }
 
-    fn copy(volume: VolumeNumber, segment: u32) -> Told {
+    fn copy(volume: VolumeNumber, segment: u32) -> DeltaEvent {
         let address = Address { segment: SegmentId(segment), position: 64 };
-        Told::Control(Control::Copy { volume, first: 7, entries: [Entry::new(address, 64, 1, 0)].into() })
+        DeltaEvent::Control(Control::Reflink {
+            volume,
+            first: 7,
+            entries: [Entry::new(address, 64, 1, 0)].into(),
+        })
     }
 
     /// Builds a lane with volume 1, one written block, snapshot 1, and map segment 2.
     fn lane() -> Rc<Shared> {
-        let lane = Rc::new(Shared::of(Core::new(Shape::DEFAULT)));
-        lane.core.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, 1);
-        let snapshot = Told::Control(Control::Snapshot { number: 1 });
-        for told in [Told::Opened(SegmentId(1)), create(1), data(1, 3, 1), snapshot] {
-            lane.replay(&told, SEGMENT_BYTES).unwrap();
+        let lane = Rc::new(Shared::of(LaneState::new(Shape::DEFAULT)));
+        lane.state.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, 1);
+        let snapshot = DeltaEvent::Control(Control::Snapshot { number: 1 });
+        for event in [DeltaEvent::Opened(SegmentId(1)), create(1), data(1, 3, 1), snapshot] {
+            lane.replay(&event, SEGMENT_BYTES).unwrap();
         }
         lane
     }
@@ -238,17 +251,17 @@ mod tests {
     #[test]
     fn an_impossible_event_is_corruption() {
         let (segment, unknown) = (SegmentId(1), SegmentId(9));
-        for told in [
-            Told::Opened(SegmentId(0)),
-            Told::Opened(SegmentId(2)),
-            Told::Sealed(segment, SEGMENT_BYTES + 1),
-            Told::Sealed(SegmentId(2), 4096),
+        for event in [
+            DeltaEvent::Opened(SegmentId(0)),
+            DeltaEvent::Opened(SegmentId(2)),
+            DeltaEvent::Sealed(segment, SEGMENT_BYTES + 1),
+            DeltaEvent::Sealed(SegmentId(2), 4096),
             data(0, 0, 1),
             data(2, 0, 1),
             data(1, 0, unknown.0),
             data(1, 0, 2),
-            Told::Clear { volume: 2, first: 0, count: 1 },
-            Told::Unknown,
+            DeltaEvent::Clear { volume: 2, first: 0, count: 1 },
+            DeltaEvent::Unknown,
             create(0),
             create(1),
             create(u32::MAX),
@@ -256,69 +269,69 @@ mod tests {
             clone(2, 2),
             // No checkpoint has saved the snapshot's map.
             clone(2, 1),
-            Told::Control(Control::Restore { number: 1 }),
-            Told::Control(Control::Restore { number: 2 }),
-            Told::Control(Control::Resize { volume: 2, size_bytes: 4096 }),
-            Told::Control(Control::Delete { volume: 2 }),
-            Told::Control(Control::Snapshot { number: 1 }),
-            Told::Control(Control::Snapshot { number: u32::MAX }),
-            Told::Control(Control::DeleteSnapshot { number: 2 }),
+            DeltaEvent::Control(Control::Restore { number: 1 }),
+            DeltaEvent::Control(Control::Restore { number: 2 }),
+            DeltaEvent::Control(Control::Resize { volume: 2, size_bytes: 4096 }),
+            DeltaEvent::Control(Control::Delete { volume: 2 }),
+            DeltaEvent::Control(Control::Snapshot { number: 1 }),
+            DeltaEvent::Control(Control::Snapshot { number: u32::MAX }),
+            DeltaEvent::Control(Control::DeleteSnapshot { number: 2 }),
             copy(2, 1),
             copy(1, unknown.0),
         ] {
-            let replayed = lane().replay(&told, SEGMENT_BYTES);
-            assert!(matches!(replayed, Err(LaneError::Damaged(_))), "{told:?}: {replayed:?}");
+            let replayed = lane().replay(&event, SEGMENT_BYTES);
+            assert!(matches!(replayed, Err(LaneError::Corrupt(_))), "{event:?}: {replayed:?}");
         }
     }
 
     #[test]
     fn an_operation_that_lost_a_race_is_a_no_op() {
         let lane = lane();
-        let delete = Told::Control(Control::Delete { volume: 1 });
+        let delete = DeltaEvent::Control(Control::Delete { volume: 1 });
         // The volume has 256 blocks.
-        for told in [data(1, 256, 1), delete.clone(), delete, data(1, 0, 1), copy(1, 1)] {
-            assert_eq!(lane.replay(&told, SEGMENT_BYTES), Ok(()), "{told:?}");
+        for event in [data(1, 256, 1), delete.clone(), delete, data(1, 0, 1), copy(1, 1)] {
+            assert_eq!(lane.replay(&event, SEGMENT_BYTES), Ok(()), "{event:?}");
         }
-        assert_eq!(lane.core.borrow().table.live(), 64, "only the snapshot's block is live");
+        assert_eq!(lane.state.borrow().table.live(), 64, "only the snapshot's block is live");
     }
 
     #[test]
     fn an_out_of_order_snapshot_aliases_its_successor() {
         let lane = lane();
-        let cut = |number| Told::Control(Control::Snapshot { number });
-        for told in [data(1, 4, 1), cut(5), data(1, 9, 1), cut(4), cut(2), data(1, 4, 1), cut(7)] {
-            assert_eq!(lane.replay(&told, SEGMENT_BYTES), Ok(()), "{told:?}");
+        let cut = |number| DeltaEvent::Control(Control::Snapshot { number });
+        for event in [data(1, 4, 1), cut(5), data(1, 9, 1), cut(4), cut(2), data(1, 4, 1), cut(7)] {
+            assert_eq!(lane.replay(&event, SEGMENT_BYTES), Ok(()), "{event:?}");
         }
-        let core = lane.core.borrow();
+        let state = lane.state.borrow();
         let is_mapped =
-            |number, block| !core.snapshots[&number].volumes[&1].tree.find(block).unwrap().is_empty();
+            |number, block| !state.snapshots[&number].volumes[&1].tree.find(block).unwrap().is_empty();
         let mapped = [1, 2, 4, 5, 7].map(|number| (is_mapped(number, 4), is_mapped(number, 9)));
         assert_eq!(mapped, [(false, false), (true, false), (true, false), (true, false), (true, true)]);
-        assert_eq!((core.birth, core.next_snapshot), (8, 8));
+        assert_eq!((state.birth, state.next_snapshot), (8, 8));
         // The snapshots before number 7 keep the old data of block 4 live.
-        assert_eq!(core.table.live(), 4 * 64);
+        assert_eq!(state.table.live(), 4 * 64);
     }
 
     /// A clear in a metadata delta can cover any range, and a delta can contain millions of them.
     #[test]
     fn clearing_what_was_never_written_looks_at_no_leaf() {
         let lane = lane();
-        let size = Told::Control(Control::Resize { volume: 1, size_bytes: u64::MAX });
+        let size = DeltaEvent::Control(Control::Resize { volume: 1, size_bytes: u64::MAX });
         lane.replay(&size, SEGMENT_BYTES).unwrap();
         for nth in 0..1 << 20 {
-            let clear = Told::Clear { volume: 1, first: nth << 32, count: u32::MAX };
+            let clear = DeltaEvent::Clear { volume: 1, first: nth << 32, count: u32::MAX };
             lane.replay(&clear, SEGMENT_BYTES).unwrap();
         }
     }
 
-    fn any_event() -> impl Strategy<Value = Told> {
+    fn any_event() -> impl Strategy<Value = DeltaEvent> {
         let number = || prop_oneof![4 => 0u32..5, 1 => Just(u32::MAX)];
         let block = || prop_oneof![4 => 0u64..300, 1 => BLOCK_END_MAX - 9..BLOCK_END_MAX];
         prop_oneof![
-            number().prop_map(|segment| Told::Opened(SegmentId(segment))),
-            (number(), any::<u32>()).prop_map(|(segment, len)| Told::Sealed(SegmentId(segment), len)),
+            number().prop_map(|segment| DeltaEvent::Opened(SegmentId(segment))),
+            (number(), any::<u32>()).prop_map(|(segment, len)| DeltaEvent::Sealed(SegmentId(segment), len)),
             (number(), block(), number()).prop_map(|(volume, first, segment)| data(volume, first, segment)),
-            (number(), block(), 1u32..9).prop_map(|(volume, first, count)| Told::Clear {
+            (number(), block(), 1u32..9).prop_map(|(volume, first, count)| DeltaEvent::Clear {
                 volume,
                 first,
                 count
@@ -326,11 +339,11 @@ mod tests {
             number().prop_map(create),
             (number(), number()).prop_map(|(volume, snapshot)| clone(volume, snapshot)),
             (number(), any::<u64>())
-                .prop_map(|(volume, size_bytes)| Told::Control(Control::Resize { volume, size_bytes })),
-            number().prop_map(|volume| Told::Control(Control::Delete { volume })),
-            number().prop_map(|number| Told::Control(Control::Snapshot { number })),
-            number().prop_map(|number| Told::Control(Control::DeleteSnapshot { number })),
-            number().prop_map(|number| Told::Control(Control::Restore { number })),
+                .prop_map(|(volume, size_bytes)| DeltaEvent::Control(Control::Resize { volume, size_bytes })),
+            number().prop_map(|volume| DeltaEvent::Control(Control::Delete { volume })),
+            number().prop_map(|number| DeltaEvent::Control(Control::Snapshot { number })),
+            number().prop_map(|number| DeltaEvent::Control(Control::DeleteSnapshot { number })),
+            number().prop_map(|number| DeltaEvent::Control(Control::Restore { number })),
         ]
     }
 
@@ -338,8 +351,8 @@ mod tests {
         #[test]
         fn arbitrary_events_are_replayed_or_rejected(all in proptest::collection::vec(any_event(), 0..40)) {
             let lane = lane();
-            for told in all {
-                let _ = lane.replay(&told, SEGMENT_BYTES);
+            for event in all {
+                let _ = lane.replay(&event, SEGMENT_BYTES);
             }
         }
     }

@@ -15,7 +15,7 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::lane::state::map_diff::{Seen, differing};
 use crate::lane::state::segment_table::Released;
-use crate::lane::state::{Core, SnapshotNumber, SnapshotPhase, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, SnapshotPhase, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
@@ -24,10 +24,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the batch was not empty.
     pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
         // Fixed now, because checkpoints during the batch save further deleted volumes.
-        let versions = self.core().leaving.iter().take_while(|version| version.saved).count();
+        let versions = self.state().discarded.iter().take_while(|version| version.saved).count();
         let mut any = versions > 0;
         loop {
-            let next = self.core().next_to_reclaim();
+            let next = self.state().next_to_reclaim();
             let Some(number) = next else { break };
             self.reclaim_snapshot(number).await?;
             any = true;
@@ -40,26 +40,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn reclaim_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let mut released = Released::default();
-        let neighbours = self.core().neighbours_of(number).unwrap_or_default();
+        let neighbours = self.state().neighbours_of(number).unwrap_or_default();
         for (volume, this, next, floor) in neighbours {
             self.gather(volume, &this, &next, floor, &mut released).await?;
         }
         // This releases pages that the last full checkpoint references.
         self.forget_base();
-        let mut core = self.core();
-        let phase = core.snapshots.remove(&number).map(|snapshot| snapshot.phase);
+        let mut state = self.state();
+        let phase = state.snapshots.remove(&number).map(|snapshot| snapshot.phase);
         let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
             panic!("snapshot {number} left its reclamation batch");
         };
         let under_writes = !reclamation.released.is_empty();
         self.activity.note(|activity| {
-            activity.departed += 1;
-            activity.departed_under_writes += u64::from(under_writes);
+            activity.snapshots_reclaimed += 1;
+            activity.snapshots_reclaimed_under_writes += u64::from(under_writes);
         });
         released.join(reclamation.released);
-        core.release_all(&released);
-        core.reclaimed_uncommitted = core.reclaimed_uncommitted.max(Some(number));
-        core.want_recount();
+        state.release_all(&released);
+        state.reclaimed_uncommitted = state.reclaimed_uncommitted.max(Some(number));
+        state.want_recount();
         Ok(())
     }
 
@@ -75,7 +75,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let mut note = |entry: Entry| {
             if !entry.is_empty() && entry.birth() > floor {
-                self.core().table.note(released, entry);
+                self.state().table.note(released, entry);
             }
         };
         let mut from = Some(0);
@@ -102,7 +102,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             };
             if from.is_some() {
                 self.checkpoint().await?;
-                self.activity.note(|activity| activity.saved_between += 1);
+                self.activity.note(|activity| activity.checkpoints_during_reclamation += 1);
             }
         }
         Ok(())
@@ -110,22 +110,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
         let (volume, floor, tree) = {
-            let version = &self.core().leaving[0];
+            let version = &self.state().discarded[0];
             (version.volume, version.floor, version.tree.clone())
         };
         let mut released = Released::default();
         let nothing = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
         self.gather(volume, &tree, &nothing, floor, &mut released).await?;
         self.forget_base();
-        let mut core = self.core();
-        core.leaving.remove(0);
-        self.activity.note(|activity| activity.versions_left += 1);
-        core.release_all(&released);
+        let mut state = self.state();
+        state.discarded.remove(0);
+        self.activity.note(|activity| activity.versions_reclaimed += 1);
+        state.release_all(&released);
         Ok(())
     }
 }
 
-impl Core {
+impl LaneState {
     /// Returns, for each volume of snapshot `number`: the volume, its map in the snapshot, its map in the
     /// next version (among those that existed when reclamation began), and the number of the preceding
     /// snapshot.

@@ -26,7 +26,7 @@ use crate::lane::state::SnapshotNumber;
 use crate::lane::{Lane, LaneError};
 
 /// A lane of a group, on this reactor or another.
-pub trait Member {
+pub trait GroupMember {
     /// Blocks new writes until [`Self::resume`] and drains those in flight. Returns the lowest available
     /// snapshot number.
     fn pause(&self) -> impl Future<Output = Result<SnapshotNumber, LaneError>>;
@@ -35,19 +35,19 @@ pub trait Member {
     fn resume(&self) -> impl Future<Output = ()>;
 
     /// Takes snapshot `number` of a paused lane.
-    fn cut(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    fn take_snapshot(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Reclaims space for a snapshot that was refused for lack of it. Writes continue.
-    fn make_space(&self) -> impl Future<Output = Result<(), LaneError>>;
+    fn reclaim_space(&self) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Deletes a snapshot.
     fn delete_snapshot(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Prepares the lane so that a restore to snapshot `number` completes quickly.
-    fn settle(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    fn prepare_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Checks that a paused lane can be restored to snapshot `number`.
-    fn may_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
+    fn check_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Logs the intent to restore all lanes. Called on the first lane, while it is paused.
     fn begin_restore(&self) -> impl Future<Output = Result<(), LaneError>>;
@@ -56,18 +56,18 @@ pub trait Member {
     fn restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Returns the snapshot of an unfinished group restore, if there is one. Called on the first lane.
-    fn restoring(&self) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
+    fn pending_restore(&self) -> impl Future<Output = Result<Option<SnapshotNumber>, LaneError>>;
 }
 
 /// Why a group restore failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unrestored {
+pub enum RestoreError {
     /// Nothing has changed, and writes continue.
     #[error("{0}")]
-    Untouched(LaneError),
+    NotStarted(LaneError),
     /// Some lanes may be restored, and all are paused. Close and reopen them, then call [`finish`].
     #[error("restoring was begun and did not end: {0}; it goes on when the group can be opened again")]
-    Halfway(LaneError),
+    Incomplete(LaneError),
 }
 
 /// Runs `act` on all lanes concurrently and waits for all of them. Returns the first error in lane order.
@@ -79,7 +79,7 @@ where
 }
 
 /// Pauses all lanes or none. Returns the lowest snapshot number that is available in all of them.
-async fn pause<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+async fn pause<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     // Pause sequentially, so that a failure leaves a known set of lanes to resume.
     let mut number = 0;
     for (at, lane) in lanes.iter().enumerate() {
@@ -94,7 +94,7 @@ async fn pause<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     Ok(number)
 }
 
-async fn resume<M: Member>(lanes: &[M]) {
+async fn resume<M: GroupMember>(lanes: &[M]) {
     for lane in lanes {
         lane.resume().await;
     }
@@ -104,45 +104,45 @@ async fn resume<M: Member>(lanes: &[M]) {
 ///
 /// # Errors
 /// The error of the first lane that failed. No snapshot exists then.
-pub async fn snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+pub async fn snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     match try_snapshot(lanes).await {
-        Err(LaneError::Unreserved { .. }) => {
-            all(lanes, M::make_space).await?;
+        Err(LaneError::ReservationRefused { .. }) => {
+            all(lanes, M::reclaim_space).await?;
             try_snapshot(lanes).await
         }
         made => made,
     }
 }
 
-async fn try_snapshot<M: Member>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
+async fn try_snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     let number = pause(lanes).await?;
-    let cut = all(lanes, |lane| lane.cut(number)).await;
+    let taken = all(lanes, |lane| lane.take_snapshot(number)).await;
     resume(lanes).await;
-    if cut.is_err() {
+    if taken.is_err() {
         // Ignore errors: a lane may not have the snapshot, and a failed lane is cleaned up at the next
         // startup.
         let _ = all(lanes, |lane| lane.delete_snapshot(number)).await;
     }
-    cut.map(|_| number)
+    taken.map(|_| number)
 }
 
 /// Restores all lanes to snapshot `number`, which must be the latest.
 ///
 /// # Errors
-/// [`Unrestored`], which says whether any lane may have changed.
-pub async fn restore<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), Unrestored> {
-    all(lanes, |lane| lane.settle(number)).await.map_err(Unrestored::Untouched)?;
-    pause(lanes).await.map_err(Unrestored::Untouched)?;
-    if let Err(error) = all(lanes, |lane| lane.may_restore(number)).await {
+/// [`RestoreError`], which says whether any lane may have changed.
+pub async fn restore<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Result<(), RestoreError> {
+    all(lanes, |lane| lane.prepare_restore(number)).await.map_err(RestoreError::NotStarted)?;
+    pause(lanes).await.map_err(RestoreError::NotStarted)?;
+    if let Err(error) = all(lanes, |lane| lane.check_restore(number)).await {
         resume(lanes).await;
-        return Err(Unrestored::Untouched(error));
+        return Err(RestoreError::NotStarted(error));
     }
-    restore_paused(lanes, number).await.map_err(Unrestored::Halfway)?;
+    restore_paused(lanes, number).await.map_err(RestoreError::Incomplete)?;
     resume(lanes).await;
     Ok(())
 }
 
-async fn restore_paused<M: Member>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
+async fn restore_paused<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
     let (first, others) = lanes.split_first().expect("a group has lanes");
     // The intent may be durable even if this fails.
     first.begin_restore().await?;
@@ -154,15 +154,15 @@ async fn restore_paused<M: Member>(lanes: &[M], number: SnapshotNumber) -> Resul
 ///
 /// # Errors
 /// As for [`restore`].
-pub async fn finish<M: Member>(lanes: &[M]) -> Result<(), Unrestored> {
+pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
     let first = lanes.first().expect("a group has lanes");
-    match first.restoring().await.map_err(Unrestored::Halfway)? {
+    match first.pending_restore().await.map_err(RestoreError::Incomplete)? {
         None => Ok(()),
         Some(number) => restore(lanes, number).await,
     }
 }
 
-impl<E: Env, C: Chunks> Member for Lane<E, C> {
+impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
     async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
         self.0.check()?;
         self.0.gate.close().await.stay();
@@ -173,38 +173,38 @@ impl<E: Env, C: Chunks> Member for Lane<E, C> {
         self.0.gate.reopen();
     }
 
-    async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        Self::cut(self, number).await
+    async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        Self::take_snapshot(self, number).await
     }
 
-    async fn make_space(&self) -> Result<(), LaneError> {
-        self.make_space_for_snapshot().await
+    async fn reclaim_space(&self) -> Result<(), LaneError> {
+        self.reclaim_space_for_snapshot().await
     }
 
     async fn delete_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         Self::delete_snapshot(self, number).await
     }
 
-    async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.prepare_restore(number).await
     }
 
-    async fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        Self::may_restore(self, number)
+    async fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        Self::check_restore(self, number)
     }
 
     async fn begin_restore(&self) -> Result<(), LaneError> {
-        self.0.log_control_inside(Control::Restoring).await
+        self.0.log_control_inside(Control::RestoreIntent).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.restore_inside(number).await
     }
 
-    async fn restoring(&self) -> Result<Option<SnapshotNumber>, LaneError> {
-        let core = self.0.core();
-        let there = core.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
+    async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
+        let state = self.0.state();
+        let there = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
         let latest = there.map(|(number, _)| *number).next();
-        Ok(latest.filter(|_| core.restoring))
+        Ok(latest.filter(|_| state.restoring))
     }
 }

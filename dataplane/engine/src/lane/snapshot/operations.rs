@@ -27,13 +27,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
     fn made(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
-        if self.0.core().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
+        if self.0.state().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
     }
 
     /// Creates an empty thick volume, with space reserved for all of its `size_bytes` bytes.
     ///
     /// # Errors
-    /// As for [`Self::create_volume`]; [`LaneError::Unreserved`] if the space cannot be reserved.
+    /// As for [`Self::create_volume`]; [`LaneError::ReservationRefused`] if the space cannot be reserved.
     pub async fn create_thick_volume(
         &self,
         id: VolumeId,
@@ -54,18 +54,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ///
     /// # Errors
     /// Any error from a checkpoint.
-    pub async fn make_space(&self) -> Result<(), LaneError> {
+    pub async fn reclaim_space(&self) -> Result<(), LaneError> {
         self.0.request(Request::Space).await
     }
 
     /// Allocates a volume number for `id`.
     fn fresh_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
-        let mut core = self.0.core();
-        if core.number_of(id).is_some() {
+        let mut state = self.0.state();
+        if state.number_of(id).is_some() {
             return Err(LaneError::Exists);
         }
-        core.next_volume += 1;
-        Ok(core.next_volume - 1)
+        state.next_volume += 1;
+        Ok(state.next_volume - 1)
     }
 
     /// Resizes a volume to `size_bytes` bytes. Data beyond the new end is discarded.
@@ -84,8 +84,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = &*self.0;
         let _admitted = inner.admitted().await?;
         let (before, is_thick) = {
-            let core = inner.core();
-            let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            let state = inner.state();
+            let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
             (found.size_bytes, found.thick.is_some())
         };
         let more = if is_thick { size_bytes.saturating_sub(before) } else { 0 };
@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     async fn delete_inside(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
-        if !inner.core().volumes.contains_key(&volume) {
+        if !inner.state().volumes.contains_key(&volume) {
             return Err(LaneError::NoVolume);
         }
         inner.log_control(Control::Delete { volume }).await?;
@@ -127,8 +127,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// size of the volumes.
     ///
     /// # Errors
-    /// [`LaneError::Unreserved`] if no space can be reserved for overwriting thick volumes afterwards, or any
-    /// error from the log.
+    /// [`LaneError::ReservationRefused`] if no space can be reserved for overwriting thick volumes
+    /// afterwards, or any error from the log.
     pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
         let inner = &*self.0;
         if inner.reserved_segments.get() == 0 {
@@ -136,13 +136,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
             // log.
             let number = self.next_snapshot();
-            inner.core().next_snapshot = number + 1;
+            inner.state().next_snapshot = number + 1;
             inner.log_control_inside(Control::Snapshot { number }).await?;
             return Ok(number);
         }
         match self.snapshot_exclusive().await {
-            Err(LaneError::Unreserved { .. }) => {
-                self.make_space_for_snapshot().await?;
+            Err(LaneError::ReservationRefused { .. }) => {
+                self.reclaim_space_for_snapshot().await?;
                 self.snapshot_exclusive().await
             }
             made => made,
@@ -153,28 +153,28 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Exclude writers between the space reservation and the snapshot record.
         let _exclusive = self.0.gate.close().await;
         let number = self.next_snapshot();
-        self.cut(number).await?;
+        self.take_snapshot(number).await?;
         Ok(number)
     }
 
     /// Reclaims space for a snapshot that was refused. Hosts keep writing, because reclamation can take
     /// minutes.
-    pub(crate) async fn make_space_for_snapshot(&self) -> Result<(), LaneError> {
+    pub(crate) async fn reclaim_space_for_snapshot(&self) -> Result<(), LaneError> {
         // Overwritten blocks are only fully accounted for after a checkpoint. One round serves both requests.
         self.0.submit_request(Request::Checkpoint);
-        self.make_space().await
+        self.reclaim_space().await
     }
 
     /// Returns the lowest number available for a new snapshot.
     pub(crate) fn next_snapshot(&self) -> SnapshotNumber {
-        let core = self.0.core();
-        core.next_snapshot.max(core.birth)
+        let state = self.0.state();
+        state.next_snapshot.max(state.birth)
     }
 
     /// Takes snapshot `number`. The caller must have closed the gate.
-    pub(crate) async fn cut(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    pub(crate) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
-        inner.core().next_snapshot = number + 1;
+        inner.state().next_snapshot = number + 1;
         let _held = match inner.reserved_segments.get() {
             0 => None,
             _ => Some(inner.reserve_for_snapshot().await?),
@@ -192,7 +192,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number)?;
         // The deletion has no effect if a clone was created concurrently, so check again.
         while self.check_snapshot(number).is_ok() {
-            if inner.core().has_clones(number) {
+            if inner.state().has_clones(number) {
                 return Err(LaneError::InUse(format!("clones hang on snapshot {number}; delete them first")));
             }
             inner.log_control(Control::DeleteSnapshot { number }).await?;
@@ -202,8 +202,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        let core = self.0.core();
-        let found = core.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
+        let state = self.0.state();
+        let found = state.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
@@ -213,10 +213,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint, or any other
     /// error from the checkpoint.
-    pub async fn settle(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    pub async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         self.check_snapshot(number)?;
-        let is_behind = || inner.core().snapshots.get(&number).is_some_and(|snapshot| !snapshot.settled);
+        let is_behind = || inner.state().snapshots.get(&number).is_some_and(|snapshot| !snapshot.settled);
         while is_behind() {
             inner.request(Request::Checkpoint).await?;
             let is_full = is_behind() && inner.background.get().is_full;
@@ -238,7 +238,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         of: VolumeNumber,
     ) -> Result<VolumeNumber, LaneError> {
         let inner = &*self.0;
-        self.settle(number).await?;
+        self.persist_snapshot(number).await?;
         self.try_version(of, number).await?;
         let volume = self.fresh_number(id)?;
         inner.log_control(Control::Clone { volume, id, snapshot: number, of }).await?;
@@ -257,7 +257,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.prepare_restore(number).await?;
         // Closing the gate also excludes new snapshots.
         let _exclusive = self.0.gate.close().await;
-        self.may_restore(number)?;
+        self.check_restore(number)?;
         self.restore_inside(number).await
     }
 
@@ -265,13 +265,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// maps, and completes the deletion of later snapshots.
     ///
     /// # Errors
-    /// The errors of [`Self::settle`], and read errors of the snapshot's maps.
+    /// The errors of [`Self::persist_snapshot`], and read errors of the snapshot's maps.
     pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.settle(number).await?;
+        self.persist_snapshot(number).await?;
         while self.deletion_in_progress_after(number).is_some() {
             self.0.request(Request::Checkpoint).await?;
             // If the round had enough space, only a refused commit or a new deletion can still block the
-            // restore. `may_restore` reports those.
+            // restore. `check_restore` reports those.
             if !self.0.background.get().is_full {
                 break;
             }
@@ -279,7 +279,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 return Err(LaneError::Full);
             }
         }
-        let volumes: Vec<_> = self.0.core().volumes.keys().copied().collect();
+        let volumes: Vec<_> = self.0.state().volumes.keys().copied().collect();
         for volume in volumes {
             match self.try_version(volume, number).await {
                 // Volumes created after the snapshot are left unchanged.
@@ -301,21 +301,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Returns a deleted snapshot later than `number` that a recovery would still find.
     fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
-        let core = self.0.core();
-        let deleted = core.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.is_deleted());
-        deleted.map(|(later, _)| *later).or(core.reclaimed_uncommitted.filter(|later| *later > number))
+        let state = self.0.state();
+        let deleted = state.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.is_deleted());
+        deleted.map(|(later, _)| *later).or(state.reclaimed_uncommitted.filter(|later| *later > number))
     }
 
     /// Checks that no later snapshot than `number` exists, in memory or in the last committed checkpoint.
     /// Reclamation and compaction rely on snapshots forming one line of descent.
-    pub(crate) fn may_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    pub(crate) fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
         if let Some(later) = self.deletion_in_progress_after(number) {
             return Err(LaneError::InUse(format!(
                 "the later snapshot {later} is still being deleted; try again"
             )));
         }
-        let later = self.0.core().snapshots.range(number + 1..).map(|(number, _)| *number).next();
+        let later = self.0.state().snapshots.range(number + 1..).map(|(number, _)| *number).next();
         later.map_or(Ok(()), |later| {
             Err(LaneError::InUse(format!("snapshot {later} is later; delete it first")))
         })
@@ -325,7 +325,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub(crate) async fn restore_inside(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.log_control_inside(Control::Restore { number }).await?;
-        let volumes: Vec<_> = inner.core().volumes.keys().copied().collect();
+        let volumes: Vec<_> = inner.state().volumes.keys().copied().collect();
         for volume in volumes {
             inner.load_inner(volume).await?;
         }
@@ -373,11 +373,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         volume: VolumeNumber,
         snapshot: Option<SnapshotNumber>,
     ) -> Result<Tree, LaneError> {
-        let core = self.0.core();
+        let state = self.0.state();
         match snapshot {
-            None => core.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
+            None => state.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
             Some(number) => {
-                let snapshot = core.snapshots.get(&number).ok_or(LaneError::NoSnapshot)?;
+                let snapshot = state.snapshots.get(&number).ok_or(LaneError::NoSnapshot)?;
                 let held = snapshot.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
                 Ok(held.tree.clone())
             }
@@ -387,13 +387,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the number of the volume with UUID `id`, if it exists.
     #[must_use]
     pub fn number_of(&self, id: VolumeId) -> Option<VolumeNumber> {
-        self.0.core().number_of(id)
+        self.0.state().number_of(id)
     }
 
     /// Returns the size of `volume` in 4 KiB blocks, if it exists.
     #[must_use]
     pub fn blocks(&self, volume: VolumeNumber) -> Option<u64> {
-        self.0.core().volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes))
+        self.0.state().volumes.get(&volume).map(|volume| blocks_of(volume.size_bytes))
     }
 }
 

@@ -11,7 +11,7 @@ use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, GRANULE_BYTES};
 use crate::lane::integrity::scrub::ScrubReport;
 use crate::lane::state::map_diff::Met;
-use crate::lane::state::{Core, SnapshotNumber, Space, VolumeNumber, blocks_of};
+use crate::lane::state::{LaneState, SnapshotNumber, Space, VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::{Node, Slot};
 use crate::map::{Address, Entry, Tree};
@@ -51,7 +51,7 @@ pub struct SnapshotReport {
     /// Bytes stored after compression.
     pub stored_bytes: u64,
     /// True if the snapshot is deleted but not yet reclaimed.
-    pub leaving: bool,
+    pub deleted: bool,
 }
 
 /// The status of a lane.
@@ -68,9 +68,9 @@ pub struct LaneReport {
     /// The part of `physical_bytes` that compaction can release for other lanes.
     pub reclaimable_bytes: u64,
     /// The configured number of replicas.
-    pub copies: u8,
-    /// Segments reserved on the stores for thick volumes. Each takes `copies` chunks.
-    pub promised_segments: u32,
+    pub replicas: u8,
+    /// Segments reserved on the stores for thick volumes. Each takes `replicas` chunks.
+    pub reserved_segments: u32,
     /// Entries in the segment table: segments with chunks, and relocated segments that maps still refer to.
     pub known_segments: usize,
     /// Bytes logged since the last checkpoint.
@@ -130,15 +130,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
     pub fn set_leaves_max(&self, leaves: usize) {
         self.0.leaves_max.set(leaves);
-        self.0.core().shrink(leaves, usize::MAX);
+        self.0.state().shrink(leaves, usize::MAX);
     }
 
     /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {
-        let core = self.0.core();
-        let held = core.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
-        let trees = core.volumes.values().map(|volume| &volume.tree).chain(held.map(|held| &held.tree));
+        let state = self.0.state();
+        let held = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        let trees = state.volumes.values().map(|volume| &volume.tree).chain(held.map(|held| &held.tree));
         let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
         trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
         memory
@@ -150,12 +150,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub fn report(&self) -> LaneReport {
         let chunks = self.0.segments.list().len() as u64;
         let reclaimable_chunks = self.0.reclaimable_chunks(chunks);
-        let core = self.0.core();
-        let volumes = core.volumes.iter().map(|(&number, volume)| {
+        let state = self.0.state();
+        let volumes = state.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = bytes(volume.space);
             let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
-            let held = core.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
-            let may_share = held || origin.is_some() || core.table.shared.len() > 0;
+            let held = state.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
+            let may_share = held || origin.is_some() || state.table.reflinks.len() > 0;
             let reserved_bytes = volume.thick.map_or(0, |thick| {
                 let exclusive = thick.exclusive.max(0) as u64 * GRANULE_BYTES as u64;
                 (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(exclusive)
@@ -172,28 +172,28 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 reserved_bytes,
             }
         });
-        let snapshots = core.snapshots.iter().map(|(&number, snapshot)| {
+        let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
             let spaces = || snapshot.volumes.values().map(|held| bytes(held.space));
             SnapshotReport {
                 number,
                 volumes: snapshot.volumes.iter().map(|(volume, held)| (*volume, held.size_bytes)).collect(),
                 mapped_bytes: spaces().map(|(mapped, _)| mapped).sum(),
                 stored_bytes: spaces().map(|(_, stored)| stored).sum(),
-                leaving: snapshot.is_deleted(),
+                deleted: snapshot.is_deleted(),
             }
         });
         LaneReport {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
-            live_bytes: core.table.live().max(0) as u64 * GRANULE_BYTES as u64,
+            live_bytes: state.table.live().max(0) as u64 * GRANULE_BYTES as u64,
             physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
             reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
-            copies: self.0.segments.stores().len() as u8,
-            promised_segments: self.0.reserved_segments.get(),
-            known_segments: core.table.all().count(),
+            replicas: self.0.segments.stores().len() as u8,
+            reserved_segments: self.0.reserved_segments.get(),
+            known_segments: state.table.all().count(),
             logged_bytes: self.0.shared.logged_bytes.get(),
             backlog: self.0.log().backlog(),
-            compression: core.compression,
+            compression: state.compression,
             scrub: self.0.scrub_report(),
         }
     }
@@ -201,8 +201,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the snapshot numbers in ascending order, and whether any block is reflinked.
     #[must_use]
     pub fn snapshot_numbers(&self) -> (Vec<SnapshotNumber>, bool) {
-        let core = self.0.core();
-        (core.snapshots.keys().copied().collect(), core.table.shared.len() > 0)
+        let state = self.0.state();
+        (state.snapshots.keys().copied().collect(), state.table.reflinks.len() > 0)
     }
 
     /// Returns the bytes that deleting snapshot `number` would free. Reads the map pages in which it differs
@@ -212,14 +212,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::NoSnapshot`], or any error from reading the maps.
     pub async fn exclusive_bytes(&self, number: SnapshotNumber) -> Result<u64, LaneError> {
-        let neighbours = self.0.core().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
+        let neighbours = self.0.state().neighbours_of(number).ok_or(LaneError::NoSnapshot)?;
         let mut exclusive = ExclusiveSpace::default();
         for (volume, this, next, floor) in neighbours {
             self.0
-                .walk(volume, &this, &next, floor, |met| exclusive.meet(met, floor, &self.0.core()))
+                .walk(volume, &this, &next, floor, |met| exclusive.meet(met, floor, &self.0.state()))
                 .await?;
         }
-        Ok(exclusive.bytes(&self.0.core()))
+        Ok(exclusive.bytes(&self.0.state()))
     }
 
     /// Returns the bytes that deleting `volume` would free if its snapshots were retained. Needs no I/O if
@@ -237,12 +237,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however
     /// empty they are, nor do slots that would only return to the lane's own reservation.
     fn reclaimable_chunks(&self, chunks: u64) -> u64 {
-        let segments: Vec<_> = self.core().table.all().map(|(id, _)| id).collect();
+        let segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
         let mut victims = Vec::new();
         self.score(&segments, true, &mut victims);
         let live_bytes = victims.iter().map(|(worth, _)| -worth as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
-        let released = ((victims.len() + self.core().dead.len()) as u64).saturating_sub(needed);
+        let released = ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed);
         let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
         (released * self.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
@@ -250,24 +250,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// See [`Lane::exclusive_bytes_of`].
     pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {
-            let core = self.core();
-            let found = core.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-            let held = core.snapshots.iter().rev().filter_map(|(number, snapshot)| {
+            let state = self.state();
+            let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            let held = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
                 let held = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
                 Some((*number, held.tree.clone()))
             });
             let origin = found.origin.and_then(|(number, of)| {
-                Some((number, core.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
+                Some((number, state.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
             });
             match held.chain(origin).next() {
-                None if core.table.shared.len() == 0 => return Ok(bytes(found.space).1),
-                None => (found.tree.clone(), Tree::at_level(core.shape, 0, Entry::EMPTY), 0),
+                None if state.table.reflinks.len() == 0 => return Ok(bytes(found.space).1),
+                None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), 0),
                 Some((floor, before)) => (found.tree.clone(), before, floor),
             }
         };
         let mut exclusive = ExclusiveSpace::default();
-        self.walk(volume, &this, &before, floor, |met| exclusive.meet(met, floor, &self.core())).await?;
-        Ok(exclusive.bytes(&self.core()))
+        self.walk(volume, &this, &before, floor, |met| exclusive.meet(met, floor, &self.state())).await?;
+        Ok(exclusive.bytes(&self.state()))
     }
 }
 
@@ -280,13 +280,13 @@ struct ExclusiveSpace {
 }
 
 impl ExclusiveSpace {
-    fn meet(&mut self, met: Met, floor: u32, core: &Core) {
+    fn meet(&mut self, met: Met, floor: u32, state: &LaneState) {
         let Met::Block { this, .. } = met else { return };
         if this.is_empty() || this.birth() <= floor {
             return;
         }
         let granules = u64::from(this.granules());
-        if core.table.shared.contains(this.address()) {
+        if state.table.reflinks.contains(this.address()) {
             self.shared.entry(this.address()).or_insert((0, granules)).0 += 1;
         } else {
             self.granules += granules;
@@ -295,8 +295,9 @@ impl ExclusiveSpace {
 
     /// Returns the exclusively owned bytes. A reflinked block counts only if the version holds all of its
     /// references.
-    fn bytes(self, core: &Core) -> u64 {
-        let all = |(address, (met, _)): &(Address, (i64, u64))| core.table.shared.holders(*address) <= *met;
+    fn bytes(self, state: &LaneState) -> u64 {
+        let all =
+            |(address, (met, _)): &(Address, (i64, u64))| state.table.reflinks.holders(*address) <= *met;
         let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();
         (self.granules + shared) * GRANULE_BYTES as u64
     }

@@ -23,7 +23,7 @@ use ashlar_env::Env;
 use crate::chunks::{Chunks, Reservation};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
 use crate::lane::background::Request;
-use crate::lane::state::{Core, SnapshotNumber, VolumeNumber, blocks_of};
+use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 use crate::signal::Signal;
@@ -96,7 +96,7 @@ impl ReserveError {
     /// Converts to a lane error that names the purpose `what` and the size `bytes` of the reservation.
     pub(crate) fn unreserved(self, what: &'static str, bytes: u64) -> LaneError {
         match self {
-            Self::Full(bytes_max) => LaneError::Unreserved { what, bytes, bytes_max },
+            Self::Full(bytes_max) => LaneError::ReservationRefused { what, bytes, bytes_max },
             Self::Failed(error) => error,
         }
     }
@@ -142,7 +142,7 @@ impl Drop for SnapshotReservation<'_> {
     }
 }
 
-impl Core {
+impl LaneState {
     /// Returns true if `volume` exists and is thick.
     pub fn is_thick(&self, volume: VolumeNumber) -> bool {
         self.volumes.get(&volume).is_some_and(|volume| volume.thick.is_some())
@@ -190,7 +190,7 @@ impl Core {
         for (number, volume) in volumes.iter_mut() {
             let Some(thick) = volume.thick.as_mut().filter(|thick| thick.recount) else { continue };
             let held = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(number));
-            if !held && volume.origin.is_none() && table.shared.len() == 0 {
+            if !held && volume.origin.is_none() && table.reflinks.len() == 0 {
                 *thick = Thick { exclusive: volume.space.stored.now(), ..Thick::NOTHING };
             }
         }
@@ -247,8 +247,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn available_in(&self, segments: u32) -> u64 {
         let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
         let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
-        let core = self.core();
-        let taken = core.worst_case_bytes(core.thick_exclusive()).unwrap_or_else(|| core.live_bytes());
+        let state = self.state();
+        let taken = state.worst_case_bytes(state.thick_exclusive()).unwrap_or_else(|| state.live_bytes());
         let room = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
         room - room % BLOCK_BYTES as u64
     }
@@ -257,10 +257,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// nothing needs a reservation.
     fn wanted(&self) -> u32 {
         let more = self.held_bytes.get();
-        let core = self.core();
+        let state = self.state();
         // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
-        let exclusive = if self.is_snapshotting.get() { 0 } else { core.thick_exclusive() };
-        let bytes = core.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| core.live_bytes()));
+        let exclusive = if self.is_snapshotting.get() { 0 } else { state.thick_exclusive() };
+        let bytes = state.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| state.live_bytes()));
         bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
     }
 
@@ -288,13 +288,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// is dropped. The caller must have closed the gate, so this reclaims no space: hosts would wait for it.
     ///
     /// # Errors
-    /// [`LaneError::Unreserved`] if the stores lack the space.
+    /// [`LaneError::ReservationRefused`] if the stores lack the space.
     pub(crate) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
         let lock = self.reserving().await;
         let cutting = SnapshotReservation::new(&self.is_snapshotting);
         let Err(segments) = self.reserve_needed(&lock).await else { return Ok(cutting) };
         drop(cutting);
-        let bytes = self.core().thick_exclusive() * GRANULE_BYTES as u64;
+        let bytes = self.state().thick_exclusive() * GRANULE_BYTES as u64;
         let what = "thick volumes could be overwritten while the snapshot keeps what they hold";
         Err(ReserveError::Full(self.available_in(segments)).unreserved(what, bytes))
     }
@@ -334,7 +334,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         bytes: u64,
     ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
-        if self.reserved_segments.get() == 0 || self.core().is_thick(volume) {
+        if self.reserved_segments.get() == 0 || self.state().is_thick(volume) {
             return Ok(None);
         }
         Ok(Some(self.reserve_bytes(bytes).await?))
@@ -344,14 +344,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn recount_thick(&self) {
         let mut counted = false;
         // Versions that await reclamation may still share blocks.
-        while !self.core().has_pending_deletions() {
-            counted |= self.core().wants_recount();
-            let Some((number, generation)) = self.core().begin_recount() else { break };
+        while !self.state().has_pending_deletions() {
+            counted |= self.state().wants_recount();
+            let Some((number, generation)) = self.state().begin_recount() else { break };
             // If the map is unreadable, only data written from now on counts as exclusive.
             let exclusive = self.volume_exclusive_bytes(number).await.unwrap_or(0);
-            let mut core = self.core();
-            let same = core.generation == generation;
-            if let Some(thick) = core.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
+            let mut state = self.state();
+            let same = state.generation == generation;
+            if let Some(thick) = state.volumes.get_mut(&number).and_then(|volume| volume.thick.as_mut()) {
                 if !same {
                     // A snapshot was taken during the count; retry in the next round.
                     thick.recount = true;

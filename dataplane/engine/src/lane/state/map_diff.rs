@@ -238,7 +238,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn decode(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
         let bytes = self.page(stored).await?;
-        map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Damaged("a page of the map".into()))
+        map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Corrupt("a page of the map".into()))
     }
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use ashlar_env::units::VolumeId;
 
-use crate::format::checkpoint::{HeldState, Root, SnapshotState, VolumeState};
+use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, SegmentId, SegmentKind};
@@ -136,7 +136,7 @@ pub struct DiscardedVersion {
 }
 
 /// The in-memory metadata of a lane: volumes, snapshots and the segment table.
-pub struct Core {
+pub struct LaneState {
     /// The shape of all maps.
     pub shape: Shape,
     /// The volumes by number.
@@ -147,7 +147,7 @@ pub struct Core {
     /// last committed checkpoint.
     pub reclaimed_uncommitted: Option<SnapshotNumber>,
     /// Volume versions that await reclamation.
-    pub leaving: Vec<DiscardedVersion>,
+    pub discarded: Vec<DiscardedVersion>,
     /// The segment table.
     pub table: Table,
     /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
@@ -288,7 +288,7 @@ pub const fn blocks_of(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(BLOCK_BYTES as u64)
 }
 
-impl Core {
+impl LaneState {
     /// Creates the state of an empty lane.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
@@ -297,7 +297,7 @@ impl Core {
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             reclaimed_uncommitted: None,
-            leaving: Vec::new(),
+            discarded: Vec::new(),
             table: Table::default(),
             origins: BTreeMap::new(),
             birth: 1,
@@ -468,10 +468,10 @@ impl Core {
                 self.restoring = false;
                 self.restore(number);
             }
-            Control::Restoring => self.restoring = true,
+            Control::RestoreIntent => self.restoring = true,
             Control::Compress { method } => self.compression = method,
-            Control::Copy { volume, first, ref entries } => self.copy(volume, first, entries)?,
-            Control::Nothing => {}
+            Control::Reflink { volume, first, ref entries } => self.copy(volume, first, entries)?,
+            Control::Noop => {}
         }
         Ok(())
     }
@@ -594,7 +594,7 @@ impl Core {
         let origin = gone.origin.map_or(0, |(snapshot, _)| snapshot);
         let floor = latest.map_or(0, |(number, _)| *number).max(origin);
         let birth = self.birth;
-        self.leaving.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
+        self.discarded.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
         self.generation += 1;
     }
 
@@ -664,7 +664,7 @@ impl Core {
     /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
     #[must_use]
     pub fn has_pending_deletions(&self) -> bool {
-        !self.leaving.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
+        !self.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
     }
 
     /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
@@ -680,8 +680,8 @@ impl Core {
         // Keep the order in which they joined the batch: each is compared with the snapshots that existed
         // then.
         let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
-        let leaving = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
-        let (_, (number, snapshot)) = leaving.min_by_key(|(generation, _)| *generation)?;
+        let discarded = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
+        let (_, (number, snapshot)) = discarded.min_by_key(|(generation, _)| *generation)?;
         let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.saved);
         (saved && snapshot.settled).then_some(*number)
     }
@@ -725,7 +725,7 @@ impl Core {
         self.frozen = None;
         self.settle_counts();
         self.counted.retain(|(since, _)| *since > cut);
-        self.leaving.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
+        self.discarded.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
         for snapshot in self.snapshots.values_mut() {
             if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
                 reclamation.saved |= reclamation.generation <= cut;
@@ -774,15 +774,15 @@ fn fresh(shape: Shape, held: &Held) -> Tree {
     Tree::at_level(shape, held.tree.level(), root)
 }
 
-impl From<&VolumeState> for Space {
-    fn from(state: &VolumeState) -> Self {
-        Self { mapped: Counter::of(state.mapped), stored: Counter::of(state.stored), since: 0 }
+impl From<&VolumeRecord> for Space {
+    fn from(record: &VolumeRecord) -> Self {
+        Self { mapped: Counter::of(record.mapped), stored: Counter::of(record.stored), since: 0 }
     }
 }
 
-impl From<&HeldState> for Space {
-    fn from(state: &HeldState) -> Self {
-        Self { mapped: Counter::of(state.mapped), stored: Counter::of(state.stored), since: 0 }
+impl From<&SnapshotVolumeRecord> for Space {
+    fn from(record: &SnapshotVolumeRecord) -> Self {
+        Self { mapped: Counter::of(record.mapped), stored: Counter::of(record.stored), since: 0 }
     }
 }
 
@@ -810,15 +810,15 @@ pub fn tree_of(shape: Shape, root: Root) -> Tree {
 
 /// Builds the in-memory snapshot from its checkpoint record.
 #[must_use]
-pub fn snapshot_of(shape: Shape, state: &SnapshotState) -> Snapshot {
-    let held = |held: &HeldState| {
+pub fn snapshot_of(shape: Shape, record: &SnapshotRecord) -> Snapshot {
+    let held = |held: &SnapshotVolumeRecord| {
         let tree = tree_of(shape, held.root);
         (
             held.volume,
             Held { origin: held.origin, size_bytes: held.size_bytes, tree, space: Space::from(held) },
         )
     };
-    let volumes = state.volumes.iter().map(held).collect();
-    let phase = if state.leaving { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
+    let volumes = record.volumes.iter().map(held).collect();
+    let phase = if record.deleted { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
     Snapshot { volumes, generation: 0, settled: true, phase }
 }

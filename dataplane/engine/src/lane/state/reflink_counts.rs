@@ -12,13 +12,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::format::checkpoint::SharedState;
+use crate::format::checkpoint::ReflinkRecord;
 use crate::lane::state::barrier_counter::Counter;
 use crate::map::{Address, Entry};
 
 /// The reference counts of all reflinked blocks.
 #[derive(Default)]
-pub struct Shared(BTreeMap<Address, Block>);
+pub struct ReflinkCounts(BTreeMap<Address, Block>);
 
 struct Block {
     granules: u8,
@@ -53,7 +53,7 @@ impl Block {
     }
 }
 
-impl Shared {
+impl ReflinkCounts {
     /// Returns the number of tracked blocks.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -113,13 +113,13 @@ impl Shared {
     }
 
     /// Returns the reference counts at the barrier, for the running checkpoint to persist.
-    pub fn at_barrier(&self) -> impl Iterator<Item = SharedState> {
+    pub fn at_barrier(&self) -> impl Iterator<Item = ReflinkRecord> {
         let kept = self.0.iter().filter(|(_, block)| block.copies.at_barrier() > 0);
-        kept.map(|(&address, block)| SharedState {
+        kept.map(|(&address, block)| ReflinkRecord {
             address,
             granules: block.granules,
             original: block.original.at_barrier() > 0,
-            copies: block.copies.at_barrier() as u32,
+            count: block.copies.at_barrier() as u32,
         })
     }
 
@@ -129,9 +129,9 @@ impl Shared {
     }
 
     /// Adds a block loaded from a checkpoint.
-    pub fn restore(&mut self, state: SharedState) {
-        let (original, copies) = (Counter::of(i64::from(state.original)), Counter::of(state.copies.into()));
-        self.0.insert(state.address, Block { granules: state.granules, original, copies });
+    pub fn restore(&mut self, record: ReflinkRecord) {
+        let (original, copies) = (Counter::of(i64::from(record.original)), Counter::of(record.count.into()));
+        self.0.insert(record.address, Block { granules: record.granules, original, copies });
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
 
     /// A reference count change. Liveness on each side of the barrier must not depend on the reporting order.
     #[derive(Clone, Copy, Debug)]
-    enum Told {
+    enum DeltaEvent {
         Copy,
         ReleaseCopy(bool),
         ReleaseOriginal(bool),
@@ -156,30 +156,30 @@ mod tests {
     proptest! {
         #[test]
         fn a_stored_block_is_live_while_it_is_referenced(
-            told in proptest::collection::vec(prop_oneof![
-                Just(Told::Copy), any::<bool>().prop_map(Told::ReleaseCopy), any::<bool>().prop_map(Told::ReleaseOriginal)
+            event in proptest::collection::vec(prop_oneof![
+                Just(DeltaEvent::Copy), any::<bool>().prop_map(DeltaEvent::ReleaseCopy), any::<bool>().prop_map(DeltaEvent::ReleaseOriginal)
             ], 1..12),
             cut in 0usize..12,
             late in any::<u16>(),
         ) {
-            let mut shared = Shared::default();
+            let mut shared = ReflinkCounts::default();
             // The block was written before the barrier, so it starts out live on both sides.
             let mut live = (1, 0);
             let (mut original, mut copies) = (1, 0);
             let mut later = Vec::new();
             let mut held_at_barrier = None;
-            for (at, told) in told.into_iter().enumerate() {
+            for (at, event) in event.into_iter().enumerate() {
                 if at == cut { held_at_barrier = Some((original, copies)); }
                 let within = at < cut;
                 let mut note = |change: Change| { live.0 += change.0; live.1 += change.1; };
-                let (released, held_back) = match told {
-                    Told::Copy if original + copies > 0 => {
+                let (released, held_back) = match event {
+                    DeltaEvent::Copy if original + copies > 0 => {
                         note(shared.take(entry(), within, true));
                         copies += 1;
                         continue;
                     }
-                    Told::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().reflinked(2), late) }
-                    Told::ReleaseOriginal(late) if original > 0 => { original -= 1; (entry(), late) }
+                    DeltaEvent::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().reflinked(2), late) }
+                    DeltaEvent::ReleaseOriginal(late) if original > 0 => { original -= 1; (entry(), late) }
                     _ => continue,
                 };
                 if held_back && within && late & (1 << at) != 0 {
@@ -196,7 +196,7 @@ mod tests {
             let at_barrier = held_at_barrier.unwrap_or((original, copies));
             prop_assert_eq!(live.0, i64::from(at_barrier.0 + at_barrier.1 > 0));
             prop_assert_eq!(live.0 + live.1, i64::from(original + copies > 0));
-            let kept: Vec<_> = shared.at_barrier().map(|kept| (i64::from(kept.original), i64::from(kept.copies))).collect();
+            let kept: Vec<_> = shared.at_barrier().map(|kept| (i64::from(kept.original), i64::from(kept.count))).collect();
             prop_assert_eq!(kept, if at_barrier.1 > 0 { vec![at_barrier] } else { vec![] });
             shared.settle();
             prop_assert_eq!(shared.len(), usize::from(copies > 0));

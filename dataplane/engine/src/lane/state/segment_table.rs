@@ -10,10 +10,10 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use crate::format::translation::{Parts, Runs};
+use crate::format::translation::{Runs, Targets};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::state::barrier_counter::Counter;
-use crate::lane::state::reflink_counts::{Change, Shared};
+use crate::lane::state::reflink_counts::{Change, ReflinkCounts};
 use crate::map::{Address, Entry};
 
 /// The physical location of a segment's data.
@@ -24,7 +24,7 @@ pub enum Location {
     /// Relocated to other segments.
     Relocated {
         /// The relocation targets and the granules moved to each; empty if no data was live.
-        parts: Parts,
+        parts: Targets,
         /// The mapping from positions in this segment to addresses in the targets.
         runs: Rc<Runs>,
     },
@@ -56,13 +56,13 @@ pub struct Table {
     /// Relocation targets whose index could not be read. They stay listed by their sources.
     unindexed: BTreeSet<SegmentId>,
     /// Reference counts of reflinked blocks.
-    pub shared: Shared,
+    pub reflinks: ReflinkCounts,
     /// Live granules in all segments.
     live: i64,
     /// Segments added, removed, relocated or sealed since [`Table::save`].
     changed: BTreeSet<SegmentId>,
     /// The first accounting inconsistency detected. It means that a map or the table itself is corrupt.
-    damage: Option<String>,
+    corruption: Option<String>,
 }
 
 /// Entries collected for release in one later step.
@@ -71,14 +71,14 @@ pub struct Released {
     /// Unshared granules, by segment.
     granules: FxHashMap<SegmentId, i64>,
     /// Entries of reflinked blocks, which need their reference counts updated.
-    shared: Vec<Entry>,
+    reflinks: Vec<Entry>,
 }
 
 impl Released {
     /// Returns true if no entry has been collected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.granules.is_empty() && self.shared.is_empty()
+        self.granules.is_empty() && self.reflinks.is_empty()
     }
 
     /// Merges `other` into this set.
@@ -86,7 +86,7 @@ impl Released {
         for (segment, granules) in other.granules {
             *self.granules.entry(segment).or_default() += granules;
         }
-        self.shared.extend(other.shared);
+        self.reflinks.extend(other.reflinks);
     }
 }
 
@@ -133,11 +133,11 @@ impl Table {
         self.segments.get(&id).is_some_and(|segment| matches!(segment.place, Location::Here))
     }
 
-    /// Returns true if there are more than `hosted_part` relocated segments per segment with chunks.
+    /// Returns true if there are more than `relocated_ratio_max` relocated segments per segment with chunks.
     #[must_use]
-    pub fn is_long(&self, hosted_part: usize) -> bool {
+    pub fn is_long(&self, relocated_ratio_max: usize) -> bool {
         let here = self.segments.values().filter(|segment| matches!(segment.place, Location::Here)).count();
-        self.segments.len() - here > here * hosted_part
+        self.segments.len() - here > here * relocated_ratio_max
     }
 
     /// Marks the table as captured by a full checkpoint: records the live counts and clears the change set.
@@ -184,14 +184,14 @@ impl Table {
     /// reflink, and `written_within` if it includes the write of the block.
     pub fn take_copy(&mut self, entry: Entry, within: bool, written_within: bool) {
         if !entry.is_empty() {
-            let change = self.shared.take(entry, within, written_within);
+            let change = self.reflinks.take(entry, within, written_within);
             self.change_shared(entry, change);
         }
     }
 
     /// Drops a reference to `entry`. `within` is true if the running checkpoint includes the change.
     pub fn release(&mut self, entry: Entry, within: bool) {
-        match self.shared.release(entry, within) {
+        match self.reflinks.release(entry, within) {
             Some(change) => self.change_shared(entry, change),
             None => self.change(entry, -i64::from(entry.granules()), within),
         }
@@ -205,8 +205,8 @@ impl Table {
     /// Adds `entry` to `released` for later release. An entry that is unshared now stays unshared until then,
     /// because only blocks visible in a volume can be reflinked.
     pub fn note(&self, released: &mut Released, entry: Entry) {
-        if self.shared.contains(entry.address()) {
-            released.shared.push(entry);
+        if self.reflinks.contains(entry.address()) {
+            released.reflinks.push(entry);
         } else {
             *released.granules.entry(entry.address().segment).or_default() += i64::from(entry.granules());
         }
@@ -217,7 +217,7 @@ impl Table {
         for (segment, granules) in &released.granules {
             self.count(*segment, -granules, within);
         }
-        for entry in &released.shared {
+        for entry in &released.reflinks {
             self.release(*entry, within);
         }
     }
@@ -231,22 +231,22 @@ impl Table {
     fn count(&mut self, id: SegmentId, by: i64, within: bool) {
         let Some(segment) = self.segments.get_mut(&id) else {
             let what = || format!("a map names segment {}, which is not there", id.0);
-            self.damage.get_or_insert_with(what);
+            self.corruption.get_or_insert_with(what);
             return;
         };
         segment.live.add(by, within);
         self.live += by;
         if segment.live.now() < 0 {
             let what = || format!("maps name more of segment {} than is counted as live", id.0);
-            self.damage.get_or_insert_with(what);
+            self.corruption.get_or_insert_with(what);
         }
     }
 
     /// Returns the first accounting inconsistency, if any. Live counts are unreliable after one, so no chunk
     /// may be deleted.
     #[must_use]
-    pub fn damage(&self) -> Option<&str> {
-        self.damage.as_deref()
+    pub fn corruption(&self) -> Option<&str> {
+        self.corruption.as_deref()
     }
 
     /// Folds the changes made after the checkpoint barrier into the base value of every counter.
@@ -254,7 +254,7 @@ impl Table {
         for segment in self.segments.values_mut() {
             segment.live.settle();
         }
-        self.shared.settle();
+        self.reflinks.settle();
     }
 
     /// Returns the source segments whose data has been relocated to `target`.
@@ -304,7 +304,7 @@ impl Table {
 
     /// Records that the data of segment `source` is now at the locations in `runs`.
     pub fn move_to(&mut self, source: SegmentId, runs: Runs) {
-        let mut parts = runs.parts();
+        let mut parts = runs.targets();
         let unindexed = self.unindexed.iter().filter(|target| self.sources(**target).contains(&source));
         parts.extend(unindexed.map(|target| (*target, 1)));
         let segment = self.get_mut(source).expect("a relocation source is in the table");

@@ -64,13 +64,13 @@ fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
         let disk = groups.disk(GROUP, volume(), 4096).unwrap();
         let lane = groups.lane(GROUP).unwrap();
         let snapshot = lane.snapshot().await.unwrap();
-        lane.settle(snapshot).await.unwrap();
+        lane.persist_snapshot(snapshot).await.unwrap();
         // Keep writing, so that incremental checkpoints follow the last full checkpoint.
         for nth in 0..60 {
             disk.write(nth * 4096, world.block(nth as u8), Durability::Fua).await.unwrap();
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(500))).await;
         }
-        assert!(lane.activity().amended > 1, "{:?}", lane.activity());
+        assert!(lane.activity().incremental_checkpoints > 1, "{:?}", lane.activity());
         let text = world.dump(What::Checkpoint(GROUP, 0)).await;
         for words in [
             "part in segment",

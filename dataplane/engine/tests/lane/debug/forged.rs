@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use ashlar_codec::crc32c;
 use ashlar_engine::debug::Found;
-use ashlar_engine::format::checkpoint::{Root, SegmentState, State};
+use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
 use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
@@ -100,7 +100,7 @@ async fn other_serves(world: &World, groups: &SimGroups) -> bool {
             return false;
         }
     }
-    groups.lane(OTHER).unwrap().check().await.unwrap().is_sound()
+    groups.lane(OTHER).unwrap().check().await.unwrap().is_valid()
 }
 
 fn pool() -> BufPool {
@@ -111,7 +111,7 @@ fn pool() -> BufPool {
 fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
     let done = on(Some(&sound()), |world| async move {
         let (at, mut state) = world.checkpoint();
-        let is_data = |segment: &&mut SegmentState| segment.kind == SegmentKind::Log && segment.live > 0;
+        let is_data = |segment: &&mut SegmentRecord| segment.kind == SegmentKind::Log && segment.live > 0;
         state.segments.iter_mut().filter(is_data).for_each(|segment| segment.id.0 += 1000);
         world.put(at, &state).await;
         let named = "which is not there";
@@ -124,7 +124,7 @@ fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
         // Overwrite existing blocks, so that the next checkpoint releases them.
         fill(&world, &groups, GROUP, 80..90, 3).await;
         let closed = groups.lane(GROUP).unwrap().close().await;
-        assert!(matches!(&closed, Err(LaneError::Damaged(what)) if what.contains(named)), "{closed:?}");
+        assert!(matches!(&closed, Err(LaneError::Corrupt(what)) if what.contains(named)), "{closed:?}");
         assert!(other_serves(&world, &groups).await);
         groups.close().await;
         drop((disk, groups));
@@ -162,7 +162,7 @@ fn spoil_origin(rng: &mut Prng, origin: &mut Option<(u32, u32)>) {
 }
 
 /// Mutates one random field of a checkpoint.
-fn spoil(rng: &mut Prng, state: &mut State) {
+fn spoil(rng: &mut Prng, state: &mut Checkpoint) {
     let (volumes, snapshots, segments) = (state.volumes.len(), state.snapshots.len(), state.segments.len());
     let (volume, snapshot, segment) = (rng.index(volumes), rng.index(snapshots), rng.index(segments));
     let volume = &mut state.volumes[volume];
@@ -183,7 +183,7 @@ fn spoil(rng: &mut Prng, state: &mut State) {
         11 => spoil_origin(rng, &mut volume.origin),
         12..=14 => volume.root.page = spoil_entry(rng, volume.root.page),
         15 => spoil_u32(rng, &mut snapshot.number),
-        16 => snapshot.leaving = true,
+        16 => snapshot.deleted = true,
         17 => drop(snapshot.volumes.pop()),
         18 => {
             let held = rng.index(snapshot.volumes.len());
@@ -197,14 +197,14 @@ fn spoil(rng: &mut Prng, state: &mut State) {
         }
         19 => spoil_u32(rng, &mut segment.id.0),
         20 => segment.kind = SegmentKind::of(1 + rng.below(4) as u8).unwrap(),
-        21 => segment.hosts = Some((0..rng.below(3)).map(|_| SegmentId(odd(rng, 3) as u32)).collect()),
+        21 => segment.targets = Some((0..rng.below(3)).map(|_| SegmentId(odd(rng, 3) as u32)).collect()),
         22 => segment.sealed = Some(odd(rng, 4096) as u32),
         23 => spoil_u32(rng, &mut segment.birth),
         24 => segment.live = odd(rng, 64) as i64,
         25 => drop(state.segments.pop()),
-        26 => state.shared.clear(),
-        27 => state.shared.iter_mut().for_each(|block| spoil_u32(rng, &mut block.copies)),
-        28 => state.shared.iter_mut().for_each(|block| spoil_u32(rng, &mut block.address.segment.0)),
+        26 => state.reflinks.clear(),
+        27 => state.reflinks.iter_mut().for_each(|block| spoil_u32(rng, &mut block.count)),
+        28 => state.reflinks.iter_mut().for_each(|block| spoil_u32(rng, &mut block.address.segment.0)),
         _ => state.thick.push(volume.number),
     }
 }
@@ -253,7 +253,7 @@ async fn use_all(world: &World, groups: &SimGroups) {
         let _ = lane.restore(snapshot.number).await;
         let _ = lane.delete_snapshot(snapshot.number).await;
     }
-    let _ = lane.make_space().await;
+    let _ = lane.reclaim_space().await;
     let _ = lane.check().await;
     for volume in lane.report().volumes {
         let _ = lane.delete_volume(volume.number).await;

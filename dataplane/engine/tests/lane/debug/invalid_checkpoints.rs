@@ -1,7 +1,7 @@
 //! Checkpoints with valid checksums but impossible contents. Recovery reports corruption and modifies
 //! nothing.
 
-use ashlar_engine::format::checkpoint::{SnapshotState, State};
+use ashlar_engine::format::checkpoint::{Checkpoint, SnapshotRecord};
 use ashlar_engine::format::control::Control;
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::lane_set::LaneSet;
@@ -16,16 +16,17 @@ const ALIGN: usize = 512;
 
 impl World {
     /// Returns the device offset, in bytes, and the contents of the newest checkpoint.
-    pub fn checkpoint(&self) -> (usize, State) {
+    pub fn checkpoint(&self) -> (usize, Checkpoint) {
         let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
-        let all = (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, State::decode(&bytes[at..])?)));
+        let all =
+            (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, Checkpoint::decode(&bytes[at..])?)));
         let all = all.filter(|(_, state)| state.lane.key == GROUP);
         // Pick the first of the two duplicate records.
         all.rev().max_by_key(|(_, state)| state.sequence).expect("there is one")
     }
 
     /// Overwrites the checkpoint at byte `at` with `state` and its duplicate record.
-    pub async fn put(&self, at: usize, state: &State) {
+    pub async fn put(&self, at: usize, state: &Checkpoint) {
         let mut bytes = state.encode();
         bytes.resize(bytes.len().next_multiple_of(ALIGN), 0);
         self.overwrite(at as u64, &[&bytes[..], &bytes[..]].concat()).await;
@@ -75,7 +76,7 @@ fn a_checkpoint_that_says_what_cannot_be_is_damaged() {
     run(|world| async move {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
-        let digest = |digest: Vec<u8>| State { digest, ..state.clone() };
+        let digest = |digest: Vec<u8>| Checkpoint { delta: digest, ..state.clone() };
         let mut short = state.clone();
         short.volumes[0].size_bytes = u64::MAX;
         let mut high = state.clone();
@@ -91,7 +92,7 @@ fn a_checkpoint_that_says_what_cannot_be_is_damaged() {
             world.put(at, &state).await;
             let before = world.hash();
             let started = world.start().await;
-            assert!(matches!(started, Err(LaneError::Damaged(_))), "{what}: {started:?}");
+            assert!(matches!(started, Err(LaneError::Corrupt(_))), "{what}: {started:?}");
             assert_eq!(world.hash(), before, "{what}");
         }
         world.put(at, &digest(clear(1, 3, 9))).await;
@@ -107,19 +108,19 @@ fn a_group_is_served_whose_snapshots_were_cut_in_another_order() {
         let (at, state) = world.checkpoint();
         let changes = [4, 3].map(|number| control(&Control::Snapshot { number }));
         let digest = [&changes[0][..], &clear(1, 3, 9), &changes[1]].concat();
-        world.put(at, &State { digest, ..state }).await;
+        world.put(at, &Checkpoint { delta: digest, ..state }).await;
         let groups = world.opened().await.unwrap();
         let lane = groups.lane(GROUP).unwrap();
         assert_eq!(lane.diff(1, 3, Some(4), 0, 9).await.unwrap(), (vec![], None));
         assert_eq!(lane.diff(1, 3, None, 0, 9).await.unwrap(), (vec![(3, 9)], None));
-        assert!(lane.check().await.unwrap().is_sound());
+        assert!(lane.check().await.unwrap().is_valid());
         world.thin_out(&groups).await;
         world.wear(&groups).await;
-        assert!(lane.check().await.unwrap().is_sound(), "once segments were compacted");
+        assert!(lane.check().await.unwrap().is_valid(), "once segments were compacted");
         assert_eq!(lane.snapshot().await, Ok(5));
         for number in [4, 1, 3, 5] {
             lane.delete_snapshot(number).await.unwrap();
-            assert!(lane.check().await.unwrap().is_sound(), "without {number}");
+            assert!(lane.check().await.unwrap().is_valid(), "without {number}");
         }
     });
 }
@@ -140,7 +141,7 @@ async fn saved_in_another_order(world: &World) -> LaneSet<SimEnv, SimDisk> {
     disk.write(ALONE * 4096, world.block(98), Durability::Fua).await.unwrap();
     groups.close().await;
     let (at, mut state) = world.checkpoint();
-    let later = SnapshotState { number: 2, ..state.snapshots[0].clone() };
+    let later = SnapshotRecord { number: 2, ..state.snapshots[0].clone() };
     state.snapshots.push(later);
     assert_eq!(state.birth, 2);
     world.put(at, &state).await;
@@ -155,7 +156,7 @@ fn what_a_later_snapshot_holds_stays_where_the_order_was_another() {
         for number in [1, 2] {
             lane.delete_snapshot(number).await.unwrap();
             let report = lane.check().await.unwrap();
-            assert!(report.is_sound(), "without {number}: {report:?}");
+            assert!(report.is_valid(), "without {number}: {report:?}");
         }
         assert_eq!(lane.snapshot().await, Ok(3));
     });
@@ -180,6 +181,6 @@ fn compaction_keeps_what_was_written_after_snapshots_in_another_order() {
         }
         assert!(world.read(&disk, ALONE).await == world.block(98)[..], "its page was compacted");
         let report = lane.check().await.unwrap();
-        assert_eq!(report.damaged, Vec::<String>::new());
+        assert_eq!(report.corruptions, Vec::<String>::new());
     });
 }

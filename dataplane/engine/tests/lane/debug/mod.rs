@@ -110,7 +110,7 @@ impl World {
         for block in (20..60).step_by(2) {
             disk.write(block * 4096, self.block(99), Durability::Fua).await.unwrap();
         }
-        groups.lane(GROUP).unwrap().make_space().await.unwrap();
+        groups.lane(GROUP).unwrap().reclaim_space().await.unwrap();
     }
 
     /// Overwrites blocks 64 to 191 with several times the device capacity, then verifies them.

@@ -42,7 +42,7 @@ fn a_whole_store_has_no_damage() {
     run(|world| async move {
         world.fill(true).await;
         let report = world.scrubbed().await;
-        assert_eq!(report.damages, vec![]);
+        assert_eq!(report.corruptions, vec![]);
         assert_eq!((report.passes, report.segments), (1, report.segments_done), "{report:?}");
         // 80 blocks of 4 KiB, plus their metadata.
         assert!(report.bytes > 80 * 4096, "{report:?}");
@@ -81,7 +81,7 @@ fn it_tells_how_far_it_has_come() {
         world.flip(at).await;
         lane.scrub(FAST).await;
         let progress = lane.scrub_progress();
-        assert!(progress.ended > Some(ended) && progress.damaged == 1, "{progress:?}");
+        assert!(progress.ended > Some(ended) && progress.corruptions == 1, "{progress:?}");
     });
 }
 
@@ -95,11 +95,11 @@ fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
         let lane = groups.lane(GROUP).unwrap();
         lane.scrub(FAST).await;
         let report = lane.report().scrub;
-        let [found] = &report.damages[..] else { panic!("{report:?}") };
+        let [found] = &report.corruptions[..] else { panic!("{report:?}") };
         assert_eq!((found.volume, found.block), (Some(volume()), Some(30)), "{found:?}");
         world.flip(at).await;
         lane.scrub(FAST).await;
-        assert_eq!(lane.report().scrub.damages, vec![]);
+        assert_eq!(lane.report().scrub.corruptions, vec![]);
 
         // Corrupt a block that only the snapshot references, and one that the next write leaves unreferenced.
         let (held, replaced) = (world.find(25), world.find(100 + 31));
@@ -113,7 +113,7 @@ fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
             .unwrap();
         lane.scrub(FAST).await;
         let report = lane.report().scrub;
-        let blocks: Vec<_> = report.damages.iter().map(|found| found.block).collect();
+        let blocks: Vec<_> = report.corruptions.iter().map(|found| found.block).collect();
         assert_eq!((blocks, report.passes), (vec![Some(25)], 3), "{report:?}");
         groups.close().await;
     });
@@ -132,8 +132,8 @@ fn damaged_headers_and_pages_are_found() {
             world.flip(at).await;
             lane.scrub(FAST).await;
             let report = lane.report().scrub;
-            assert_eq!(report.damages.len(), 1, "{report:?}");
-            assert_eq!(report.damages[0].byte, segment_byte, "{report:?}");
+            assert_eq!(report.corruptions.len(), 1, "{report:?}");
+            assert_eq!(report.corruptions[0].byte, segment_byte, "{report:?}");
             world.flip(at).await;
         }
         groups.close().await;
@@ -147,8 +147,8 @@ fn unreadable_sectors_are_found() {
         let at = world.find(100 + 40);
         world.control.break_sectors(world.disk, at / 512 * 512, 512);
         let report = world.scrubbed().await;
-        assert!(report.damages.iter().any(|found| found.block == Some(40)), "{report:?}");
-        assert!(report.damages.len() < 4, "only what lies there: {report:?}");
+        assert!(report.corruptions.iter().any(|found| found.block == Some(40)), "{report:?}");
+        assert!(report.corruptions.len() < 4, "only what lies there: {report:?}");
     });
 }
 
@@ -173,11 +173,11 @@ fn it_keeps_to_its_rate_beside_writers_and_compaction() {
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(50))).await;
         }
         let report = lane.report().scrub;
-        assert_eq!(report.damages, vec![]);
+        assert_eq!(report.corruptions, vec![]);
         let seconds = world.env.now().since(began).as_secs_f64();
         assert!(report.bytes as f64 <= (seconds + 1.0) * rate as f64, "{} in {seconds} s", report.bytes);
         lane.scrub(FAST).await;
-        assert_eq!(lane.report().scrub.damages, vec![]);
+        assert_eq!(lane.report().scrub.corruptions, vec![]);
         assert!(round > 40, "the device was filled several times: {round}");
         let buf = world.env.buffers().alloc(4096).await;
         let read = disk.read(5 * 4096, buf).await.unwrap();
@@ -195,7 +195,7 @@ async fn compact_beside_damage(world: &World) {
     world.wear(&groups).await;
     lane.scrub(FAST).await;
     let report = lane.report().scrub;
-    let found: Vec<_> = report.damages.iter().map(|found| found.block).collect();
+    let found: Vec<_> = report.corruptions.iter().map(|found| found.block).collect();
     assert_eq!(found, vec![Some(35)], "{report:?}");
     let disk = groups.disk(GROUP, volume(), 4096).unwrap();
     for block in [33, 37, 59] {
@@ -259,11 +259,11 @@ fn what_is_still_written_is_verified_too() {
             world.flip(at).await;
             lane.scrub(FAST).await;
             let report = lane.report().scrub;
-            let blocks: Vec<_> = report.damages.iter().map(|found| found.block).collect();
+            let blocks: Vec<_> = report.corruptions.iter().map(|found| found.block).collect();
             assert_eq!(blocks, [block], "{report:?}");
             world.flip(at).await;
             lane.scrub(FAST).await;
-            assert_eq!(lane.report().scrub.damages, vec![]);
+            assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
         let slots = world.dump(What::Slots).await;
         assert!(!slots.contains("sealed"), "it takes no space: {slots}");

@@ -59,6 +59,6 @@ fn a_snapshot_whose_map_cannot_be_read_can_be_deleted() {
         world.wear(&groups).await;
         assert_eq!(lane.snapshot_numbers().0, [1]);
         let report = lane.check().await.unwrap();
-        assert_eq!(report.damaged, Vec::<String>::new());
+        assert_eq!(report.corruptions, Vec::<String>::new());
     });
 }

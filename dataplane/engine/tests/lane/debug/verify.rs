@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use ashlar_engine::lane::{Damage, LaneConfig, Verified};
+use ashlar_engine::lane::{Corruption, LaneConfig, VerifyReport};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
@@ -25,15 +25,15 @@ async fn open(world: &World) -> LaneSet<SimEnv, SimDisk> {
     groups
 }
 
-async fn verified(groups: &LaneSet<SimEnv, SimDisk>) -> Verified {
+async fn verified(groups: &LaneSet<SimEnv, SimDisk>) -> VerifyReport {
     let report = RefCell::default();
     groups.lane(GROUP).unwrap().verify(FAST, &report).await.unwrap();
     report.into_inner()
 }
 
-fn one(report: &Verified) -> &Damage {
-    let [damage] = &report.damages[..] else { panic!("{report:?}") };
-    assert!(!report.is_sound());
+fn one(report: &VerifyReport) -> &Corruption {
+    let [damage] = &report.corruptions[..] else { panic!("{report:?}") };
+    assert!(!report.is_valid());
     damage
 }
 
@@ -43,7 +43,7 @@ fn a_whole_group_is_sound_and_its_counts_are_judged() {
         world.fill(true).await;
         let groups = open(&world).await;
         let report = verified(&groups).await;
-        assert!(report.is_sound() && report.damages.is_empty(), "{report:?}");
+        assert!(report.is_valid() && report.corruptions.is_empty(), "{report:?}");
         // 40 blocks in the snapshot, and 40 written after it.
         assert_eq!(report.blocks, 80);
         assert!(report.pages > 0 && report.counted > 2 && report.bytes > 80 * 4096, "{report:?}");
@@ -57,7 +57,7 @@ fn a_wrong_count_is_named() {
         world.fill(true).await;
         let groups = open(&world).await;
         let report = verified(&groups).await;
-        assert!(report.is_sound() && report.counted > 0, "{report:?}");
+        assert!(report.is_valid() && report.counted > 0, "{report:?}");
         let lane = groups.lane(GROUP).unwrap();
         let segment = lane.miscount(3).expect("a segment is complete");
         let report = verified(&groups).await;
@@ -83,7 +83,7 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
             let found = one(&report);
             assert_eq!((found.volume, found.blocks.clone()), (Some(volume()), block..=block), "{found:?}");
             assert_eq!((found.snapshot, found.in_volume), (snapshot, in_volume), "{found:?}");
-            let place = found.place.expect("it lies somewhere");
+            let place = found.location.expect("it lies somewhere");
             assert_eq!(world.data_start(place.segment.0).await + u64::from(place.byte), at, "{found:?}");
             let (device, slot) = place.slot.expect("it is on a device");
             assert_eq!(device, uuid::Uuid::from_u128(1));
@@ -91,10 +91,10 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
             let line = slots.lines().find(|line| line.contains(&format!("/0/{} ", place.segment.0))).unwrap();
             assert_eq!(line.split_whitespace().nth(1), Some(&*slot.to_string()), "{slots}");
             // The lane records the corruption, and clears the record once the block is valid again.
-            assert_eq!(lane.report().scrub.damages.len(), 1);
+            assert_eq!(lane.report().scrub.corruptions.len(), 1);
             world.flip(at + 700).await;
-            assert!(verified(&groups).await.is_sound());
-            assert_eq!(lane.report().scrub.damages, vec![]);
+            assert!(verified(&groups).await.is_valid());
+            assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
         groups.close().await;
     });
@@ -111,9 +111,9 @@ fn a_damaged_page_is_named_with_the_blocks_behind_it() {
         let report = verified(&groups).await;
         let found = one(&report);
         assert!(found.is_page && found.blocks.contains(&30), "{found:?}");
-        assert_eq!(found.place.map(|place| (place.segment.0, place.byte)), Some((map, 64)), "{found:?}");
+        assert_eq!(found.location.map(|place| (place.segment.0, place.byte)), Some((map, 64)), "{found:?}");
         world.flip(at).await;
-        assert!(verified(&groups).await.is_sound());
+        assert!(verified(&groups).await.is_valid());
         groups.close().await;
     });
 }
@@ -132,7 +132,7 @@ fn what_cannot_be_read_and_what_was_just_written_is_found_as_well() {
         world.flip(other + 1).await;
         world.control.break_sectors(world.disk, world.find(140) / 512 * 512, 512);
         let report = verified(&groups).await;
-        let mut blocks: Vec<_> = report.damages.iter().map(|found| *found.blocks.start()).collect();
+        let mut blocks: Vec<_> = report.corruptions.iter().map(|found| *found.blocks.start()).collect();
         blocks.sort_unstable();
         assert_eq!(blocks, [7, 40, 70], "{report:?}");
         groups.lane(GROUP).unwrap().abandon().await;
@@ -145,7 +145,7 @@ fn it_keeps_to_its_rate_and_can_be_dropped_at_any_time() {
         world.fill(true).await;
         let groups = open(&world).await;
         let lane = groups.lane(GROUP).unwrap();
-        let (env, report) = (world.env.clone(), RefCell::<Verified>::default());
+        let (env, report) = (world.env.clone(), RefCell::<VerifyReport>::default());
         let began = env.now();
         lane.verify(1 << 20, &report).await.unwrap();
         let least = Duration::from_nanos((report.borrow().bytes * 1_000_000_000) >> 20);
@@ -160,7 +160,7 @@ fn it_keeps_to_its_rate_and_can_be_dropped_at_any_time() {
             };
             std::future::poll_fn(either).await.unwrap();
         }
-        assert!(verified(&groups).await.is_sound());
+        assert!(verified(&groups).await.is_valid());
         groups.close().await;
     });
 }

@@ -133,7 +133,7 @@ fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64
         ..DiskGeometry::of_bytes(((96 * 64) << 10) + (64 << 10))
     };
     let mut config = tiny(seed);
-    config.free_part = [64, 256][rng.below(2) as usize];
+    config.free_share_min = [64, 256][rng.below(2) as usize];
     change(&mut config);
     let control = sim.control();
     let world = World::new(&control, config, geometry);

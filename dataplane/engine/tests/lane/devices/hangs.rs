@@ -100,11 +100,11 @@ fn to_make_copies_ends_though_the_device_begins_to_hang() {
         let _ = lane.rebuild(|_, _| trouble.hangs.set(true)).await;
         let took = env.now().since(begun);
         assert!(took < PATIENCE, "{took:?}");
-        let short = lane.copies().segments_short;
+        let short = lane.replication_status().degraded_segments;
         assert!(short > 0);
         trouble.hangs.set(false);
         make_copies(&env, &lane).await;
-        assert!(lane.copies().segments_short < short);
+        assert!(lane.replication_status().degraded_segments < short);
         volume.check(&lane).await;
     });
 }
@@ -136,10 +136,10 @@ fn copies_are_made_though_another_device_hangs() {
         let _ = lane.rebuild(|_, _| {}).await;
         let took = env.now().since(begun);
         assert!(took < PATIENCE, "{took:?}");
-        assert!(lane.copies().repaired > 0);
+        assert!(lane.replication_status().repaired > 0);
         world.troubles[0].hangs.set(false);
         make_copies(&env, &lane).await;
-        assert_eq!(lane.copies().segments_short, 0);
+        assert_eq!(lane.replication_status().degraded_segments, 0);
         volume.check(&lane).await;
     });
 }
@@ -165,7 +165,7 @@ fn a_start_goes_on_without_a_device_that_hangs() {
             world.restart(Crash::Power);
             let (lane, _) = world.open().await.unwrap();
             make_copies(&env, &lane).await;
-            assert_eq!(lane.copies().segments_short, 0);
+            assert_eq!(lane.replication_status().degraded_segments, 0);
             volume.check(&lane).await;
         });
     }

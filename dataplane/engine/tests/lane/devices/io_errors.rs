@@ -102,7 +102,7 @@ impl Life {
                 self.read_all(&lane).await;
                 drop(lane);
             }
-            Err(LaneError::Damaged(_) | LaneError::Store(_)) => self.mark("a start failed"),
+            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => self.mark("a start failed"),
             Err(error) => self.story.fail(format!("open: {error}")),
         }
     }

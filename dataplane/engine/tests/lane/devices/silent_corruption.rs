@@ -71,7 +71,7 @@ impl Life {
             lane = match self.story.world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
-                    if !matches!(error, LaneError::Damaged(_) | LaneError::Store(_)) {
+                    if !matches!(error, LaneError::Corrupt(_) | LaneError::Store(_)) {
                         return self.story.fail(format!("open: {error}"));
                     }
                     self.mark("a lane was refused");
@@ -219,7 +219,7 @@ fn one_bad_sector_anywhere_brings_nothing_old_back() {
         match with_bad_sector(Some(bad)).0 {
             Ok(0) => whole += 1,
             Ok(_) => partly += 1,
-            Err(LaneError::Damaged(_) | LaneError::Store(_)) => refused += 1,
+            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => refused += 1,
             Err(error) => panic!("sector {bad}: {error}"),
         }
     }

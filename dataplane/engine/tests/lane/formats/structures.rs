@@ -5,13 +5,14 @@ use ashlar_codec::crc32c;
 use ashlar_engine::chunks::Seal;
 use ashlar_engine::format::batch::{self, Item, ItemKind};
 use ashlar_engine::format::checkpoint::{
-    HeldState, LeavingState, Root, SegmentState, SharedState, SnapshotState, State, VolumeState,
+    Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
+    SnapshotVolumeRecord, VolumeRecord,
 };
 use ashlar_engine::format::control::Control;
-use ashlar_engine::format::delta::{self, Told};
+use ashlar_engine::format::delta::{self, DeltaEvent};
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
-use ashlar_engine::format::relocation_index::{Arrivals, bytes_max};
+use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
@@ -203,11 +204,11 @@ fn changes_of_volumes_and_snapshots() {
         (Control::DeleteSnapshot { number: 2 }, vec![("snapshot", 2)]),
         (Control::Restore { number: 2 }, vec![("snapshot", 2)]),
         (Control::Compress { method: Compression::Lz4 }, vec![("method", 1)]),
-        (Control::Copy { volume: 1, first: 2, entries: [entry].into() }, copied),
-        (Control::Nothing, Vec::new()),
+        (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied),
+        (Control::Noop, Vec::new()),
         (create(true), created),
         (Control::Compress { method: Compression::Zstd }, vec![("method", 2)]),
-        (Control::Restoring, Vec::new()),
+        (Control::RestoreIntent, Vec::new()),
     ];
     assert_eq!(document.codes("Change"), (1..=all.len() as u8).collect::<Vec<_>>());
     for ((control, expected), code) in all.into_iter().zip(1..) {
@@ -232,10 +233,10 @@ fn what_a_digest_tells() {
     let place = BlockLocation { segment: SegmentId(3), granule: 4 };
     let checksums = [BlockChecksum { granules: 5, crc: 6 }].into_iter().collect();
     let all = [
-        (Told::Opened(SegmentId(1)), packed(&[(1, 4)]), vec![("segment", 1)]),
-        (Told::Sealed(SegmentId(1), 2), packed(&[(1, 4), (2, 4)]), vec![("segment", 1), ("length", 2)]),
+        (DeltaEvent::Opened(SegmentId(1)), packed(&[(1, 4)]), vec![("segment", 1)]),
+        (DeltaEvent::Sealed(SegmentId(1), 2), packed(&[(1, 4), (2, 4)]), vec![("segment", 1), ("length", 2)]),
         (
-            Told::Data { volume: 1, first: 2, checksums, place },
+            DeltaEvent::Data { volume: 1, first: 2, checksums, place },
             packed(&[(1, 4), (2, 8), (3, 4), (4, 4), (1, 4), (5, 1), (6, 4)]),
             vec![
                 ("volume", 1),
@@ -247,11 +248,11 @@ fn what_a_digest_tells() {
             ],
         ),
         (
-            Told::Clear { volume: 1, first: 2, count: 3 },
+            DeltaEvent::Clear { volume: 1, first: 2, count: 3 },
             packed(&[(1, 4), (2, 8), (3, 4)]),
             vec![("volume", 1), ("first", 2), ("count", 3)],
         ),
-        (Told::Control(Control::Nothing), packed(&[(1, 4), (10, 1)]), vec![("change 0 byte", 10)]),
+        (DeltaEvent::Control(Control::Noop), packed(&[(1, 4), (10, 1)]), vec![("change 0 byte", 10)]),
     ];
     assert_eq!(document.codes("Told"), (1..=all.len() as u8).collect::<Vec<_>>());
     for ((told, fields, expected), code) in all.into_iter().zip(1..) {
@@ -344,7 +345,7 @@ fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
 
 #[test]
 fn where_moved_blocks_came_from() {
-    let (mut arrivals, mut expected, mut position) = (Arrivals::default(), Vec::new(), 8);
+    let (mut arrivals, mut expected, mut position) = (RelocationIndex::default(), Vec::new(), 8);
     for nth in 0..200_u32 {
         // A mix of adjacent full blocks, gaps, compressed blocks and blocks from a second segment.
         let (segment, from, granules) =
@@ -360,7 +361,7 @@ fn where_moved_blocks_came_from() {
             address,
             position,
         };
-        arrivals.note(SegmentId(90), &item);
+        arrivals.push(SegmentId(90), &item);
         let granule = |nth| (u64::from(segment), u64::from(from + nth), u64::from(position + nth));
         expected.extend((0..u32::from(granules)).map(granule));
         position += u32::from(granules);
@@ -393,8 +394,8 @@ fn root(level: u8, segment: u32) -> (Root, u128) {
 }
 
 /// Returns a checkpoint with every field populated and no two values equal.
-fn checkpoint() -> State {
-    let held = HeldState {
+fn checkpoint() -> Checkpoint {
+    let held = SnapshotVolumeRecord {
         volume: 41,
         size_bytes: 42,
         origin: Some((43, 44)),
@@ -402,7 +403,7 @@ fn checkpoint() -> State {
         stored: 46,
         root: root(4, 47).0,
     };
-    let volume = VolumeState {
+    let volume = VolumeRecord {
         number: 31,
         id: VolumeId(DEVICE),
         size_bytes: 32,
@@ -413,14 +414,14 @@ fn checkpoint() -> State {
     };
     let segment = |id, hosts, sealed, birth, live| {
         let (id, kind) = (SegmentId(id), SegmentKind::Log);
-        SegmentState { id, kind, hosts, sealed, birth, live }
+        SegmentRecord { id, kind, targets: hosts, sealed, birth, live }
     };
-    State {
+    Checkpoint {
         lane: LANE,
         segment: SegmentId(10),
         is_part: true,
-        lists_apart: false,
-        has_twin: true,
+        lists_in_parts: false,
+        has_duplicate: true,
         lost: 11,
         sequence: 12,
         epoch: Epoch(13),
@@ -439,24 +440,24 @@ fn checkpoint() -> State {
         restoring: true,
         fanout_bits: 9,
         volumes: vec![volume],
-        snapshots: vec![SnapshotState { number: 40, leaving: true, volumes: vec![held] }],
-        leaving: vec![LeavingState { volume: 51, floor: 52, birth: 53, root: root(5, 54).0 }],
+        snapshots: vec![SnapshotRecord { number: 40, deleted: true, volumes: vec![held] }],
+        discarded: vec![DiscardedVersionRecord { volume: 51, floor: 52, birth: 53, root: root(5, 54).0 }],
         segments: vec![
             segment(61, Some(vec![SegmentId(62), SegmentId(63)]), Some(64), 65, 66),
             segment(67, None, None, 68, 69),
         ],
-        shared: vec![SharedState {
+        reflinks: vec![ReflinkRecord {
             address: Address { segment: SegmentId(71), position: 72 },
             granules: 6,
             original: true,
-            copies: 73,
+            count: 73,
         }],
         thick: vec![74],
         open: vec![(SegmentId(75), 76)],
-        earlier: vec![(SegmentId(77), 78)],
+        earlier_deltas: vec![(SegmentId(77), 78)],
         parts: vec![(SegmentId(79), 80)],
-        gone: vec![SegmentId(81)],
-        digest: vec![82, 83],
+        removed_segments: vec![SegmentId(81)],
+        delta: vec![82, 83],
     }
 }
 
@@ -567,23 +568,23 @@ fn checkpoints_of_all_versions_are_read_and_no_others() {
             let at = bytes.windows(hosts.len()).position(|part| part == hosts).expect("it has hosts");
             bytes.splice(at..at + 5, [3]);
         }
-        let mut expected = State { lists_apart: version == 7, ..whole.clone() };
+        let mut expected = Checkpoint { lists_in_parts: version == 7, ..whole.clone() };
         if version < 6 {
-            (expected.parts, expected.gone) = (Vec::new(), Vec::new());
+            (expected.parts, expected.removed_segments) = (Vec::new(), Vec::new());
         }
         if version < 4 {
-            (expected.open, expected.earlier, expected.digest) = (Vec::new(), Vec::new(), Vec::new());
+            (expected.open, expected.earlier_deltas, expected.delta) = (Vec::new(), Vec::new(), Vec::new());
         }
         if version < 3 {
             expected.thick = Vec::new();
         }
         if version < 2 {
-            expected.shared = Vec::new();
+            expected.reflinks = Vec::new();
         }
-        assert_eq!(State::decode(&finished(bytes, version)), Some(expected), "version {version}");
+        assert_eq!(Checkpoint::decode(&finished(bytes, version)), Some(expected), "version {version}");
     }
-    let is_newer = |version| State::is_newer(&finished(whole.encode(), version));
+    let is_newer = |version| Checkpoint::is_newer(&finished(whole.encode(), version));
     assert!(!is_newer(*versions.end()) && is_newer(versions.end() + 1));
-    let apart = State { lists_apart: true, ..whole };
+    let apart = Checkpoint { lists_in_parts: true, ..whole };
     assert_eq!(read("checkpoint", &apart.encode()).wide("version"), *versions.end());
 }

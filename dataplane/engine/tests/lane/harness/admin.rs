@@ -92,7 +92,7 @@ impl Admin {
     fn good<T>(&self, what: &str, result: Result<T, LaneError>) -> Option<T> {
         match result {
             Ok(good) => Some(good),
-            Err(LaneError::Full | LaneError::Unreserved { .. }) if self.books.borrow().may_fill => {
+            Err(LaneError::Full | LaneError::ReservationRefused { .. }) if self.books.borrow().may_fill => {
                 self.mark(&format!("{what} found no space"));
                 None
             }
@@ -446,7 +446,7 @@ impl Admin {
             host.tolerance.set(tolerance);
         }
         let report = lane.report();
-        let has = |number: u32| report.snapshots.iter().any(|there| there.number == number && !there.leaving);
+        let has = |number: u32| report.snapshots.iter().any(|there| there.number == number && !there.deleted);
         if let Pending::Forget(number) = pending
             && !has(number)
         {
@@ -504,7 +504,7 @@ impl Admin {
     async fn snapshots_unknown(&self, lane: &SimLane) {
         for there in lane.report().snapshots {
             let known = self.books.borrow().kept.iter().any(|kept| kept.number == there.number);
-            if !known && !there.leaving {
+            if !known && !there.deleted {
                 self.mark("a crash hit a snapshot after it had been cut");
                 match lane.delete_snapshot(there.number).await {
                     Err(LaneError::InUse(_)) => {}

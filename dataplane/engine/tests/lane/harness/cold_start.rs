@@ -51,7 +51,7 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
     pool.delete_shadowed(LANE.key).await;
     let report = lane.check().await.map_err(|error| format!("check: {error}"))?;
     let maps = lane.maps().await.map_err(|error| format!("maps: {error}"))?;
-    if !report.is_sound() || !maps.miscounted.is_empty() {
+    if !report.is_valid() || !maps.miscounted.is_empty() {
         return Err(format!("it is not sound: {report:?}; miscounted: {:?}", maps.miscounted));
     }
     let is_whole = world.absent.borrow().is_empty();
@@ -67,7 +67,7 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
     drop((lane, pool));
     env.sleep_until(env.now().plus(IDLE)).await;
     match world.control.task_count(world.node) {
-        0 => Ok(maps.checksums),
+        0 => Ok(maps.hashes),
         left => Err(format!("{left} tasks are left over")),
     }
 }
@@ -75,12 +75,12 @@ async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
 async fn make_whole(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.map_err(|error| format!("rebuild: {error}"))?;
-        if lane.copies().segments_short == 0 {
+        if lane.replication_status().degraded_segments == 0 {
             return Ok(());
         }
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
     }
-    Err(format!("not all copies were made: {:?}", lane.copies()))
+    Err(format!("not all copies were made: {:?}", lane.replication_status()))
 }
 
 /// A sealed chunk on a disk.
@@ -186,7 +186,7 @@ async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: 
     for snapshot in &report.snapshots {
         alone += lane.exclusive_bytes(snapshot.number).await.map_err(|error| error.to_string())?;
     }
-    let copies = if is_whole { u64::from(report.copies) } else { 1 };
+    let copies = if is_whole { u64::from(report.replicas) } else { 1 };
     if alone > report.live_bytes || report.live_bytes * copies > report.physical_bytes {
         return Err(format!("{alone} bytes are held by one version alone, each {copies} times: {report:?}"));
     }

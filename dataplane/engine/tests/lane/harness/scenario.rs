@@ -92,7 +92,7 @@ pub fn run<F: Future<Output = ()> + 'static>(
         ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
     };
     let mut config = tiny(seed);
-    config.free_part = [64, 256][rng.below(2) as usize];
+    config.free_share_min = [64, 256][rng.below(2) as usize];
     config.log.latency_floor = patience;
     config.log.response_timeout = patience;
     let control = sim.control();

@@ -83,11 +83,11 @@ pub fn tiny(seed: u64) -> LaneConfig {
         leaves_max: 4,
         scratch_bytes: 8 << 20,
         batch_bytes: 16 << 10,
-        digest_bytes_max: [400, 4 << 10, 64 << 10][(seed % 3) as usize],
+        delta_bytes_max: [400, 4 << 10, 64 << 10][(seed % 3) as usize],
         slots_per_stream: 32,
-        hosted_part: (seed % 2) as usize * 2,
+        relocated_ratio_max: (seed % 2) as usize * 2,
         table_bytes_max: [1500, 4 << 20][(seed / 2 % 2) as usize],
-        free_part: 64,
+        free_share_min: 64,
         victims_max: 4,
         ..LaneConfig::default()
     }

@@ -91,7 +91,7 @@ async fn has_all(lane: &SimLane, holds: &[u8]) {
 fn rot(seed: u64, from: usize, places: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u64> + 'static) -> u32 {
     let sim = repeatable(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
-    let config = LaneConfig { free_part: 256, table_bytes_max: 1000, ..tiny(3) };
+    let config = LaneConfig { free_share_min: 256, table_bytes_max: 1000, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;
     let refused = std::rc::Rc::new(std::cell::Cell::new(0));
@@ -109,7 +109,7 @@ fn rot(seed: u64, from: usize, places: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u
             lane = match world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
-                    assert!(matches!(error, LaneError::Damaged(_)), "{error}");
+                    assert!(matches!(error, LaneError::Corrupt(_)), "{error}");
                     count.set(count.get() + 1);
                     world.restart(Crash::Process);
                     damage(&world, &places, byte).await;
@@ -152,7 +152,7 @@ async fn chunks(world: &World) -> String {
 fn a_newer_release_has_the_last_word() {
     let sim = repeatable(Sim::new(6, Profile::fault_free()));
     let control = sim.control();
-    let config = LaneConfig { free_part: 256, ..tiny(3) };
+    let config = LaneConfig { free_share_min: 256, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;
     let chaos = control.node("chaos", 1);
@@ -169,7 +169,7 @@ fn a_newer_release_has_the_last_word() {
         // delete the newer checkpoint's data.
         for _ in 0..2 {
             match world.open().await {
-                Err(LaneError::Damaged(why)) => assert!(why.contains("newer version"), "{why}"),
+                Err(LaneError::Corrupt(why)) => assert!(why.contains("newer version"), "{why}"),
                 Err(other) => panic!("{other}"),
                 Ok(_) => panic!("it was opened"),
             }

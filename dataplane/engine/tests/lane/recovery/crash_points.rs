@@ -77,7 +77,7 @@ fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) ->
     let geometry =
         DiskGeometry { volatile_cache: true, ..DiskGeometry::of_bytes(SLOTS * SLOT_BYTES + SLOTS_START) };
     let mut config = tiny(2);
-    config.free_part = 256;
+    config.free_share_min = 256;
     let mut world = World::with_disks(&control, config, &vec![geometry; disks]);
     world.slot_bytes = SLOT_BYTES as u32;
     world.copies = disks;
@@ -159,7 +159,7 @@ async fn live(story: Story, env: SimEnv, blow: Option<(u64, Blow)>, unreadable: 
         }
         story.audit(&lane, &env).await;
     }
-    Outcome { issued, compacted: activity.moved > 0, let_go: activity.departed > 0 }
+    Outcome { issued, compacted: activity.relocated > 0, let_go: activity.snapshots_reclaimed > 0 }
 }
 
 /// Returns the operations at which to inject a fault: every ninth, offset by `phase` so that tests differ, or

@@ -51,12 +51,12 @@ pub async fn make_whole(env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.unwrap();
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
-        if lane.copies().segments_to_make == 0 {
+        if lane.replication_status().rebuildable_segments == 0 {
             break;
         }
     }
-    let copies = lane.copies();
-    assert_eq!((copies.segments_short, copies.segments_to_make), (0, 0));
+    let copies = lane.replication_status();
+    assert_eq!((copies.degraded_segments, copies.rebuildable_segments), (0, 0));
 }
 
 async fn fill(lane: &SimLane) -> u32 {
@@ -160,7 +160,7 @@ fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
         write(&lane, volume, 0, 4096, 2).await;
         drop(lane);
         let refused = restart(&world, &[0, 2]).await.err();
-        assert!(matches!(refused, Some(LaneError::Absent(_))), "{refused:?}");
+        assert!(matches!(refused, Some(LaneError::Unavailable(_))), "{refused:?}");
         for without in [0, 1, 2] {
             let lane = restart(&world, &[without]).await.unwrap();
             assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);
@@ -230,7 +230,7 @@ fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
         }
         let lane = world.open_on(&pool).await.unwrap().0;
         check(&lane, volume).await;
-        assert!(lane.copies().segments_short > 0);
+        assert!(lane.replication_status().degraded_segments > 0);
         for id in taken {
             pool.delete(id, Epoch(1)).await.unwrap();
         }

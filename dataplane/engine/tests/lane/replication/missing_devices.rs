@@ -214,8 +214,8 @@ fn relocated_blocks_survive(inventory: Inventory) {
         let pairs = (0..16u64).filter(|mask| mask.count_ones() == 2).map(subset);
         for missing in pairs.cycle().take(24) {
             overwrite(&env, &lane, volume, &mut patterns, 30).await;
-            lane.make_space().await.unwrap();
-            assert!(lane.activity().moved > 0);
+            lane.reclaim_space().await.unwrap();
+            assert!(lane.activity().relocated > 0);
             lane.close().await.unwrap();
             drop(lane);
             world.restart(Crash::Power);
@@ -258,7 +258,7 @@ fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
                 drop(lane);
                 let lane = restart(&world, &BTreeSet::new()).await.unwrap();
                 verify(&lane, volume, &patterns).await;
-                assert!(lane.check().await.unwrap().is_sound());
+                assert!(lane.check().await.unwrap().is_valid());
             });
         }
     }

@@ -28,7 +28,8 @@ pub fn keep(story: &Story, lane: &SimLane) -> Rc<Cell<bool>> {
     let (lane, end, control) = (lane.clone(), Rc::clone(&over), story.world.control.clone());
     story.world.control.spawn_on(story.world.node, story.world.reactor, move |env| async move {
         while !end.get() {
-            if lane.copies().segments_to_make > 0 && lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0)
+            if lane.replication_status().rebuildable_segments > 0
+                && lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0)
             {
                 control.marks().hit("copies were made again");
             }
@@ -44,12 +45,12 @@ pub async fn make_whole(story: &Story, env: &SimEnv, lane: &SimLane) {
         if let Err(error) = lane.rebuild(|_, _| {}).await {
             return story.fail(format!("rebuild: {error}"));
         }
-        if lane.copies().segments_short == 0 {
+        if lane.replication_status().degraded_segments == 0 {
             return;
         }
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
     }
-    story.fail(format!("not all copies were made: {:?}", lane.copies()));
+    story.fail(format!("not all copies were made: {:?}", lane.replication_status()));
 }
 
 struct Run {
@@ -157,7 +158,7 @@ pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Resul
         ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
     };
     let mut config = tiny(seed);
-    config.free_part = [64, 256][rng.below(2) as usize];
+    config.free_share_min = [64, 256][rng.below(2) as usize];
     let patient = rng.below(2) == 0;
     if patient {
         config.log.latency_floor = Duration::from_secs(1000);
@@ -254,7 +255,7 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
                 assert!(took < Duration::from_secs(10), "{took:?}");
                 trouble.hangs.set(false);
                 // Segments that were open when the hang began have a replica only on the other device.
-                while lane.copies().segments_short > 0 {
+                while lane.replication_status().degraded_segments > 0 {
                     lane.rebuild(|_, _| {}).await.unwrap();
                     env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
                 }
@@ -286,9 +287,9 @@ fn what_rots_while_it_is_still_written_is_mended() {
         disk.write(at as u64, sector.freeze(), Durability::Fua).await.unwrap();
 
         lane.scrub(1 << 40).await;
-        assert_eq!((lane.report().scrub.damages, lane.copies().repaired), (vec![], 1));
+        assert_eq!((lane.report().scrub.corruptions, lane.replication_status().repaired), (vec![], 1));
         lane.scrub(1 << 40).await;
-        assert_eq!((lane.report().scrub.damages, lane.copies().repaired), (vec![], 1));
+        assert_eq!((lane.report().scrub.corruptions, lane.replication_status().repaired), (vec![], 1));
         assert_eq!(read(&lane, volume, 0, 4096).await, &wanted[..]);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));

@@ -30,7 +30,7 @@ async fn lane_with_snapshot(world: &World) -> (SimLane, SnapshotNumber) {
     lane.create_volume(id(1), 1 << 20).await.unwrap();
     write(&lane, 1, 0, 64 << 10, 1).await;
     let number = lane.snapshot().await.unwrap();
-    lane.settle(number).await.unwrap();
+    lane.persist_snapshot(number).await.unwrap();
     (lane, number)
 }
 
@@ -39,7 +39,7 @@ fn a_snapshot_is_deleted_once() {
     run(|world| async move {
         let (lane, first) = lane_with_snapshot(&world).await;
         let second = lane.snapshot().await.unwrap();
-        lane.settle(second).await.unwrap();
+        lane.persist_snapshot(second).await.unwrap();
         let overwrite: Change<'_> = Box::pin(async {
             let written = lane.disk(1, 512).write(0, filled(64 << 10, 2), Durability::Fua).await;
             written.map_err(|error| panic!("{error}"))
@@ -48,7 +48,7 @@ fn a_snapshot_is_deleted_once() {
         let done = join(all).await;
         assert!(done.iter().all(|done| matches!(done, Ok(()) | Err(LaneError::NoSnapshot))), "{done:?}");
         let report = lane.check().await.unwrap();
-        assert!(report.is_sound() && report.blocks == 16, "{report:?}");
+        assert!(report.is_valid() && report.blocks == 16, "{report:?}");
         assert!(lane.report().snapshots.is_empty());
         assert_eq!(read(&lane, 1, 0, 64 << 10).await, filled(64 << 10, 2)[..]);
     });
@@ -73,7 +73,7 @@ fn clone_beside_delete(later: Duration) -> bool {
             [Err(LaneError::NoSnapshot), Ok(())] => {}
             _ => panic!("{done:?}"),
         }
-        assert!(lane.check().await.unwrap().is_sound());
+        assert!(lane.check().await.unwrap().is_valid());
         assert_eq!(lane.report().volumes.len(), 1 + usize::from(shown.get()));
         if shown.get() {
             assert_eq!(read(&lane, 2, 0, 64 << 10).await, filled(64 << 10, 1)[..]);

@@ -45,7 +45,7 @@ fn restored_data_survives_two_crashes_and_the_deletion_of_both_snapshots() {
             let first = lane.snapshot().await.unwrap();
             write(&lane, volume, 0, BYTES, 0xb).await;
             let second = lane.snapshot().await.unwrap();
-            lane.settle(second).await.unwrap();
+            lane.persist_snapshot(second).await.unwrap();
 
             lane.delete_snapshot(second).await.unwrap();
             // Scattered writes give the checkpoint that drops S2 many map pages to write.
@@ -72,7 +72,7 @@ fn restored_data_survives_two_crashes_and_the_deletion_of_both_snapshots() {
 
             let lane = crash_and_open(&world).await;
             let report = lane.check().await.unwrap();
-            assert!(report.is_sound(), "{report:?}");
+            assert!(report.is_valid(), "{report:?}");
             assert!(lane.report().snapshots.is_empty());
             assert!(read(&lane, volume, 0, BYTES).await == filled(BYTES, 0xa)[..]);
         });
@@ -88,7 +88,7 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
         let first = lane.snapshot().await.unwrap();
         write(&lane, volume, 0, 4096, 0xb).await;
         let second = lane.snapshot().await.unwrap();
-        lane.settle(second).await.unwrap();
+        lane.persist_snapshot(second).await.unwrap();
         assert!(matches!(lane.restore(first).await, Err(LaneError::InUse(_))));
         lane.delete_snapshot(second).await.unwrap();
         lane.restore(first).await.unwrap();
@@ -134,11 +134,11 @@ fn space_is_reclaimed_while_snapshots_are_deleted_all_the_time() {
                 tick(&env).await;
             }
             assert!(deleted.get() > WRITES / 10, "{} deletions", deleted.get());
-            assert!(lane.activity().moved > 0, "compaction never ran");
+            assert!(lane.activity().relocated > 0, "compaction never ran");
             drop((disk, lane));
 
             let lane = crash_and_open(&world).await;
-            assert!(lane.check().await.unwrap().is_sound());
+            assert!(lane.check().await.unwrap().is_valid());
             for (block, pattern) in (0..).zip(patterns) {
                 let Some(pattern) = pattern else { continue };
                 assert!(read(&lane, volume, block * 4096, 4096).await == filled(4096, pattern)[..]);

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::ids::{LaneId, LaneKey};
-use ashlar_engine::lane::multi_lane::{self, Unrestored};
+use ashlar_engine::lane::multi_lane::{self, RestoreError};
 use ashlar_engine::lane::{LaneError, VolumeNumber};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
@@ -112,7 +112,7 @@ fn a_snapshot_of_all_lanes_is_of_one_moment() {
 struct Outcome {
     issued: u64,
     /// The result returned to the caller, if the call completed.
-    told: Option<Result<(), Unrestored>>,
+    told: Option<Result<(), RestoreError>>,
 }
 
 fn restore(blow: Option<(u64, Blow)>) -> Outcome {
@@ -166,7 +166,7 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
             let seen = first_bytes(&lanes, |_| 1).await;
             let allowed = match &told {
                 Some(Ok(())) => seen == [1; LANES],
-                Some(Err(Unrestored::Untouched(_))) => seen == [2; LANES],
+                Some(Err(RestoreError::NotStarted(_))) => seen == [2; LANES],
                 _ => seen == [1; LANES] || seen == [2; LANES],
             };
             if !allowed {
@@ -199,7 +199,7 @@ fn a_lane_that_fails_leaves_the_others_to_be_finished() {
     let mut halfway = 0;
     for k in 1..=restore(None).issued {
         let told = restore(Some((k, Blow::Fail { done: k % 2 == 0 }))).told;
-        halfway += u64::from(matches!(told, Some(Err(Unrestored::Halfway(_)))));
+        halfway += u64::from(matches!(told, Some(Err(RestoreError::Incomplete(_)))));
     }
     assert!(halfway > 0);
 }
@@ -212,7 +212,7 @@ fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
         // One lane has a later snapshot.
         let later = lanes[1].snapshot().await.expect("there is space");
         let refused = multi_lane::restore(&lanes, number).await;
-        assert!(matches!(refused, Err(Unrestored::Untouched(LaneError::InUse(_)))), "{refused:?}");
+        assert!(matches!(refused, Err(RestoreError::NotStarted(LaneError::InUse(_)))), "{refused:?}");
         for lane in &lanes {
             write(lane, 1, 0, 512, 7).await;
         }

@@ -64,7 +64,7 @@ const CUTS: u32 = 100;
 /// Asserts that the lane is healthy and has the expected volumes and snapshots. Snapshot N was taken after
 /// block N of one volume was written.
 async fn has_cuts(lane: &SimLane, cuts: std::ops::Range<u32>) {
-    assert!(lane.check().await.unwrap().is_sound());
+    assert!(lane.check().await.unwrap().is_valid());
     let report = lane.report();
     let numbers: Vec<_> = report.snapshots.iter().map(|snapshot| snapshot.number).collect();
     assert_eq!((report.volumes.len(), numbers), (VOLUMES as usize, cuts.clone().collect()));
@@ -92,7 +92,7 @@ fn volumes_and_snapshots_may_take_more_than_a_segment() {
             write(&lane, 1 + cut % VOLUMES, u64::from(cut) * 4096, 4096, cut as u8).await;
             assert_eq!(lane.snapshot().await, Ok(cut));
         }
-        lane.settle(CUTS).await.unwrap();
+        lane.persist_snapshot(CUTS).await.unwrap();
         has_cuts(&lane, 1..CUTS + 1).await;
         // Recovery uses an incremental checkpoint, if one followed the last full checkpoint.
         world.restart(Crash::Power);

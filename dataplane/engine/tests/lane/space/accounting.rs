@@ -24,7 +24,7 @@ const KIB: u64 = 1 << 10;
 /// Returns the lane's live bytes after pending reclamation has finished.
 async fn live(lane: &SimLane) -> u64 {
     let report = lane.check().await.unwrap();
-    assert!(report.is_sound(), "{report:?}");
+    assert!(report.is_valid(), "{report:?}");
     lane.report().live_bytes
 }
 
@@ -145,7 +145,7 @@ fn the_segment_table_does_not_grow_with_what_is_overwritten() {
         checkpoint_bytes_max: 1 << 20,
         batch_bytes: 64 << 10,
         slots_per_stream: 32,
-        hosted_part: LaneConfig::default().hosted_part,
+        relocated_ratio_max: LaneConfig::default().relocated_ratio_max,
         ..tiny(7)
     };
     let sim = repeatable(Sim::new(7, Profile::fault_free()));
@@ -209,7 +209,7 @@ fn a_segment_table_may_be_longer_than_a_segment() {
                 write(&lane, volume, nth * BYTES as u64, BYTES, nth as u8).await;
             }
         }
-        assert!(lane.activity().amended > 0, "{:?}", lane.activity());
+        assert!(lane.activity().incremental_checkpoints > 0, "{:?}", lane.activity());
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -301,7 +301,7 @@ fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
 /// Each snapshot keeps the old inner nodes in memory until they are checkpointed.
 #[test]
 fn snapshots_do_not_fill_the_memory_with_maps() {
-    let config = LaneConfig { digest_bytes_max: 1 << 20, ..large(80) };
+    let config = LaneConfig { delta_bytes_max: 1 << 20, ..large(80) };
     run_on(4 << 30, 2 << 20, config, move |world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 64 << 30).await.unwrap();
@@ -333,7 +333,7 @@ async fn spread(world: &World) -> (SimLane, u32) {
 /// stay buffered, even when neighbouring blocks are read, instead of being saved leaf by leaf.
 #[test]
 fn changes_all_over_a_large_volume_wait_together() {
-    let config = LaneConfig { digest_bytes_max: 1 << 20, ..large(32) };
+    let config = LaneConfig { delta_bytes_max: 1 << 20, ..large(32) };
     run_large(config, move |world| async move {
         let (lane, volume) = spread(&world).await;
         let before = lane.activity();
@@ -351,7 +351,7 @@ fn changes_all_over_a_large_volume_wait_together() {
             );
         }
         let after = lane.activity();
-        assert!(after.amended > before.amended, "{after:?}");
+        assert!(after.incremental_checkpoints > before.incremental_checkpoints, "{after:?}");
         assert!(
             after.checkpoints <= before.checkpoints + 1,
             "{} whole ones",
@@ -412,7 +412,7 @@ fn change_maps_of_full_devices(disks_bytes: &[u64]) {
     const PIECE: u64 = 512 << 10;
     const OTHER_PIECES: u64 = 200;
     let config =
-        LaneConfig { shape: Shape::DEFAULT, leaves_max: 64 << 10, digest_bytes_max: 1 << 30, ..tiny(7) };
+        LaneConfig { shape: Shape::DEFAULT, leaves_max: 64 << 10, delta_bytes_max: 1 << 30, ..tiny(7) };
     run_with(Profile::fault_free(), disks_bytes, 64 << 10, config, |world| async move {
         let lane = world.create(&world.format().await).await;
         lane.set_compression(Compression::Lz4).await.unwrap();
@@ -468,7 +468,7 @@ fn whoever_waits_for_a_snapshot_to_be_saved_is_told_that_there_is_no_space() {
         }
         let number = lane.snapshot().await.unwrap();
         let taken = take_all_slots(&stores[0]).await;
-        assert_eq!(lane.settle(number).await, Err(LaneError::Full));
+        assert_eq!(lane.persist_snapshot(number).await, Err(LaneError::Full));
         assert_eq!(lane.clone_volume(id(2), number, volume).await, Err(LaneError::Full));
         for id in taken {
             stores[0].delete(id, Epoch(1)).await.unwrap();

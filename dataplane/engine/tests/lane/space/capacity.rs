@@ -90,7 +90,7 @@ fn the_largest_thick_volume_can_be_written_and_leaves_the_reserve_alone() {
         let stores = AnyPool::Local(pool.clone()).enter(crate::harness::world::LANE, Some(2)).await;
         let lane = world.create(&stores).await;
         let refused = lane.create_thick_volume(id(1), 1 << 30).await;
-        let Err(LaneError::Unreserved { bytes_max, .. }) = refused else { panic!("{refused:?}") };
+        let Err(LaneError::ReservationRefused { bytes_max, .. }) = refused else { panic!("{refused:?}") };
         let volume = lane.create_thick_volume(id(1), bytes_max).await.unwrap();
         assert_eq!(pool.capacity(2, &BTreeMap::new()).free_bytes, 0);
         for at in 0..bytes_max / WRITE_BYTES {

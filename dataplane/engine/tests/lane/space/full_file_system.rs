@@ -114,7 +114,7 @@ fn with_preallocation_a_full_file_system_is_a_full_device() {
                     assert_eq!(bench.refresh().await, 0);
                 }
                 bench.write(40).await.unwrap();
-                assert_eq!(bench.lane.copies().segments_short, 0);
+                assert_eq!(bench.lane.replication_status().degraded_segments, 0);
                 bench.restart().await.unwrap();
                 bench.verify().await;
             });
@@ -192,7 +192,7 @@ fn a_replica_that_ran_out_of_space_in_a_write_is_rebuilt() {
                 bench.lane.rebuild(|_, _| {}).await.unwrap();
                 env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
             }
-            assert_eq!(bench.lane.copies().segments_short, 0);
+            assert_eq!(bench.lane.replication_status().degraded_segments, 0);
             // The device that was full must now hold all data.
             bench.world.absent.borrow_mut().insert(1);
             bench.restart().await.unwrap();

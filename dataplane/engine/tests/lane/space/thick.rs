@@ -70,7 +70,7 @@ async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, size_bytes: u64, w
 /// Asserts that the reservation of each thick volume covers everything except its exclusive data.
 async fn books_are_right(lane: &SimLane) {
     let report = lane.check().await.unwrap();
-    assert!(report.is_sound(), "{report:?}");
+    assert!(report.is_valid(), "{report:?}");
     for volume in lane.report().volumes {
         let alone = lane.exclusive_bytes_of(volume.number).await.unwrap();
         if volume.thick {
@@ -163,7 +163,7 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let refused = |result: Result<_, LaneError>| match result {
-            Err(LaneError::Unreserved { bytes, bytes_max, .. }) => (bytes, bytes_max),
+            Err(LaneError::ReservationRefused { bytes, bytes_max, .. }) => (bytes, bytes_max),
             other => panic!("{other:?}"),
         };
         let (bytes, largest) = refused(lane.create_thick_volume(id(1), 15 * MIB).await.map(|_| ()));
@@ -217,7 +217,8 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
 fn rotate(overwritten: bool) {
     run(move |world| async move {
         let lane = world.create(&world.format().await).await;
-        let Err(LaneError::Unreserved { bytes_max, .. }) = lane.create_thick_volume(id(1), 15 * MIB).await
+        let Err(LaneError::ReservationRefused { bytes_max, .. }) =
+            lane.create_thick_volume(id(1), 15 * MIB).await
         else {
             panic!("there is no space for that");
         };
@@ -243,11 +244,15 @@ fn rotate(overwritten: bool) {
         let env = world.env();
         env.sleep_until(env.now().plus(Duration::from_micros(1))).await;
         write(&lane, thick, 0, 4096, 9).await;
-        assert_eq!(lane.activity().departed, 0, "the write has waited until the first was let go of");
+        assert_eq!(
+            lane.activity().snapshots_reclaimed,
+            0,
+            "the write has waited until the first was let go of"
+        );
         while !made.get() {
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
-        assert_eq!(lane.activity().departed, u64::from(overwritten));
+        assert_eq!(lane.activity().snapshots_reclaimed, u64::from(overwritten));
         overwrite(&env, &lane, thick, MIB, 4).await;
         books_are_right(&lane).await;
     });

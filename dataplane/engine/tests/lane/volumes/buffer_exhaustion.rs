@@ -65,9 +65,9 @@ fn large_parts_of_blocks_are_written_and_read_at_once() {
 #[test]
 fn a_checkpoint_may_be_larger_than_all_buffers_together() {
     let (checkpoint_bytes, checkpoint_bytes_max) = (1 << 30, 2 << 30);
-    let (digest_bytes_max, leaves_max) = (32 << 20, 1 << 20);
+    let (delta_bytes_max, leaves_max) = (32 << 20, 1 << 20);
     let config =
-        LaneConfig { checkpoint_bytes, checkpoint_bytes_max, digest_bytes_max, leaves_max, ..tiny(7) };
+        LaneConfig { checkpoint_bytes, checkpoint_bytes_max, delta_bytes_max, leaves_max, ..tiny(7) };
     run(config, async |env, lane| {
         let volume = lane.create_volume(id(1), 2 << 30).await.unwrap();
         lane.set_compression(Compression::Zstd).await.unwrap();
@@ -80,8 +80,8 @@ fn a_checkpoint_may_be_larger_than_all_buffers_together() {
             }
         })
         .await;
-        lane.make_space().await.unwrap();
-        assert!(lane.activity().amended > 0, "{:?}", lane.activity());
+        lane.reclaim_space().await.unwrap();
+        assert!(lane.activity().incremental_checkpoints > 0, "{:?}", lane.activity());
     });
 }
 

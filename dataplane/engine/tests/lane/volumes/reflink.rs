@@ -16,7 +16,7 @@ fn range(start: u64, len: u64) -> ByteRange {
 
 async fn sound(lane: &SimLane) {
     let report = lane.check().await.unwrap();
-    assert!(report.is_sound(), "{report:?}");
+    assert!(report.is_valid(), "{report:?}");
 }
 
 async fn restarted(world: &World, lane: SimLane) -> SimLane {
@@ -40,7 +40,7 @@ fn a_copy_takes_no_space_and_outlives_its_source() {
         sound(&lane).await;
         // The copy added map pages for the destination, but no data.
         assert!(lane.report().live_bytes < before + 16 * KIB, "{} {before}", lane.report().live_bytes);
-        assert_eq!(lane.activity().references, 2);
+        assert_eq!(lane.activity().reflinks, 2);
 
         // Remove the source: overwrite its blocks, then delete the volume.
         write(&lane, from, 0, 32 << 10, 9).await;
@@ -158,7 +158,7 @@ fn beyond_the_bound_data_are_copied() {
         lane.copy(volume, &[range(512 * KIB, 64 * KIB)], volume, 640 * KIB).await.unwrap();
         let activity = lane.activity();
         // The first copy shares 16 blocks. Later copies would need room for 16 more, so they copy the data.
-        assert_eq!((activity.references, activity.unreferenced), (1, 5));
+        assert_eq!((activity.reflinks, activity.reflink_fallbacks), (1, 5));
         for at in 0..6 {
             assert_eq!(read(&lane, volume, at * 64 * KIB, 64 << 10).await, &filled(64 << 10, 1)[..]);
         }

@@ -90,7 +90,7 @@ impl Seat {
     async fn audit(&self) {
         self.host.read_all(self.lane()).await;
         match self.lane().check().await {
-            Ok(report) if report.is_sound() => {}
+            Ok(report) if report.is_valid() => {}
             other => self.host.fail(format!("the lane is not sound: {other:?}")),
         }
     }

@@ -147,13 +147,13 @@ fn snapshots_clones_and_restore() {
         lane.restore(second).await.unwrap();
         assert_eq!(read(&lane, volume, 0, 8 << 10).await, &filled(8 << 10, 2)[..]);
         assert!(read(&lane, volume, 32 << 10, 4096).await.iter().all(|byte| *byte == 0));
-        assert!(lane.check().await.unwrap().is_sound());
+        assert!(lane.check().await.unwrap().is_valid());
 
         lane.delete_volume(clone).await.unwrap();
         lane.delete_snapshot(first).await.unwrap();
         lane.delete_snapshot(second).await.unwrap();
         let report = lane.check().await.unwrap();
-        assert!(report.is_sound(), "{report:?}");
+        assert!(report.is_valid(), "{report:?}");
         assert_eq!(report.blocks, 15);
         assert!(matches!(lane.delete_snapshot(second).await, Err(LaneError::NoSnapshot)));
     });
@@ -201,10 +201,10 @@ fn space_comes_back() {
             }
         }
         let full = lane.check().await.unwrap();
-        assert!(full.is_sound() && full.blocks == 512, "{full:?}");
+        assert!(full.is_valid() && full.blocks == 512, "{full:?}");
         lane.disk(volume, 512).discard(ByteRange { start: 0, len: 4 << 20 }).await.unwrap();
         let empty = lane.check().await.unwrap();
-        assert!(empty.is_sound() && empty.blocks == 0, "{empty:?}");
+        assert!(empty.is_valid() && empty.blocks == 0, "{empty:?}");
         let report = lane.report();
         assert_eq!((report.volumes[0].mapped_bytes, report.volumes[0].stored_bytes), (0, 0));
         assert!(report.live_bytes < 8192 && report.physical_bytes < 1 << 20, "{report:?}");
@@ -225,7 +225,7 @@ fn volumes_grow_and_shrink() {
         let bytes = read(&lane, volume, 0, 64 << 10).await;
         assert_eq!(bytes[..4608], filled(64 << 10, 1)[..4608]);
         assert!(bytes[4608..].iter().all(|byte| *byte == 0));
-        assert!(lane.check().await.unwrap().is_sound());
+        assert!(lane.check().await.unwrap().is_valid());
     });
 }
 
@@ -243,7 +243,7 @@ fn what_was_never_written_costs_nothing_to_let_go_of() {
         for start in [4096, 1 << 59] {
             assert!(read(&lane, volume, start, 4096).await.iter().all(|byte| *byte == 0));
         }
-        assert!(lane.check().await.unwrap().is_sound());
+        assert!(lane.check().await.unwrap().is_valid());
     });
 }
 
@@ -260,7 +260,7 @@ fn compressed_blocks_are_read_like_others_and_take_less() {
             expected[4608..5632].copy_from_slice(&filled(1024, 9));
             assert_eq!(read(&lane, volume, 0, 64 << 10).await, expected);
             let report = lane.check().await.unwrap();
-            assert!(report.is_sound(), "{report:?}");
+            assert!(report.is_valid(), "{report:?}");
             let space = lane.report().volumes[0];
             assert_eq!(space.mapped_bytes, 64 << 10);
             assert!(space.stored_bytes < 16 << 10, "{space:?}");
@@ -277,7 +277,7 @@ fn blocks_of_all_methods_are_read_after_moves_and_restarts() {
         for (at, compression) in ways.enumerate() {
             lane.set_compression(compression).await.unwrap();
             write(&lane, volume, at as u64 * 4096, 64 << 10, at as u8 + 1).await;
-            lane.make_space().await.unwrap();
+            lane.reclaim_space().await.unwrap();
             lane.close().await.unwrap();
             drop(lane);
             world.restart(Crash::Process);

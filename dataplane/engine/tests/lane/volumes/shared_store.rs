@@ -48,8 +48,8 @@ async fn audit(world: &World, pairs: &[(SimLane, Host)]) {
     for (lane, host) in pairs {
         host.read_all(lane).await;
         match lane.check().await {
-            Ok(report) if report.is_sound() => {}
-            other => world.control.fail("lane", format!("{:?}", other.map(|report| report.damaged))),
+            Ok(report) if report.is_valid() => {}
+            other => world.control.fail("lane", format!("{:?}", other.map(|report| report.corruptions))),
         }
     }
 }

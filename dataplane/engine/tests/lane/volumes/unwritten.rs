@@ -249,7 +249,7 @@ fn the_first_write_succeeds_while_a_device_is_missing() {
         node.world.absent.borrow_mut().clear();
         let groups = node.restart().await;
         groups.rebuild(|_, _| {}).await.unwrap();
-        assert_eq!(groups.replication()[&GROUP].segments_short, 0);
+        assert_eq!(groups.replication()[&GROUP].degraded_segments, 0);
         drop(groups);
         node.world.absent.borrow_mut().insert(1);
         assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);

@@ -10,18 +10,18 @@ use crate::workload::random::{Acts, Course, Tally, run};
 /// The planted bugs, each with the seed range that must detect it.
 const BUGS: [(&str, Planted, Range<u64>); 5] = [
     ("chunks deleted before the checkpoint", Planted { delete_early: true, ..NONE }, 0..20),
-    ("snapshots forgotten by compaction", Planted { forget_snapshots: true, ..NONE }, 0..20),
-    ("copies forgotten by compaction", Planted { forget_copies: true, ..NONE }, 0..40),
-    ("places given up too early", Planted { leave_early: true, ..NONE }, 0..400),
+    ("snapshots forgotten by compaction", Planted { ignore_snapshots: true, ..NONE }, 0..20),
+    ("copies forgotten by compaction", Planted { ignore_reflinks: true, ..NONE }, 0..40),
+    ("places given up too early", Planted { unlock_early: true, ..NONE }, 0..400),
     ("a checkpoint that has not seen all it says", Planted { position_ahead: true, ..NONE }, 0..20),
 ];
 
 const NONE: Planted = Planted {
     delete_early: false,
-    forget_snapshots: false,
+    ignore_snapshots: false,
     skip_checksums: false,
-    forget_copies: false,
-    leave_early: false,
+    ignore_reflinks: false,
+    unlock_early: false,
     position_ahead: false,
 };
 

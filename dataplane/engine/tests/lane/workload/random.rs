@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::lane::{LaneConfig, LaneError, Verified};
+use ashlar_engine::lane::{LaneConfig, LaneError, VerifyReport};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Marks, Planted, Prng, Profile, Report, Sim, SimEnv};
@@ -63,14 +63,14 @@ impl Story {
         let marks = self.world.control.clone();
         self.world.control.spawn_on(self.world.node, 0, move |_| async move {
             while busy.get() > 0 {
-                let report = RefCell::<Verified>::default();
+                let report = RefCell::<VerifyReport>::default();
                 match lane.verify(u64::MAX, &report).await {
                     Ok(()) => {}
                     Err(LaneError::Closed) => return,
                     Err(error) => return admin.fail(format!("verify: {error}")),
                 }
                 let report = report.into_inner();
-                if !report.is_sound() || !report.damages.is_empty() {
+                if !report.is_valid() || !report.corruptions.is_empty() {
                     return admin.fail(format!("found damage where there is none: {report:?}"));
                 }
                 if report.blocks > 0 && busy.get() > 0 {
@@ -105,7 +105,7 @@ impl Story {
         // Do this before `check` writes a checkpoint, so that recovery has log records to replay.
         let anew = self.start_anew();
         match lane.check().await {
-            Ok(report) if report.is_sound() => {}
+            Ok(report) if report.is_valid() => {}
             Ok(report) => self.fail(format!("the lane is not sound: {report:?}")),
             Err(error) => self.fail(format!("check: {error}")),
         }
@@ -113,8 +113,8 @@ impl Story {
             Ok(maps) if !maps.miscounted.is_empty() => {
                 self.fail(format!("what volumes take is miscounted: {:?}", maps.miscounted));
             }
-            Ok(maps) if anew.as_ref().is_some_and(|anew| *anew != maps.checksums) => {
-                self.fail(format!("a start would find other maps: {anew:?}, not {:?}", maps.checksums));
+            Ok(maps) if anew.as_ref().is_some_and(|anew| *anew != maps.hashes) => {
+                self.fail(format!("a start would find other maps: {anew:?}, not {:?}", maps.hashes));
             }
             Ok(_) => {}
             Err(error) => self.fail(format!("count: {error}")),
@@ -153,11 +153,11 @@ impl Story {
         let buffers: usize = Profile::fault_free().pool.limits.iter().sum();
         loop {
             let taken = buffers - self.world.env().buffers().free_count();
-            if lane.held().is_empty() && taken == 0 {
+            if lane.held_resources().is_empty() && taken == 0 {
                 return;
             }
             if env.now() > end {
-                return self.fail(format!("{:?} and {taken} buffers are left over", lane.held()));
+                return self.fail(format!("{:?} and {taken} buffers are left over", lane.held_resources()));
             }
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
@@ -298,7 +298,7 @@ pub fn run(
         ..DiskGeometry::of_bytes((slots * slot_bytes as u64) + (64 << 10))
     };
     let mut config = tiny(seed);
-    config.free_part = [32, 128, 256][rng.below(3) as usize];
+    config.free_share_min = [32, 128, 256][rng.below(3) as usize];
     config.victims_max = 1 + rng.below(6) as usize;
     config.checkpoint_bytes = [16 << 10, 48 << 10, 96 << 10][rng.below(3) as usize];
     config.shared_blocks_max = if seed.is_multiple_of(4) { 12 } else { 1000 };

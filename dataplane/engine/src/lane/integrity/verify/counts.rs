@@ -13,7 +13,7 @@ use rustc_hash::FxHashMap;
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
 use crate::lane::background::Request;
-use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 
@@ -32,10 +32,10 @@ pub(super) struct Counted {
 /// The existing volumes and snapshots.
 type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
 
-impl Core {
+impl LaneState {
     /// Returns the existing versions, or `None` if a deletion is pending or a block is reflinked.
     fn steady_versions(&self) -> Option<Versions> {
-        let is_steady = !self.has_pending_deletions() && self.table.shared.len() == 0;
+        let is_steady = !self.has_pending_deletions() && self.table.reflinks.len() == 0;
         is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
     }
 }
@@ -44,15 +44,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Records the current live counts.
     pub(super) async fn begin_to_count(&self) -> Result<Counted, LaneError> {
         let complete: Vec<_> = {
-            let core = self.core();
-            let sorted = core.table.sorted().into_iter();
+            let state = self.state();
+            let sorted = state.table.sorted().into_iter();
             sorted.filter(|(_, segment)| segment.sealed.is_some()).map(|(id, _)| id).collect()
         };
         // The checkpoint merges the maps, which accounts for overwrites of blocks in these segments.
         self.request(Request::Checkpoint).await?;
-        let core = self.core();
-        let live = |id: SegmentId| Some((id, core.table.get(id)?.live.now()));
-        let before = core
+        let state = self.state();
+        let live = |id: SegmentId| Some((id, state.table.get(id)?.live.now()));
+        let before = state
             .steady_versions()
             .map(|versions| (complete.into_iter().filter_map(live).collect(), versions));
         Ok(Counted { before, met: FxHashMap::default(), unsure: BTreeSet::new() })
@@ -90,14 +90,14 @@ impl Counted {
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Compares the references found with the recorded live counts.
     pub(super) fn judge_counts(&mut self) {
-        let core = self.inner.core();
+        let state = self.inner.state();
         let Some((before, versions)) = self.counted.before.take() else { return };
-        if core.steady_versions() != Some(versions) {
+        if state.steady_versions() != Some(versions) {
             return;
         }
         let mut report = self.report.borrow_mut();
         for (id, counted) in before {
-            let now = core.table.get(id).map(|segment| segment.live.now());
+            let now = state.table.get(id).map(|segment| segment.live.now());
             if now != Some(counted) || self.counted.unsure.contains(&id) {
                 continue;
             }
@@ -116,9 +116,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[doc(hidden)]
     #[must_use]
     pub fn miscount(&self, granules: i64) -> Option<SegmentId> {
-        let mut core = self.0.core();
-        let complete = core.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
-        core.table.get_mut(complete)?.live.add(granules, true);
+        let mut state = self.0.state();
+        let complete = state.table.sorted().into_iter().find(|(_, segment)| segment.sealed.is_some())?.0;
+        state.table.get_mut(complete)?.live.add(granules, true);
         Some(complete)
     }
 }

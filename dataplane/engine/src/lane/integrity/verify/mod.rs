@@ -29,7 +29,7 @@ use crate::map::{Entry, Tree};
 use self::counts::Counted;
 use crate::lane::background::Request;
 use crate::lane::state::map_diff::Seen;
-use crate::lane::state::{Core, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 
 /// Blocks and pages collected before they are read.
@@ -42,11 +42,11 @@ const TRIES: usize = 8;
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Maximum number of corruptions reported individually.
-const DAMAGES_MAX: usize = 1000;
+const CORRUPTIONS_MAX: usize = 1000;
 
 /// A corruption that verification found.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub struct Corruption {
     /// The volume's UUID; `None` if the volume exists only in snapshots.
     pub volume: Option<VolumeId>,
     /// The volume's number in the lane.
@@ -60,16 +60,16 @@ pub struct Damage {
     /// True if the corrupt item is a map page.
     pub is_page: bool,
     /// The physical location, if there is one.
-    pub place: Option<DamagedPlace>,
+    pub location: Option<CorruptionLocation>,
     /// True if the replica was rebuilt from another one.
-    pub mended: bool,
+    pub repaired: bool,
     /// A description of the corruption.
     pub what: String,
 }
 
 /// The physical location of corrupt data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DamagedPlace {
+pub struct CorruptionLocation {
     /// The device and slot, if the store has them.
     pub slot: Option<(Uuid, u32)>,
     /// The segment.
@@ -82,7 +82,7 @@ pub struct DamagedPlace {
 
 /// The progress and findings of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Blocks read, each counted once however many versions and replicas have it.
     pub blocks: u64,
     /// Map pages read.
@@ -90,21 +90,21 @@ pub struct Verified {
     /// Bytes read, over all replicas.
     pub bytes: u64,
     /// The corruptions reported individually.
-    pub damages: Vec<Damage>,
+    pub corruptions: Vec<Corruption>,
     /// The number of further unrepaired corruptions.
-    pub more_damages: u64,
+    pub more_corruptions: u64,
     /// The number of segments whose live count could be checked.
     pub counted: u64,
     /// Segments with a wrong live count: (segment, granules recorded, granules found).
     pub miscounted: Vec<(SegmentId, i64, i64)>,
 }
 
-impl Verified {
+impl VerifyReport {
     /// Returns true if all counts are correct and every corruption found has been repaired.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.damages.iter().all(|damage| damage.mended)
-            && self.more_damages == 0
+    pub fn is_valid(&self) -> bool {
+        self.corruptions.iter().all(|corruption| corruption.repaired)
+            && self.more_corruptions == 0
             && self.miscounted.is_empty()
     }
 }
@@ -130,7 +130,7 @@ struct Held {
 /// A verification in progress.
 struct Pass<'a, E: Env, C: Chunks> {
     inner: &'a Inner<E, C>,
-    report: &'a RefCell<Verified>,
+    report: &'a RefCell<VerifyReport>,
     bytes_per_second: u64,
     /// Accumulated rate-limit delay that has not been slept yet.
     owed: Duration,
@@ -152,7 +152,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ///
     /// # Errors
     /// [`LaneError::Closed`], or the error with which the lane failed. Corruption is listed in the report.
-    pub async fn verify(&self, bytes_per_second: u64, report: &RefCell<Verified>) -> Result<(), LaneError> {
+    pub async fn verify(
+        &self,
+        bytes_per_second: u64,
+        report: &RefCell<VerifyReport>,
+    ) -> Result<(), LaneError> {
         let inner = &*self.0;
         let known = inner.known_damages();
         let counted = inner.begin_to_count().await?;
@@ -168,8 +172,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         };
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {
-            let core = inner.core();
-            (core.all_volumes(), core.snapshots.last_key_value().map_or(0, |(number, _)| *number))
+            let state = inner.state();
+            (state.all_volumes(), state.snapshots.last_key_value().map_or(0, |(number, _)| *number))
         };
         for volume in volumes {
             pass.volume(volume, newest).await?;
@@ -180,7 +184,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 }
 
-impl Core {
+impl LaneState {
     /// Returns all volumes, including those that exist only in snapshots.
     fn all_volumes(&self) -> BTreeSet<VolumeNumber> {
         let held = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
@@ -225,11 +229,11 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut last = 0;
         loop {
             let next = {
-                let core = self.inner.core();
+                let state = self.inner.state();
                 let has = |number: &SnapshotNumber| {
-                    core.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
+                    state.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
                 };
-                core.snapshots.range(last + 1..newest.max(last) + 1).map(|(number, _)| *number).find(has)
+                state.snapshots.range(last + 1..newest.max(last) + 1).map(|(number, _)| *number).find(has)
             };
             let Some(number) = next else { break };
             if self.version(Version { volume, snapshot: Some(number) }).await? {
@@ -246,10 +250,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         loop {
             self.inner.check()?;
             let trees = {
-                let core = self.inner.core();
-                let before = core.tree_before(version, &self.done).filter(|_| !alone).cloned();
-                let nothing = || Tree::at_level(core.shape, 0, Entry::EMPTY);
-                core.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(nothing)))
+                let state = self.inner.state();
+                let before = state.tree_before(version, &self.done).filter(|_| !alone).cloned();
+                let nothing = || Tree::at_level(state.shape, 0, Entry::EMPTY);
+                state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(nothing)))
             };
             let Some((this, before)) = trees else { return Ok(false) };
             let mut held = Vec::new();
@@ -273,10 +277,10 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 }
                 Err(broken) => {
                     self.counted.abort();
-                    let told = self.places.len();
+                    let reported = self.places.len();
                     self.verify_held(version, &held).await?;
                     held.clear();
-                    if self.places.len() == told {
+                    if self.places.len() == reported {
                         self.report_unreadable(
                             version,
                             broken.first.max(from)..=broken.end - 1,
@@ -299,7 +303,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Waits before a retry, to let an unreadable item be relocated or become readable.
     async fn wait_before_retry(&self) -> Result<(), LaneError> {
-        if self.inner.core().volatile_from.is_some() {
+        if self.inner.state().volatile_from.is_some() {
             // A checkpoint is writing pages, which are not readable until it completes.
             return self.inner.request(Request::Checkpoint).await;
         }

@@ -11,12 +11,12 @@ use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{GRANULE_BYTES, SegmentId};
-use crate::lane::integrity::scrub::ScrubDamage;
+use crate::lane::integrity::scrub::ScrubCorruption;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
 use crate::segment::ReplicaSet;
 
-use super::{DAMAGES_MAX, Damage, DamagedPlace, Held, Pass, TRIES, Version};
+use super::{CORRUPTIONS_MAX, Corruption, CorruptionLocation, Held, Pass, TRIES, Version};
 
 /// Maximum size of one read from a replica, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
@@ -90,16 +90,16 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Groups `held` into contiguous pieces, sorted by address. Also returns the items whose address does not
     /// resolve.
     fn pieces(&self, version: Version, held: &[Held]) -> (Vec<Piece>, Vec<usize>) {
-        let core = self.inner.core();
+        let state = self.inner.state();
         let (mut places, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
         for (at, held) in held.iter().enumerate() {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
             // save.
-            let is_coming = core.volatile_from.is_some_and(|from| held.entry.address() >= from);
+            let is_coming = state.volatile_from.is_some_and(|from| held.entry.address() >= from);
             if held.level.is_some() && (is_coming || !(held.saved || version.snapshot.is_none())) {
                 continue;
             }
-            match core.table.resolve(held.entry.address()) {
+            match state.table.resolve(held.entry.address()) {
                 Some(place) => places.push((place, at)),
                 None => lost.push(at),
             }
@@ -144,7 +144,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut last = (None, ReadOutcome::Wrong);
         for _ in 0..TRIES {
             self.inner.check()?;
-            let place = self.inner.core().table.resolve(held.entry.address());
+            let place = self.inner.state().table.resolve(held.entry.address());
             let outcome = match place {
                 Some(place) => self.inner.look(held.entry, place, replica_index).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
@@ -152,7 +152,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             if matches!(outcome, ReadOutcome::Sound) || !self.inner.still_holds(version, held).await? {
                 return Ok(());
             }
-            let stayed = place.is_some() && self.inner.core().table.resolve(held.entry.address()) == place;
+            let stayed = place.is_some() && self.inner.state().table.resolve(held.entry.address()) == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let is_there = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);
@@ -201,25 +201,25 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                     None => None,
                 };
                 let byte = place.position * GRANULE_BYTES as u32;
-                Some(DamagedPlace { slot, segment: place.segment, replica: replica_index, byte })
+                Some(CorruptionLocation { slot, segment: place.segment, replica: replica_index, byte })
             }
             None => None,
         };
         if place.is_some_and(|place| !self.places.insert((place.segment, replica_index, place.byte))) {
             return;
         }
-        let mended = match replica {
+        let repaired = match replica {
             Some((segment, replica_index)) if !was_tried => {
                 inner.repair_replica(segment, replica_index).await
             }
             _ => false,
         };
-        if !mended {
+        if !repaired {
             self.unrepairable.extend(replica);
         }
         let others = inner.segments.all().without(ReplicaSet::of(replica_index));
         let mut elsewhere = false;
-        if let Some(place) = place.filter(|_| !mended) {
+        if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
             for other in others.iter() {
                 elsewhere |= matches!(inner.look(held.entry, at, other).await, ReadOutcome::Sound);
@@ -233,45 +233,53 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if elsewhere {
             what += ", and another copy serves it,";
         }
-        let span = held.level.map_or(1, |level| inner.core().shape.span(level));
+        let span = held.level.map_or(1, |level| inner.state().shape.span(level));
         let in_volume = version.snapshot.is_none()
             || matches!(inner.still_holds(Version { snapshot: None, ..version }, held).await, Ok(true));
         let blocks = held.first..=held.first.saturating_add(span - 1);
         let is_page = held.level.is_some();
-        self.tell(Damage { in_volume, blocks, is_page, place, mended, what, ..inner.damage_of(version) });
+        self.tell(Corruption {
+            in_volume,
+            blocks,
+            is_page,
+            location: place,
+            repaired,
+            what,
+            ..inner.damage_of(version)
+        });
     }
 
     /// Reports `blocks` as unreachable because a map page above them is unreadable.
     pub(super) fn report_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
-        let is_told = self.report.borrow().damages.iter().any(|damage| {
-            damage.is_page
-                && damage.number == version.volume
-                && damage.blocks.end() >= blocks.start()
-                && damage.blocks.start() <= blocks.end()
+        let is_told = self.report.borrow().corruptions.iter().any(|corruption| {
+            corruption.is_page
+                && corruption.number == version.volume
+                && corruption.blocks.end() >= blocks.start()
+                && corruption.blocks.start() <= blocks.end()
         });
         if !is_told {
             let what = format!("it cannot be read: {error}");
-            self.tell(Damage { blocks, is_page: true, what, ..self.inner.damage_of(version) });
+            self.tell(Corruption { blocks, is_page: true, what, ..self.inner.damage_of(version) });
         }
     }
 
-    fn tell(&self, damage: Damage) {
-        if let Some(place) = damage.place.filter(|_| !damage.mended) {
-            self.inner.note_damage(ScrubDamage {
-                volume: damage.volume,
-                number: Some(damage.number),
-                block: (!damage.is_page).then_some(*damage.blocks.start()),
+    fn tell(&self, corruption: Corruption) {
+        if let Some(place) = corruption.location.filter(|_| !corruption.repaired) {
+            self.inner.note_damage(ScrubCorruption {
+                volume: corruption.volume,
+                number: Some(corruption.number),
+                block: (!corruption.is_page).then_some(*corruption.blocks.start()),
                 segment: place.segment,
                 replica: place.replica,
                 byte: place.byte,
-                what: damage.what.clone(),
+                what: corruption.what.clone(),
             });
         }
         let mut report = self.report.borrow_mut();
-        if report.damages.len() < DAMAGES_MAX {
-            report.damages.push(damage);
+        if report.corruptions.len() < CORRUPTIONS_MAX {
+            report.corruptions.push(corruption);
         } else {
-            report.more_damages += u64::from(!damage.mended);
+            report.more_corruptions += u64::from(!corruption.repaired);
         }
     }
 }
@@ -310,8 +318,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn still_holds(&self, version: Version, held: Held) -> Result<bool, LaneError> {
         let Version { volume, snapshot } = version;
         let page = {
-            let core = self.core();
-            let Some(tree) = core.tree_of(version) else { return Ok(false) };
+            let state = self.state();
+            let Some(tree) = state.tree_of(version) else { return Ok(false) };
             held.level.map(|level| tree.page_at(level, held.first))
         };
         match page {
@@ -327,16 +335,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns a corruption record for `version`, with the details left at their defaults.
-    fn damage_of(&self, Version { volume, snapshot }: Version) -> Damage {
-        Damage {
-            volume: self.core().volumes.get(&volume).map(|volume| volume.id),
+    fn damage_of(&self, Version { volume, snapshot }: Version) -> Corruption {
+        Corruption {
+            volume: self.state().volumes.get(&volume).map(|volume| volume.id),
             number: volume,
             snapshot,
             in_volume: snapshot.is_none(),
             blocks: 0..=0,
             is_page: false,
-            place: None,
-            mended: false,
+            location: None,
+            repaired: false,
             what: String::new(),
         }
     }

@@ -192,7 +192,7 @@ impl Cluster {
             host.read_all(lane).await;
         }
         match lane.check().await {
-            Ok(report) if report.is_sound() => {}
+            Ok(report) if report.is_valid() => {}
             other => self.fail(format!("the lane is not sound: {other:?}")),
         }
     }
@@ -200,7 +200,7 @@ impl Cluster {
     /// Rebuilds all missing replicas. All nodes must be up.
     async fn make_whole(&self, lane: &FarLane) {
         for _ in 0..50 {
-            if lane.copies().segments_short == 0 {
+            if lane.replication_status().degraded_segments == 0 {
                 return;
             }
             if lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0) {
@@ -208,7 +208,7 @@ impl Cluster {
             }
             self.pause(Duration::from_millis(200)).await;
         }
-        self.fail(format!("not all copies were made: {:?}", lane.copies()));
+        self.fail(format!("not all copies were made: {:?}", lane.replication_status()));
     }
 
     /// Returns a random node other than `but`.
