@@ -27,7 +27,6 @@ pub mod map;
 pub mod remote;
 mod salvage;
 pub mod segment;
-pub mod signal;
 pub mod store;
 #[doc(hidden)]
 pub mod testing;

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Mesh, ReactorId};
 
 use crate::event::Kind;
@@ -39,7 +40,7 @@ struct Link<M> {
     last_ns: u64,
     sent: u64,
     received: u64,
-    senders: Vec<Waker>,
+    senders: WaitList,
 }
 
 impl<M: Send + 'static> SimMesh<M> {
@@ -53,7 +54,7 @@ impl<M: Send + 'static> SimMesh<M> {
             last_ns: 0,
             sent: 0,
             received: 0,
-            senders: Vec::new(),
+            senders: WaitList::default(),
         };
         let links = Rc::new(RefCell::new(Links {
             reactors,
@@ -121,9 +122,7 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
         if link.queue.len() < self.env.world().profile.mesh_capacity {
             return Poll::Ready(());
         }
-        if !link.senders.iter().any(|waker| waker.will_wake(cx.waker())) {
-            link.senders.push(cx.waker().clone());
-        }
+        link.senders.register(cx.waker());
         Poll::Pending
     }
 
@@ -144,9 +143,7 @@ impl<M: Send + 'static> Mesh<M> for SimMesh<M> {
         let message = link.queue.pop_front().expect("an arrived message is queued");
         let (received, senders) = (link.received, std::mem::take(&mut link.senders));
         drop(links);
-        for waker in senders {
-            waker.wake();
-        }
+        senders.notify();
         let name = u64::from(from) << 16 | u64::from(here);
         self.env.world().log(Kind::MeshReceive, u64::from(self.env.node().0), name, received);
         Poll::Ready((ReactorId(from), message))

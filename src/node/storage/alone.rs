@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::SnapshotNumber;
-use ashlar_engine::signal::Signal;
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn};
 use futures_lite::future::or;
 
@@ -55,7 +55,7 @@ struct Known {
     found: RefCell<BTreeMap<(LaneKey, SnapshotNumber), Found>>,
     /// Those that are looked for, the next one last. A lane has an entry as long as somebody looks.
     sought: RefCell<BTreeMap<LaneKey, Vec<SnapshotNumber>>>,
-    told: Signal,
+    told: WaitList,
 }
 
 impl Alone {

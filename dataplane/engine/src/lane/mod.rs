@@ -27,6 +27,7 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::BufPool;
+use ashlar_env::sync::WaitList;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
@@ -37,7 +38,6 @@ use crate::map::Entry;
 use crate::segment::Segments;
 
 use self::state::LaneState;
-use crate::signal::Signal;
 
 pub use self::activity::Activity;
 pub use self::config::{LaneConfig, Planted};
@@ -109,12 +109,12 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     /// Buffers for batches.
     batches: BufPool,
     /// Wakes tasks that wait for progress of the background task.
-    progressed: Signal,
+    progressed: WaitList,
     /// Writes in flight.
     ranges: io::range_lock::Ranges,
     /// Modifying operations whose futures were dropped before completion.
     orphans: RefCell<io::range_guard::Orphans>,
-    orphaned: Signal,
+    orphaned: WaitList,
     /// Excludes writers during a restore.
     gate: io::rw_lock::Gate,
     /// Throttles writers to the progress of compaction and full checkpoints.
@@ -128,7 +128,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     is_snapshotting: Cell<bool>,
     /// True while a space reservation request to the stores is in flight. Only one runs at a time.
     reserving: Cell<bool>,
-    reservation_unlocked: Signal,
+    reservation_unlocked: WaitList,
     /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
     /// because a compaction round may reclaim less than a segment.
     reclaimed_bytes: Cell<i64>,
@@ -174,9 +174,9 @@ pub(crate) struct Shared {
     logged_bytes: Cell<u64>,
     /// The first unrecoverable error. Once it is set, the lane rejects writes.
     failed: RefCell<Option<LaneError>>,
-    grown: Signal,
+    grown: WaitList,
     /// Wakes the background task.
-    work: Signal,
+    work: WaitList,
 }
 
 impl Sink for Rc<Shared> {
@@ -229,8 +229,8 @@ impl Shared {
             delta: RefCell::default(),
             logged_bytes: Cell::new(0),
             failed: RefCell::default(),
-            grown: Signal::default(),
-            work: Signal::default(),
+            grown: WaitList::default(),
+            work: WaitList::default(),
         }
     }
 
@@ -330,10 +330,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             buffers,
             zstd: RefCell::default(),
             batches,
-            progressed: Signal::default(),
+            progressed: WaitList::default(),
             ranges: io::range_lock::Ranges::default(),
             orphans: RefCell::default(),
-            orphaned: Signal::default(),
+            orphaned: WaitList::default(),
             gate: io::rw_lock::Gate::default(),
             throttle: space::write_throttle::WriteThrottle::default(),
             background: Cell::default(),
@@ -341,7 +341,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             held_bytes: Cell::new(0),
             is_snapshotting: Cell::new(false),
             reserving: Cell::new(false),
-            reservation_unlocked: Signal::default(),
+            reservation_unlocked: WaitList::default(),
             reclaimed_bytes: Cell::new(0),
             no_progress_segment: Cell::new(0),
             is_settled: Cell::new(false),

@@ -17,6 +17,7 @@ use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{DiskError, DiskExtent, DiskInfo, Durability};
+use ashlar_env::sync::WaitList;
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
@@ -30,7 +31,6 @@ use crate::lane::{
 use crate::log::Inventory;
 use crate::remote::AnyStore;
 use crate::segment::heap_buffer;
-use crate::signal::Signal;
 
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
 const NEW_LANE_SEGMENTS: u32 = 4;
@@ -55,7 +55,7 @@ pub(super) struct Unwritten {
     may_have_leftovers: Cell<bool>,
     /// The number of completed attempts to materialize, and the result of the last one.
     attempts: RefCell<(u64, Result<(), LaneError>)>,
-    attempt_ended: Signal,
+    attempt_ended: WaitList,
 }
 
 impl Unwritten {
@@ -119,7 +119,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             is_materializing: Cell::new(false),
             may_have_leftovers: Cell::new(false),
             attempts: RefCell::new((0, Ok(()))),
-            attempt_ended: Signal::default(),
+            attempt_ended: WaitList::default(),
         };
         self.inner.unwritten.borrow_mut().entry(key).or_insert_with(|| Rc::new(unwritten));
     }

@@ -1,10 +1,10 @@
 //! Completion of durable records: applies and acknowledges them in order, and seals finished segments.
 
 use std::rc::Rc;
-use std::task::Waker;
 
 use ashlar_env::Env;
 use ashlar_env::join::join_until;
+use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{GRANULE_BYTES, SegmentId};
@@ -149,12 +149,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.unsealed -= 1;
             take_settlers(&mut state)
         };
-        settlers.into_iter().for_each(Waker::wake);
+        settlers.notify();
     }
 }
 
-fn take_settlers<K>(state: &mut State<K>) -> Vec<Waker> {
-    if state.unsealed == 0 { std::mem::take(&mut state.settlers) } else { Vec::new() }
+fn take_settlers<K>(state: &mut State<K>) -> WaitList {
+    if state.unsealed == 0 { std::mem::take(&mut state.settlers) } else { WaitList::default() }
 }
 
 /// Calls `tell` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call per

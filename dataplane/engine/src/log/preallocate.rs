@@ -114,7 +114,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 // Hold back data: the rest of the current segment may be needed for operations that free
                 // space.
                 state.full = true;
-                state.settlers.push(cx.waker().clone());
+                state.settlers.register(cx.waker());
                 return Poll::Pending;
             }
             Poll::Ready(is_wanted)

@@ -1,9 +1,9 @@
 //! The in-memory state of the log.
 
 use std::collections::VecDeque;
-use std::task::Waker;
 
 use ashlar_env::Instant;
+use ashlar_env::sync::WaitList;
 
 use crate::chunks::Chunk;
 use crate::ids::SegmentId;
@@ -100,7 +100,7 @@ pub(super) struct State<K> {
     pub breakage: Option<ReplicaError>,
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
-    pub settlers: Vec<Waker>,
+    pub settlers: WaitList,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
     pub latency: [Latency; REPLICAS_MAX],

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use ashlar_env::slots::Slots;
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
@@ -160,7 +161,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             broken: segments.all().without(position.replica_set),
             breakage: None,
             unsealed: 0,
-            settlers: Vec::new(),
+            settlers: WaitList::default(),
             closed: false,
             latency: Default::default(),
             assembler: Assembler::new(&env, align as usize, config.zero_copy_bytes_min),
@@ -228,12 +229,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub fn sealed_position(&self) -> impl Future<Output = Result<Position, LogError>> + use<E, C, S> {
         let shared = Rc::clone(&self.handle.0);
         poll_fn(move |cx| {
-            let mut state = shared.state.borrow_mut();
+            let state = shared.state.borrow();
             match &state.failed {
                 Some(failed) => Poll::Ready(Err(failed.clone())),
                 None if state.unsealed == 0 => Poll::Ready(Ok(state.applied)),
                 None => {
-                    state.settlers.push(cx.waker().clone());
+                    state.settlers.register(cx.waker());
                     Poll::Pending
                 }
             }
@@ -312,7 +313,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             self.end(&mut record.ops, &Err(error.clone()));
         }
         self.end(&mut queue.into(), &Err(error));
-        settlers.into_iter().for_each(Waker::wake);
+        settlers.notify();
         self.wake();
     }
 

@@ -10,13 +10,13 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use ashlar_env::buf::BufMut;
+use ashlar_env::sync::WaitList;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
 use super::{Inner, Replica, Segments, heap_buffer, timeout_error};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::SegmentId;
-use crate::signal::Signal;
 use crate::timeout::before;
 
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
@@ -29,7 +29,7 @@ pub(super) struct Lateness {
     /// The wakers of pending reads (`waiting`), and the unused indexes of that slab (`free`).
     waiting: RefCell<Vec<Option<Waker>>>,
     free: RefCell<Vec<usize>>,
-    begun: Signal,
+    begun: WaitList,
     devices: RefCell<SmallVec<[Uuid; 2]>>,
 }
 

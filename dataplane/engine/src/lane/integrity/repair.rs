@@ -15,6 +15,7 @@ use std::rc::Rc;
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES};
@@ -25,7 +26,6 @@ use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::log::CheckpointMin;
 use crate::segment::{Replica, ReplicaSet, SegmentWriter, timeout_error};
-use crate::signal::Signal;
 
 /// Size of each read and write during a rebuild, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
@@ -52,7 +52,7 @@ pub struct ReplicationStatus {
 pub(crate) struct Repair {
     /// Replicas that returned corrupt data or a read error, and await verification.
     suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
-    pub wanted: Signal,
+    pub wanted: WaitList,
     repaired: Cell<u64>,
     unrepaired: Cell<u64>,
 }

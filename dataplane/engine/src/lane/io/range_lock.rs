@@ -7,16 +7,16 @@
 
 use std::cell::RefCell;
 
+use ashlar_env::sync::WaitList;
 use smallvec::SmallVec;
 
 use crate::lane::state::VolumeNumber;
-use crate::signal::Signal;
 
 /// The range lock table: operations in flight, and those that wait.
 #[derive(Default)]
 pub struct Ranges {
     table: RefCell<Table>,
-    left: Signal,
+    left: WaitList,
 }
 
 #[derive(Default)]

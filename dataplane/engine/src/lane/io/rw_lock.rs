@@ -2,14 +2,14 @@
 
 use std::cell::Cell;
 
-use crate::signal::Signal;
+use ashlar_env::sync::WaitList;
 
 /// Writers hold the gate in shared mode. Closing it waits for them to leave and then grants exclusive access.
 #[derive(Default)]
 pub struct Gate {
     inside: Cell<usize>,
     closed: Cell<bool>,
-    changed: Signal,
+    changed: WaitList,
 }
 
 /// The shared guard of a writer.

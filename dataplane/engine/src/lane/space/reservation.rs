@@ -19,6 +19,7 @@
 use std::cell::Cell;
 
 use ashlar_env::Env;
+use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunks, Reservation};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
@@ -26,7 +27,6 @@ use crate::lane::background::Request;
 use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
-use crate::signal::Signal;
 
 /// The fraction of the reserved segments that data may fill.
 const FILLED: (u64, u64) = (4, 5);
@@ -116,7 +116,7 @@ impl Drop for ReservedBytes<'_> {
 }
 
 /// The lock guard that serialises reservation requests to the stores.
-struct ReservationLock<'a>(&'a Cell<bool>, &'a Signal);
+struct ReservationLock<'a>(&'a Cell<bool>, &'a WaitList);
 
 impl Drop for ReservationLock<'_> {
     fn drop(&mut self) {

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 
+use ashlar_env::sync::WaitList;
+
 use crate::chunks::GcResponse;
 use crate::ids::LaneId;
-use crate::signal::Signal;
 
 /// The lanes that accept GC requests, and their pending requests.
 #[derive(Default)]
@@ -20,7 +21,7 @@ pub(super) struct Helpers {
     last: Cell<u64>,
     /// Number of times a lane has reclaimed space on request.
     gains: Cell<u64>,
-    changed: Signal,
+    changed: WaitList,
 }
 
 /// A lane that reclaims space on request.

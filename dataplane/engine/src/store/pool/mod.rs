@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::join::join_until;
+use ashlar_env::sync::WaitList;
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 use uuid::Uuid;
@@ -44,7 +45,6 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, Sto
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::REPLICAS_MAX;
-use crate::signal::Signal;
 use crate::timeout::pause_tolerant_sleep;
 pub use capacity::Capacity;
 pub use drain::{Drained, Progress};
@@ -631,7 +631,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
         // Start the fence on every store before waiting for any.
         let begun: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
-        let (is_raised, raised) = (&Cell::new(false), &Signal::default());
+        let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
         let fences = begun.into_iter().map(|fence| async move {
             let outcome = fence.await;
             if outcome.is_ok() {
