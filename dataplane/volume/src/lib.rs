@@ -15,7 +15,6 @@
 
 pub mod any;
 pub mod check;
-mod detach;
 pub mod null;
 pub mod pass_through;
 pub mod persist;

@@ -29,13 +29,13 @@ use std::rc::Rc;
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::reservation::HostId;
+use ashlar_env::sync::PooledDetacher;
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::any::Executes;
 use crate::check::{access, check, within};
-use crate::detach::Detacher;
 use crate::persist::{NoStore, ReservationManager, ReservationStore};
 use crate::qos::{FairShare, Member, Permit, data_bytes};
 use crate::range_lock::{Held, Hold, RangeLocks};
@@ -138,7 +138,7 @@ pub(crate) struct Inner<E, D, S> {
     locks: RangeLocks,
     reservations: ReservationManager<S>,
     scratch: BufPool,
-    detacher: Detacher,
+    detacher: PooledDetacher,
     /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
     /// The volumes from which this one can reflink.
@@ -191,7 +191,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             locks: RangeLocks::default(),
             reservations: ReservationManager::new(info.id, settings.reservations, store),
             scratch: settings.scratch,
-            detacher: Detacher::default(),
+            detacher: PooledDetacher::default(),
             member: OnceCell::new(),
             reflink_group: OnceCell::new(),
             resizing: RangeLocks::default(),

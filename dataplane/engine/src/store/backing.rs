@@ -184,7 +184,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
         }
         self.table.borrow_mut().free.push(Reverse(slot));
-        self.released.wake();
+        self.released.notify();
         Err(if error == DiskError::NoSpace { StoreError::Full } else { error.into() })
     }
 
@@ -226,7 +226,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         page.fill(0xA5);
         let written = self.device.write(self.superblock.get().geometry.data_start(slot), page.freeze()).await;
         self.table.borrow_mut().kept.push(slot);
-        self.released.wake();
+        self.released.notify();
         written.is_ok()
     }
 }

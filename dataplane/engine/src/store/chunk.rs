@@ -21,11 +21,10 @@ use std::task::Poll;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::DiskError;
+use ashlar_env::sync::{DetachOnDrop, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 
-use super::carry::Carried;
-use super::wait::Waiters;
 use super::{ChunkStore, Inner};
 use crate::chunks::{Chunk, ChunkStat, Seal, StoreError};
 use crate::format::store::{Content, Label};
@@ -63,7 +62,7 @@ pub(crate) struct Held {
     reading: Cell<u32>,
     /// True while the slot's header is being written.
     pub writing_header: Cell<bool>,
-    pub changed: Waiters,
+    pub changed: WaitList,
 }
 
 /// The action that an append requires.
@@ -95,7 +94,7 @@ impl Held {
             appending: RefCell::default(),
             reading: Cell::new(0),
             writing_header: Cell::new(false),
-            changed: Waiters::default(),
+            changed: WaitList::default(),
         }
     }
 
@@ -165,7 +164,7 @@ impl Held {
         let at = appending.iter().position(|&other| other == offset).expect("the append was in flight");
         appending.swap_remove(at);
         drop(appending);
-        self.changed.wake();
+        self.changed.notify();
     }
 
     /// Validates `seal`. Returns false if the chunk is already sealed, or being sealed, with the same seal.
@@ -199,7 +198,7 @@ impl Reading {
 impl Drop for Reading {
     fn drop(&mut self) {
         self.0.reading.set(self.0.reading.get() - 1);
-        self.0.changed.wake();
+        self.0.changed.notify();
     }
 }
 
@@ -277,14 +276,14 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         epoch: Epoch,
         offset: u32,
         data: &[Buf],
-    ) -> Carried<Result<(), StoreError>> {
+    ) -> DetachOnDrop<Result<(), StoreError>> {
         let claim = self.claim(epoch, offset, data);
         let data: SmallVec<[Buf; 4]> = match claim {
             Ok(Claim::Write) => data.iter().filter(|piece| !piece.is_empty()).cloned().collect(),
             _ => SmallVec::new(),
         };
         let (store, held) = (Rc::clone(&self.store), Rc::clone(&self.held));
-        self.store.carrier.run(async move {
+        self.store.detacher.run(async move {
             match claim? {
                 Claim::Nothing => Ok(()),
                 Claim::Write => {
@@ -298,7 +297,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
                 }
                 Claim::Repeated => {
                     let ended = || !held.appending.borrow().contains(&offset);
-                    held.changed.until(&store.carrier, ended).await;
+                    store.detacher.wait_until(&held.changed, ended).await;
                     store.device.check().and(held.check_written(offset + 1))
                 }
             }
@@ -306,7 +305,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     }
 
     /// Implements [`Chunk::seal`].
-    pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> Carried<Result<(), StoreError>> {
+    pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> DetachOnDrop<Result<(), StoreError>> {
         self.seal_as(self.held.admit(epoch), seal, epoch == self.held.label.epoch)
     }
 
@@ -315,7 +314,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         &self,
         admitted: Result<(), StoreError>,
         seal: Seal,
-    ) -> Carried<Result<(), StoreError>> {
+    ) -> DetachOnDrop<Result<(), StoreError>> {
         self.seal_as(admitted, seal, true)
     }
 
@@ -325,11 +324,11 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         admitted: Result<(), StoreError>,
         seal: Seal,
         is_writer: bool,
-    ) -> Carried<Result<(), StoreError>> {
+    ) -> DetachOnDrop<Result<(), StoreError>> {
         let held = Rc::clone(&self.held);
         let claimed = admitted.and_then(|()| self.claim_seal(seal));
         let store = Rc::clone(&self.store);
-        self.store.carrier.run(async move {
+        self.store.detacher.run(async move {
             match claimed? {
                 Some(before) => write_seal(&store, &held, seal, before, is_writer).await,
                 None => await_seal(&store, &held, seal).await,
@@ -463,7 +462,7 @@ async fn write_seal<E: Env, D: Disk>(
     before: State,
     is_writer: bool,
 ) -> Result<(), StoreError> {
-    held.changed.until(&store.carrier, || !held.is_appending()).await;
+    store.detacher.wait_until(&held.changed, || !held.is_appending()).await;
     let written = match held.check_written(seal.length) {
         Err(error) if is_writer => Err(error),
         _ => store.write_header(held.slot, Content::Sealed(held.label, seal)).await,
@@ -481,14 +480,15 @@ async fn write_seal<E: Env, D: Disk>(
         }
     }
     held.writing_header.set(false);
-    held.changed.wake();
+    held.changed.notify();
     written
 }
 
 /// Waits for an identical seal that is in flight.
 async fn await_seal<E, D: Disk>(store: &Inner<E, D>, held: &Held, seal: Seal) -> Result<(), StoreError> {
-    held.changed
-        .until(&store.carrier, || !held.writing_header.get() || held.state.get() == State::Sealed(seal))
+    store
+        .detacher
+        .wait_until(&held.changed, || !held.writing_header.get() || held.state.get() == State::Sealed(seal))
         .await;
     match held.state.get() {
         State::Sealed(_) => Ok(()),

@@ -6,10 +6,10 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use ashlar_env::sync::WaitList;
 use uuid::Uuid;
 
 use super::device::Side;
-use super::wait::Waiters;
 use crate::format::store::{FENCE_PAGE_ENTRIES, FenceEntry, FencePage};
 use crate::ids::{Epoch, LaneKey};
 
@@ -40,7 +40,7 @@ pub(crate) struct Fences {
     table: RefCell<Table>,
     /// True while a fence page is being written.
     pub writing: Cell<bool>,
-    pub written: Waiters,
+    pub written: WaitList,
 }
 
 /// A page to be written.
@@ -56,7 +56,7 @@ impl Fences {
             index: BTreeMap::new(),
             pages: vec![Page { sequence: 0, first: Side::A }; pages as usize],
         };
-        Self { table: RefCell::new(table), writing: Cell::new(false), written: Waiters::default() }
+        Self { table: RefCell::new(table), writing: Cell::new(false), written: WaitList::default() }
     }
 
     /// Loads a page read from the device. After a crash, a group whose fence was removed and set again may

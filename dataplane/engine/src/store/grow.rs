@@ -33,11 +33,11 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// The store has failed, or could not grow. After [`DiskError::NoSpace`] it is usable in its old size.
     pub fn refresh(&self, size_bytes_min: u64) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
-            inner.released.until(&inner.carrier, || !inner.refreshing.replace(true)).await;
+        self.inner.detacher.run(async move {
+            inner.detacher.wait_until(&inner.released, || !inner.refreshing.replace(true)).await;
             let refreshed = inner.refresh(size_bytes_min).await;
             inner.refreshing.set(false);
-            inner.released.wake();
+            inner.released.notify();
             refreshed
         })
     }

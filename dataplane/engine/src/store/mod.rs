@@ -44,7 +44,6 @@
 //! in the background. [`StoreInfo::free`] counts a slot as soon as its deletion is durable.
 
 mod backing;
-mod carry;
 mod chunk;
 mod device;
 mod error;
@@ -56,7 +55,6 @@ pub mod pool;
 mod reserve;
 mod table;
 mod trim;
-mod wait;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -65,6 +63,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::buf::BufMut;
+use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
@@ -74,7 +73,6 @@ use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
 use crate::timeout::{before, pause_tolerant_sleep};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
-use carry::{Carried, Carrier};
 pub use chunk::LocalChunk;
 use chunk::{Held, State};
 use device::{Device, Side};
@@ -84,7 +82,6 @@ pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
 use table::{Table, Taken};
-use wait::Waiters;
 
 /// Timeout for creating a chunk, after which new chunks are placed on other devices.
 const CREATION_MAX: Duration = Duration::from_secs(5);
@@ -122,9 +119,9 @@ pub(crate) struct Inner<E, D> {
     sequence: Cell<u64>,
     table: RefCell<Table>,
     fences: Fences,
-    carrier: Rc<Carrier>,
+    detacher: Rc<Detacher>,
     /// Notified when a slot becomes free or a chunk creation completes.
-    released: Waiters,
+    released: WaitList,
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
@@ -151,7 +148,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Makes entry `at` of the fences durable.
     async fn write_fence(&self, at: u32) -> Result<(), StoreError> {
         let fences = &self.fences;
-        fences.written.until(&self.carrier, || !fences.writing.replace(true)).await;
+        self.detacher.wait_until(&fences.written, || !fences.writing.replace(true)).await;
         let mut outcome = self.device.check();
         if let (Ok(()), Some(draft)) = (&outcome, fences.draft(at, self.superblock.get().device)) {
             let mut bytes = self.device.page().await;
@@ -163,7 +160,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
         }
         fences.writing.set(false);
-        fences.written.wake();
+        fences.written.notify();
         outcome
     }
 }
@@ -264,7 +261,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             if removed { Ok(()) } else { Err(StoreError::NotFound) }
         });
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             known?;
             let written = inner.write_header(slot, Content::Free).await;
             match &written {
@@ -283,7 +280,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let none = self.inner.fences.get(key) == Epoch(0);
         let entry = if used || none { None } else { self.inner.fences.set(key, None) };
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             match entry {
                 Some(at) => inner.write_fence(at).await.map(|()| true),
                 None => Ok(!used),
@@ -293,16 +290,16 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
 
     /// Creates the target for copying a sealed chunk from another store. Fences do not apply, because no new
     /// data is written.
-    pub(crate) fn begin_copy(&self, stat: ChunkStat) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
+    pub(crate) fn begin_copy(&self, stat: ChunkStat) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let label = Label { id: stat.id, epoch: stat.epoch };
         self.begin(label, State::Copying, self.inner.kept_slots(), Priority::Data)
     }
 
     /// Deletes a chunk regardless of its epoch, because it is stored elsewhere.
-    pub(crate) fn give_up(&self, id: ChunkId) -> Carried<Result<(), StoreError>> {
+    pub(crate) fn give_up(&self, id: ChunkId) -> DetachOnDrop<Result<(), StoreError>> {
         let held = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move { delete(&inner, &held.ok_or(StoreError::NotFound)?).await })
+        self.inner.detacher.run(async move { delete(&inner, &held.ok_or(StoreError::NotFound)?).await })
     }
 
     /// Implements [`Chunks::create`] and [`Chunks::create_reserved`].
@@ -311,7 +308,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
         from_reserve: bool,
-    ) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
+    ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let reserve = match (from_reserve, id.kind) {
             (false, _) => self.inner.kept_slots(),
             // Without its first log segment the lane could neither be used nor free any space.
@@ -334,14 +331,14 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         state: State,
         reserve: u32,
         priority: Priority,
-    ) -> Carried<Result<LocalChunk<E, D>, StoreError>> {
+    ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let claimed = self.claim(label, state);
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             claimed?;
             let created = watched(&inner, create(&inner, label, state, reserve, priority)).await;
             inner.table.borrow_mut().creating.remove(&label.id);
-            inner.released.wake();
+            inner.released.notify();
             let created = created?;
             if priority != Priority::Data {
                 inner.count_taken(label.id.kind);
@@ -394,7 +391,7 @@ async fn create<E: Env, D: Disk>(
         taken = inner.table.borrow_mut().take(reserve);
         !matches!(taken, Taken::Soon)
     };
-    inner.released.until(&inner.carrier, decided).await;
+    inner.detacher.wait_until(&inner.released, decided).await;
     let Taken::Slot(slot) = taken else { return Err(StoreError::Full) };
     inner.back_slot(slot, priority).await?;
     let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
@@ -415,14 +412,14 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
         }
         idle
     };
-    held.changed.until(&inner.carrier, claim).await;
+    inner.detacher.wait_until(&held.changed, claim).await;
     let before = held.state.get();
     if before == State::Deleted {
         // A concurrent call has already deleted the chunk.
         return Ok(());
     }
     held.state.set(State::Deleting);
-    held.changed.until(&inner.carrier, || !held.is_appending() && !held.is_reading()).await;
+    inner.detacher.wait_until(&held.changed, || !held.is_appending() && !held.is_reading()).await;
     let written = inner.write_header(held.slot, Content::Free).await;
     match &written {
         Ok(()) => {
@@ -435,7 +432,7 @@ async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Re
         Err(_) => held.state.set(before),
     }
     held.writing_header.set(false);
-    held.changed.wake();
+    held.changed.notify();
     written
 }
 
@@ -447,11 +444,11 @@ async fn fence<E: Env, D: Disk>(
     at: u32,
 ) -> Result<(), StoreError> {
     inner.write_fence(at).await?;
-    inner.released.until(&inner.carrier, || !inner.table.borrow().is_creating(key, epoch)).await;
+    inner.detacher.wait_until(&inner.released, || !inner.table.borrow().is_creating(key, epoch)).await;
     let older = |held: &&Rc<Held>| held.label.epoch < epoch && held.is_appending();
     let busy: Vec<Rc<Held>> = inner.table.borrow().of(Some(key)).filter(older).map(Rc::clone).collect();
     for held in busy.iter().filter(|held| held.state.get() != State::Copying) {
-        held.changed.until(&inner.carrier, || !held.is_appending()).await;
+        inner.detacher.wait_until(&held.changed, || !held.is_appending()).await;
     }
     Ok(())
 }
@@ -519,22 +516,22 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Implements [`Chunks::delete`].
-    pub(crate) fn begin_delete(&self, id: ChunkId, epoch: Epoch) -> Carried<Result<(), StoreError>> {
+    pub(crate) fn begin_delete(&self, id: ChunkId, epoch: Epoch) -> DetachOnDrop<Result<(), StoreError>> {
         let found = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
         let claimed = found.filter(|held| held.state.get() != State::Copying).ok_or(StoreError::NotFound);
         let claimed = claimed.and_then(|held| held.admit(epoch).map(|()| held));
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             let held = claimed?;
             delete(&inner, &held).await
         })
     }
 
     /// Implements [`Chunks::fence`].
-    pub(crate) fn begin_fence(&self, key: LaneKey, epoch: Epoch) -> Carried<Result<(), StoreError>> {
+    pub(crate) fn begin_fence(&self, key: LaneKey, epoch: Epoch) -> DetachOnDrop<Result<(), StoreError>> {
         let claimed = self.raise(key, epoch);
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             match claimed? {
                 Some(at) => fence(&inner, key, epoch, at).await,
                 None => Ok(()),

@@ -11,17 +11,16 @@ use std::time::Duration;
 
 use ashlar_env::buf::{BufMut, BufPool, PoolPlan};
 use ashlar_env::slots::Slots;
+use ashlar_env::sync::{Detacher, WaitList};
 use ashlar_env::{Disk, DiskError, DiskInfo, Env};
 use uuid::Uuid;
 
 use super::backing::Backing;
-use super::carry::Carrier;
 use super::chunk::{Held, State};
 use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
 use super::table::Table;
-use super::wait::Waiters;
 use super::{ChunkStore, Inner};
 use crate::chunks::Seal;
 use crate::format::store::{
@@ -281,7 +280,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             ));
         }
         let (table, sequence) = build(headers, &superblock, &fences, &mut report);
-        let carrier = Carrier::start(&env);
+        let detacher = Detacher::start(&env);
         let inner = Inner {
             env,
             device,
@@ -296,8 +295,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),
             table: RefCell::new(table),
             fences,
-            carrier,
-            released: Waiters::default(),
+            detacher,
+            released: WaitList::default(),
         };
         inner.probe().await;
         Ok(Self::of(Rc::new(inner)))

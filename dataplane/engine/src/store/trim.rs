@@ -31,7 +31,7 @@ pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
         }
     }
     drop(table);
-    inner.released.wake();
+    inner.released.notify();
 }
 
 /// Returns the data area of `slot`, shrunk to the discard granularity, or `None` if nothing can be discarded.
@@ -59,6 +59,6 @@ async fn discard_all<E, D: Disk>(inner: Rc<Inner<E, D>>) {
         table.discarding.pop_front();
         table.free.push(Reverse(slot));
         drop(table);
-        inner.released.wake();
+        inner.released.notify();
     }
 }

@@ -20,12 +20,12 @@ use std::task::{Context, Poll};
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::mesh::Mesh;
 use ashlar_env::stripes::Stripes;
+use ashlar_env::sync::PooledDetacher;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use crate::any::Executes;
-use crate::detach::Detacher;
 use crate::pass_through::PassThrough;
 use crate::persist::{NoStore, ReservationStore};
 use crate::remote::{MeshMessage, Remote};
@@ -83,7 +83,7 @@ pub struct Striped<E, D, X, M, S = NoStore> {
 struct Inner<E, D, X, M, S> {
     env: E,
     of: Components<E, D, X, M, S>,
-    detacher: Detacher,
+    detacher: PooledDetacher,
 }
 
 impl<E, D, X, M, S> Clone for Striped<E, D, X, M, S> {
@@ -144,7 +144,7 @@ where
     #[must_use]
     pub fn new(env: E, of: Components<E, D, X, M, S>) -> Self {
         assert_eq!(of.parts.len(), of.stripes.parts(), "the parts match the stripe layout");
-        Self { inner: Rc::new(Inner { env, of, detacher: Detacher::default() }) }
+        Self { inner: Rc::new(Inner { env, of, detacher: PooledDetacher::default() }) }
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.

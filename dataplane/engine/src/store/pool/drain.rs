@@ -86,7 +86,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let inner = Rc::clone(&self.inner);
             let at = Rc::clone(place);
             // A move runs to completion even if this future is dropped.
-            let moved = self.inner.carrier.run(async move { inner.relocate(&at, device).await });
+            let moved = self.inner.detacher.run(async move { inner.relocate(&at, device).await });
             match moved.await {
                 Moved::Bytes(bytes) => {
                     drained.progress.chunks_moved += 1;
@@ -124,11 +124,11 @@ pub(super) fn is_sealed<E: Env, D: Disk>(place: &Place<E, D>) -> bool {
 
 impl<E: Env, D: Disk> Inner<E, D> {
     async fn relocate(&self, place: &Place<E, D>, from: Uuid) -> Moved {
-        self.rested.until(&self.carrier, || !place.busy.replace(true)).await;
+        self.detacher.wait_until(&self.rested, || !place.busy.replace(true)).await;
         let moved = self.relocate_resting(place, from).await;
         place.coming.set(None);
         place.busy.set(false);
-        self.rested.wake();
+        self.rested.notify();
         moved
     }
 

@@ -32,14 +32,12 @@ use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut, BufPool, PoolPlan};
 use ashlar_env::join::join_until;
-use ashlar_env::sync::WaitList;
+use ashlar_env::sync::{DetachOnDrop, Detacher, WaitList};
 use ashlar_env::{Disk, Env};
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use super::carry::{Carried, Carrier};
 use super::table::first_of;
-use super::wait::Waiters;
 use super::{ChunkStore, LocalChunk};
 use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
@@ -79,9 +77,9 @@ struct Inner<E, D> {
     helpers: Rc<Helpers>,
     /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
-    carrier: Rc<Carrier>,
+    detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
-    rested: Waiters,
+    rested: WaitList,
     /// Buffers for copying chunks, one I/O at a time.
     scratch: BufPool,
 }
@@ -228,8 +226,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             promises: RefCell::default(),
             helpers: Rc::default(),
             shadowed: RefCell::default(),
-            carrier: Carrier::start(env),
-            rested: Waiters::default(),
+            detacher: Detacher::start(env),
+            rested: WaitList::default(),
             scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
         };
         Self { inner: Rc::new(inner) }
@@ -382,10 +380,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
         epoch: Epoch,
         from_reserve: bool,
         wish: Wish,
-    ) -> Carried<Result<PoolChunk<E, D>, StoreError>> {
+    ) -> DetachOnDrop<Result<PoolChunk<E, D>, StoreError>> {
         let place = self.inner.claim(id);
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move {
+        self.inner.detacher.run(async move {
             let place = place?;
             match inner.create(&place, epoch, from_reserve, &wish).await {
                 Ok(chunk) => {
@@ -604,7 +602,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     async fn delete(&self, place: &Rc<Place<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
-        self.rested.until(&self.carrier, || !place.busy.replace(true)).await;
+        self.detacher.wait_until(&self.rested, || !place.busy.replace(true)).await;
         let outcome = match place.chunk() {
             Some(chunk) => chunk.store().begin_delete(place.id, epoch).await,
             None => Err(StoreError::NotFound),
@@ -620,7 +618,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             place.is_given_up.set(place.chunk().is_some_and(|chunk| chunk.is_failing()));
         }
         place.busy.set(false);
-        self.rested.wake();
+        self.rested.notify();
         outcome
     }
 
@@ -745,11 +743,11 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let place = self.inner.places.borrow().get(&id).map(Rc::clone);
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move { inner.delete(&place.ok_or(StoreError::NotFound)?, epoch).await })
+        self.inner.detacher.run(async move { inner.delete(&place.ok_or(StoreError::NotFound)?, epoch).await })
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let inner = Rc::clone(&self.inner);
-        self.inner.carrier.run(async move { inner.fence(key, epoch).await })
+        self.inner.detacher.run(async move { inner.fence(key, epoch).await })
     }
 }
