@@ -9,7 +9,7 @@
 //! bounded by its peers' pending calls ([`Limits::calls_max`] each), and only senders wait for space in a
 //! link.
 
-mod calls;
+mod client;
 mod exchange;
 
 use std::cell::Cell;
@@ -19,13 +19,13 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use ashlar_env::mesh::{Mesh, ReactorId};
+use ashlar_env::sync::CallId;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
 use crate::any::Executes;
-pub use calls::CallId;
-use calls::Calls;
+use client::Client;
 pub use exchange::{Event, Exchange, Limits};
 
 /// A volume message between reactors. The node's message type embeds it as a variant; see [`MeshMessage`].
@@ -66,12 +66,12 @@ impl<M: From<VolumeMessage> + TryInto<VolumeMessage, Error = M> + Send + 'static
 pub struct Remote<X, M> {
     home: ReactorId,
     info: Rc<Cell<VolumeInfo>>,
-    calls: Rc<Calls<X, M>>,
+    client: Rc<Client<X, M>>,
 }
 
 impl<X, M> Clone for Remote<X, M> {
     fn clone(&self) -> Self {
-        Self { home: self.home, info: Rc::clone(&self.info), calls: Rc::clone(&self.calls) }
+        Self { home: self.home, info: Rc::clone(&self.info), client: Rc::clone(&self.client) }
     }
 }
 
@@ -86,7 +86,7 @@ impl<X: Mesh<M>, M: MeshMessage> Remote<X, M> {
     pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<X, M> {
         let volume = self.info.get().id;
         let step = Step::Open { volume, issuer, operation };
-        RemoteCall { calls: Rc::clone(&self.calls), home: self.home, step }
+        RemoteCall { client: Rc::clone(&self.client), home: self.home, step }
     }
 }
 
@@ -107,7 +107,7 @@ impl<X: Mesh<M>, M: MeshMessage> Volume for Remote<X, M> {
 
 /// A remote operation in flight. Hand-written because an `async` block would be several times as large.
 struct RemoteCall<X: Mesh<M>, M: MeshMessage> {
-    calls: Rc<Calls<X, M>>,
+    client: Rc<Client<X, M>>,
     home: ReactorId,
     step: Step<M>,
 }
@@ -130,9 +130,9 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
     type Output = Result<Outcome, VolumeError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { calls, home, step } = &mut *self;
+        let Self { client, home, step } = &mut *self;
         if let Step::Open { .. } = step {
-            let call = ready!(calls.poll_open(cx));
+            let call = ready!(client.poll_open(cx));
             let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Ended) else {
                 unreachable!("matched above")
             };
@@ -140,11 +140,11 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
             *step = Step::Send { id: call, request: Some(request.into()) };
         }
         if let Step::Send { id, request } = step {
-            ready!(calls.poll_send(cx, *home, request));
+            ready!(client.poll_send(cx, *home, request));
             *step = Step::Wait { id: *id };
         }
         let Step::Wait { id } = step else { panic!("polled after completion") };
-        let answer = ready!(calls.poll_answer(cx, *id));
+        let answer = ready!(client.calls.poll_result(cx, *id));
         *step = Step::Ended;
         Poll::Ready(answer)
     }
@@ -153,8 +153,8 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
 impl<X: Mesh<M>, M: MeshMessage> Drop for RemoteCall<X, M> {
     fn drop(&mut self) {
         match self.step {
-            Step::Send { id, .. } => self.calls.give_up(id, false),
-            Step::Wait { id } => self.calls.give_up(id, true),
+            Step::Send { id, .. } => self.client.calls.cancel(id),
+            Step::Wait { id } => self.client.calls.abandon(id),
             Step::Open { .. } | Step::Ended => {}
         }
     }

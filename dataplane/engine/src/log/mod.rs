@@ -51,7 +51,6 @@ pub mod recover;
 mod send;
 mod slow_replica;
 mod state;
-mod waiters;
 mod writer;
 
 pub use crate::format::record::BlockChecksum;
@@ -59,5 +58,4 @@ pub use config::{LogConfig, Planted};
 pub use coordinator::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
 pub use op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink};
 pub use recover::{Event, RecoverError, Recovered, recover};
-pub use waiters::Append;
-pub use writer::Log;
+pub use writer::{Append, Log};

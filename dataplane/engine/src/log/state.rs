@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use ashlar_env::Instant;
-use ashlar_env::sync::WaitList;
+use ashlar_env::sync::{CallId, WaitList};
 
 use crate::chunks::Chunk;
 use crate::ids::SegmentId;
@@ -12,7 +12,6 @@ use crate::segment::{REPLICAS_MAX, ReplicaError, ReplicaSet, Replicas, timeout_e
 use super::assemble::Assembler;
 use super::latency::Latency;
 use super::op::{LogError, Op, Position};
-use super::waiters::WaiterId;
 
 /// An entry of the log's queue.
 pub(super) enum Item {
@@ -23,7 +22,7 @@ pub(super) enum Item {
 
 pub(super) struct Queued {
     pub item: Item,
-    pub waiter: WaiterId,
+    pub waiter: CallId,
 }
 
 /// A record that is not applied yet.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use ashlar_env::slots::Slots;
-use ashlar_env::sync::WaitList;
+use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
@@ -19,7 +19,10 @@ use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Position, Sink};
 use super::recover::Recovered;
 use super::state::{Item, Open, Queued, Spare, State};
-use super::waiters::{Append, Waiters};
+
+/// The future of a log operation. Completes when the operation is durable on every replica and applied.
+/// Dropping it does not cancel the operation.
+pub type Append = Call<Result<(), LogError>>;
 
 /// A lane's log, open for appends. Clones refer to the same log. When the last handle is dropped, the queued
 /// operations complete and the log's tasks exit.
@@ -43,7 +46,7 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub limit: u32,
     pub sink: S,
     pub state: RefCell<State<C::Chunk>>,
-    pub waiters: Rc<RefCell<Waiters>>,
+    pub waiters: Rc<CallTable<Result<(), LogError>>>,
     driver: Cell<Option<Waker>>,
     /// The expiry time of the timer that detects slow replicas.
     pub alarm: Cell<Instant>,
@@ -268,15 +271,21 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn queue(&self, item: Item, refused: Option<LogError>) -> Append {
         let mut state = self.state.borrow_mut();
-        let mut waiters = self.waiters.borrow_mut();
-        let waiter = waiters.add();
+        let append = self.waiters.call();
+        let waiter = append.id();
         match state.failed.clone().or(refused) {
-            Some(error) => drop(waiters.end(waiter, Err(error))),
+            Some(error) => self.complete(waiter, Err(error)),
             None => state.queue.push_back(Queued { item, waiter }),
         }
-        drop((waiters, state));
+        drop(state);
         self.wake();
-        Append::new(&self.waiters, waiter)
+        append
+    }
+
+    /// Delivers the result of an operation to its caller.
+    fn complete(&self, waiter: CallId, result: Result<(), LogError>) {
+        let is_first = self.waiters.complete(waiter, result);
+        assert!(is_first, "a log operation completes once");
     }
 
     /// Wakes the driver, if it waits.
@@ -294,10 +303,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Completes the operations in `ended` with `result`, in order.
     pub fn end(&self, ended: &mut Vec<Queued>, result: &Result<(), LogError>) {
         for queued in ended.drain(..) {
-            let waker = self.waiters.borrow_mut().end(queued.waiter, result.clone());
-            if let Some(waker) = waker {
-                waker.wake();
-            }
+            self.complete(queued.waiter, result.clone());
         }
     }
 

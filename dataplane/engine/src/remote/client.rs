@@ -6,9 +6,9 @@ use std::rc::Rc;
 
 use ashlar_env::Spawn;
 use ashlar_env::mesh::{Mesh, ReactorId};
+use ashlar_env::sync::{Call, CallTable};
 use uuid::Uuid;
 
-use super::calls::{Call, Calls};
 use super::sender::{Post, way};
 use super::store::RemoteStore;
 use super::{Answer, Facts, Message, Request, Shown, StoreMessage};
@@ -22,7 +22,7 @@ pub struct RemotePool(Rc<Client>);
 
 pub(super) struct Client {
     post: Rc<dyn Post>,
-    calls: Rc<Calls>,
+    calls: Rc<CallTable<Answer>>,
     facts: Cell<Facts>,
     lanes: RefCell<BTreeMap<LaneId, Rc<Mirror>>>,
 }
@@ -112,9 +112,9 @@ impl Mirror {
 
 impl Client {
     /// Sends `request` immediately and returns the future of its response.
-    pub fn ask(&self, request: Request) -> Call {
-        let call = self.calls.open();
-        self.post.post(StoreMessage(Message::Ask(call.number(), request)));
+    pub fn ask(&self, request: Request) -> Call<Answer> {
+        let call = self.calls.call();
+        self.post.post(StoreMessage(Message::Ask(call.id(), request)));
         call
     }
 
@@ -170,7 +170,8 @@ impl RemotePool {
                 {
                     mirror.note(changed.id, changed.now);
                 }
-                self.0.calls.answer(call, answer);
+                let is_first = self.0.calls.complete(call, answer);
+                assert!(is_first, "{call:?} received two responses");
             }
             Message::Notice(notice) => {
                 self.0.facts.set(notice.facts);

@@ -19,7 +19,6 @@
 //!   the slots that those lanes need, so there is no deadlock.
 
 mod any;
-mod calls;
 mod client;
 mod read_handles;
 mod sender;
@@ -29,6 +28,7 @@ mod store;
 use std::time::Duration;
 
 use ashlar_env::buf::{Buf, BufMut};
+use ashlar_env::sync::CallId;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
@@ -52,9 +52,9 @@ pub struct StoreMessage(Message);
 #[derive(Debug)]
 enum Message {
     /// A request and its call ID.
-    Ask(u32, Request),
+    Ask(CallId, Request),
     /// The response to the call with this ID.
-    Answer(u32, Answer),
+    Answer(CallId, Answer),
     /// An unsolicited update of the pool's state.
     Notice(Box<Notice>),
 }

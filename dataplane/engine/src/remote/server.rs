@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::slots::Slots;
+use ashlar_env::sync::CallId;
 use ashlar_env::{Disk, Env};
 use rustc_hash::{FxHashMap, FxHasher};
 use uuid::Uuid;
@@ -65,7 +66,7 @@ struct Served<E, D> {
 
 struct Asked {
     from: ReactorId,
-    call: u32,
+    call: CallId,
     request: Request,
 }
 
@@ -116,7 +117,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     /// Responds when `helped` completes. Bypasses the request queue, because `helped` waits for lanes that
     /// use it.
-    fn wait(&self, from: ReactorId, call: u32, helped: impl Future<Output = bool> + 'static) {
+    fn wait(&self, from: ReactorId, call: CallId, helped: impl Future<Output = bool> + 'static) {
         let post = Rc::clone(&self.0.posts[usize::from(from.0)]);
         self.0.env.spawn(async move {
             let answer = Answer::Helped(helped.await);
@@ -157,7 +158,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Starts queued requests and responds to completed ones. Always returns `Pending`.
     fn turn<F>(&self, cx: &mut Context<'_>, serving: &mut Slots<F>, start: impl Fn(Asked) -> F) -> Poll<()>
     where
-        F: Future<Output = (ReactorId, u32, Answer)>,
+        F: Future<Output = (ReactorId, CallId, Answer)>,
     {
         self.waker.set(Some(cx.waker().clone()));
         let mut begun = 0;
@@ -181,7 +182,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
     }
 
-    fn answer(&self, (to, call, answer): (ReactorId, u32, Answer)) {
+    fn answer(&self, (to, call, answer): (ReactorId, CallId, Answer)) {
         let may_have_changed = match &answer {
             Answer::Changed(_) | Answer::Entered { .. } => true,
             Answer::Done(result) => result.is_err(),

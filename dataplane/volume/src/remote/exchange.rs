@@ -8,11 +8,12 @@ use std::task::{Context, Poll, Waker};
 
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::slots::Slots;
+use ashlar_env::sync::CallId;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
-use super::calls::{CallId, Calls};
+use super::client::Client;
 use super::{MeshMessage, Remote, VolumeMessage};
 
 /// Messages received per time slice, before yielding to other tasks.
@@ -55,7 +56,7 @@ impl<X, M, V> Clone for Exchange<X, M, V> {
 }
 
 struct Shared<X, M, V> {
-    calls: Rc<Calls<X, M>>,
+    client: Rc<Client<X, M>>,
     volumes: RefCell<BTreeMap<VolumeId, V>>,
     /// Messages waiting for space in a link, indexed by receiver.
     unsent: RefCell<Vec<VecDeque<M>>>,
@@ -78,7 +79,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     pub fn new(mesh: X, limits: Limits) -> Self {
         let unsent = (0..mesh.reactors()).map(|_| VecDeque::new()).collect();
         let shared = Shared {
-            calls: Rc::new(Calls::new(mesh, limits.calls_max)),
+            client: Rc::new(Client::new(mesh, limits.calls_max)),
             volumes: RefCell::default(),
             unsent: RefCell::new(unsent),
             waker: Cell::default(),
@@ -103,13 +104,13 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// Returns a handle to a volume published on reactor `home`.
     #[must_use]
     pub fn remote(&self, home: ReactorId, info: VolumeInfo) -> Remote<X, M> {
-        let calls = Rc::clone(&self.shared.calls);
-        Remote { home, info: calls.show(info), calls }
+        let client = Rc::clone(&self.shared.client);
+        Remote { home, info: client.cache_info(info), client }
     }
 
     /// Sends a local volume's new properties to all other reactors.
     pub fn announce(&self, info: VolumeInfo) {
-        let mesh = self.shared.calls.mesh();
+        let mesh = self.shared.client.mesh();
         for to in (0..mesh.reactors()).map(ReactorId).filter(|&to| to != mesh.local_id()) {
             self.send(to, VolumeMessage::Info(info));
         }
@@ -122,7 +123,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// Returns the number of this reactor's operations in flight on other reactors. For metrics and tests.
     #[must_use]
     pub fn pending_calls(&self) -> usize {
-        self.shared.calls.open_count()
+        self.shared.client.calls.in_use()
     }
 
     /// Runs the reactor's receive loop forever: executes requests, delivers replies and passes other messages
@@ -158,7 +159,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     {
         self.shared.waker.set(Some(cx.waker().clone()));
         let mut received = 0;
-        while let Poll::Ready((from, message)) = self.shared.calls.mesh().poll_recv(cx) {
+        while let Poll::Ready((from, message)) = self.shared.client.mesh().poll_recv(cx) {
             self.receive(from, message, line, events);
             while !serving.is_full()
                 && let Some(request) = line.pop_front()
@@ -196,9 +197,12 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
             Ok(VolumeMessage::Request { call, volume, issuer, operation }) => {
                 line.push_back(Request { from, call, volume, issuer, operation });
             }
-            Ok(VolumeMessage::Reply { call, result }) => self.shared.calls.answer(call, result),
+            Ok(VolumeMessage::Reply { call, result }) => {
+                // A reply that matches no pending call is ignored.
+                self.shared.client.calls.complete(call, result);
+            }
             Ok(VolumeMessage::Info(info)) => {
-                if self.shared.calls.update(info) {
+                if self.shared.client.update_info(info) {
                     events(Event::Changed(info));
                 }
             }
@@ -215,13 +219,13 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         let unsent = &mut self.shared.unsent.borrow_mut()[usize::from(to.0)];
         if !unsent.is_empty() {
             unsent.push_back(message.into());
-        } else if let Err(back) = self.shared.calls.mesh().try_send(to, message.into()) {
+        } else if let Err(back) = self.shared.client.mesh().try_send(to, message.into()) {
             unsent.push_back(back);
         }
     }
 
     fn send_rest(&self, cx: &mut Context<'_>) {
-        let mesh = self.shared.calls.mesh();
+        let mesh = self.shared.client.mesh();
         for (to, unsent) in self.shared.unsent.borrow_mut().iter_mut().enumerate() {
             let to = ReactorId(to as u16);
             while let Some(message) = unsent.pop_front() {
