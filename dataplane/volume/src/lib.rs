@@ -8,8 +8,7 @@
 //! * [`AnyVolume`] is an enum over the volume types.
 //! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
 //!
-//! [`reservation`] is the persistent reservation state machine. [`range_lock`] serializes overlapping
-//! commands.
+//! [`reservation`] is the persistent reservation state machine.
 //!
 //! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
 
@@ -19,7 +18,6 @@ pub mod null;
 pub mod pass_through;
 pub mod persist;
 pub mod qos;
-pub mod range_lock;
 pub mod remote;
 mod replaceable;
 pub mod reservation;

@@ -1,6 +1,6 @@
 //! Pass-through volumes, which expose a raw image, a block device or memory directly.
 //!
-//! Every command locks its range: exclusively to write, shared to read ([`crate::range_lock`]). Overlapping
+//! Every command locks its range: exclusively to write, shared to read ([`RangeLock`]). Overlapping
 //! commands are therefore totally ordered and atomic with respect to each other. The exceptions are long
 //! zeroing, verify and copy commands, which are atomic per step. The lock also makes read-modify-write safe
 //! when the volume's blocks are smaller than the disk's.
@@ -29,7 +29,7 @@ use std::rc::Rc;
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::reservation::HostId;
-use ashlar_env::sync::PooledDetacher;
+use ashlar_env::sync::{LockGuard, LockMode, PooledDetacher, RangeLock};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
@@ -38,7 +38,6 @@ use crate::any::Executes;
 use crate::check::{access, check, within};
 use crate::persist::{NoStore, ReservationManager, ReservationStore};
 use crate::qos::{FairShare, Member, Permit, data_bytes};
-use crate::range_lock::{Held, Hold, RangeLocks};
 use crate::reservation::{Access, Reservations};
 use crate::shared_reservations::SharedReservations;
 
@@ -135,7 +134,7 @@ pub(crate) struct Inner<E, D, S> {
     disk_block: u32,
     /// Volume blocks per disk block; 1 if the volume's blocks are at least as large.
     blocks_per_disk_block: u64,
-    locks: RangeLocks,
+    locks: RangeLock<HostId>,
     reservations: ReservationManager<S>,
     scratch: BufPool,
     detacher: PooledDetacher,
@@ -144,7 +143,7 @@ pub(crate) struct Inner<E, D, S> {
     /// The volumes from which this one can reflink.
     reflink_group: OnceCell<ReflinkGroup<E, D, S>>,
     /// Serializes resizes.
-    resizing: RangeLocks,
+    resizing: RangeLock<HostId>,
 }
 
 fn describe(settings: &Settings, disk: &impl Disk) -> VolumeInfo {
@@ -188,13 +187,13 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             info: Cell::new(info),
             disk_block,
             blocks_per_disk_block: u64::from((disk_block / info.block_size.bytes()).max(1)),
-            locks: RangeLocks::default(),
+            locks: RangeLock::default(),
             reservations: ReservationManager::new(info.id, settings.reservations, store),
             scratch: settings.scratch,
             detacher: PooledDetacher::default(),
             member: OnceCell::new(),
             reflink_group: OnceCell::new(),
-            resizing: RangeLocks::default(),
+            resizing: RangeLock::default(),
         };
         Ok(Self { inner: Rc::new(inner) })
     }
@@ -247,9 +246,9 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     }
 
     /// Takes the lock that serializes resizes.
-    async fn lock_resize(&self) -> Held<'_> {
+    async fn lock_resize(&self) -> LockGuard<'_, HostId> {
         let one = BlockRange::new(Lba(0), 1).expect("one block is a valid range");
-        self.inner.resizing.request(one, Hold::Exclusive, NODE_HOST).granted().await
+        self.inner.resizing.request(one, LockMode::Exclusive, NODE_HOST).granted().await
     }
 
     /// Resizes the disk. Returns the volume's uncommitted size change and the new size in blocks.
@@ -268,7 +267,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         if blocks < before.blocks {
             size.set(blocks);
             let tail = BlockRange::new(Lba(blocks), before.blocks - blocks).expect("it lies in the volume");
-            drop(inner.locks.request(tail, Hold::Exclusive, NODE_HOST).granted().await);
+            drop(inner.locks.request(tail, LockMode::Exclusive, NODE_HOST).granted().await);
         }
         let resized = inner.disk.resize(size_bytes).await;
         let disk_bytes = inner.disk.info().size_bytes;
@@ -350,13 +349,13 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 };
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
                 let _permit = self.admit(len as u64).await;
-                let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
+                let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
                 let read = self.disk.read(self.byte_start(range), buf).await;
                 Ok(Outcome::Data(read.map_err(|error| VolumeError::from_read(&error))?.freeze()))
             }
             Operation::Write { range, data, durability } if self.is_aligned(range) => {
                 let _permit = self.admit(data.len() as u64).await;
-                let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
+                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.write_disk(self.byte_start(range), data, durability).await?;
                 Ok(Outcome::Done)
             }
@@ -386,7 +385,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         match operation {
             O::Read { range } => return self.read_windows(issuer, range).await,
             O::Write { range, data, durability } => {
-                let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
+                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.read_modify_write(self.bytes(range), Some(&data), durability).await?;
             }
             O::Flush => return self.flush().await,
@@ -395,16 +394,16 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             }
             O::Unmap { ranges } => self.unmap(issuer, &ranges).await?,
             O::Compare { range, expected } => {
-                let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
+                let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
                 self.compare(self.bytes(range), &expected).await?;
             }
             O::CompareAndWrite { range, expected, data, durability } => {
-                let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
+                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.compare(self.bytes(range), &expected).await?;
                 self.write_any(range, data, durability).await?;
             }
             O::CompareAndWritePart { range, expected, data, durability, vote } => {
-                let _held = self.enter(issuer, range, Hold::Exclusive, Access::Write).await?;
+                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 let equal = self.compare(self.bytes(range), &expected).await;
                 let all_are = vote.cast(equal.is_ok()).await;
                 equal?;
@@ -423,7 +422,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 return self.reservations.act_nexus(issuer, &action, &self.locks).await;
             }
             O::CheckAccess(_) => {}
-            O::Barrier => self.locks.settle().await,
+            O::Barrier => self.locks.drain(|_| true).await,
         }
         Ok(Outcome::Done)
     }
@@ -439,8 +438,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     /// Returns the range without copying, if the disk has it in memory and no write conflicts.
     fn peek(&self, issuer: Issuer, range: BlockRange) -> Option<Buf> {
         let data = self.disk.peek(self.byte_start(range), self.byte_len(range) as usize)?;
-        let held = self.locks.request(self.widen(range), Hold::Shared, issuer.host);
-        held.is_granted().then_some(data)
+        let guard = self.locks.request(self.widen(range), LockMode::Shared, issuer.host);
+        guard.is_granted().then_some(data)
     }
 
     /// Copies the range synchronously, if the disk is memory and neither scheduler nor range lock would
@@ -455,8 +454,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         if permit.is_some_and(|permit| permit.waits()) {
             return None;
         }
-        let held = self.locks.request(self.widen(range), Hold::Shared, issuer.host);
-        (held.is_granted() && self.disk.read_now(self.byte_start(range), &mut buf)).then(|| buf.freeze())
+        let guard = self.locks.request(self.widen(range), LockMode::Shared, issuer.host);
+        (guard.is_granted() && self.disk.read_now(self.byte_start(range), &mut buf)).then(|| buf.freeze())
     }
 
     /// Writes an aligned or unaligned range. The caller holds the range lock.
@@ -482,15 +481,15 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         &self,
         issuer: Issuer,
         range: BlockRange,
-        hold: Hold,
+        mode: LockMode,
         access: Access,
-    ) -> Result<Held<'_>, VolumeError> {
-        let mut held = self.locks.request(self.widen(range), hold, issuer.host);
-        if !held.is_granted() {
-            held = held.granted().await;
+    ) -> Result<LockGuard<'_, HostId>, VolumeError> {
+        let mut guard = self.locks.request(self.widen(range), mode, issuer.host);
+        if !guard.is_granted() {
+            guard = guard.granted().await;
         }
         self.check_again(issuer, range, access)?;
-        Ok(held)
+        Ok(guard)
     }
 
     fn check_again(&self, issuer: Issuer, range: BlockRange, access: Access) -> Result<(), VolumeError> {

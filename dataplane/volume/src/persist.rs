@@ -5,10 +5,10 @@ use std::future::Future;
 
 use ashlar_env::VolumeError;
 use ashlar_env::reservation::{HostId, NexusAction, Notice, ReservationAction};
+use ashlar_env::sync::{LockMode, RangeLock};
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Outcome};
 
-use crate::range_lock::{Hold, RangeLocks};
 use crate::reservation::{Access, Effect, Reservations};
 use crate::shared_reservations::{CachedReservations, SharedReservations};
 
@@ -69,7 +69,7 @@ pub(crate) struct ReservationManager<S> {
     volume: VolumeId,
     state: CachedReservations,
     /// Serializes actions in FIFO order.
-    lock: RangeLocks,
+    lock: RangeLock<HostId>,
     store: S,
 }
 
@@ -78,7 +78,7 @@ const LOCK_RANGE: BlockRange = BlockRange::new(Lba(0), 1).expect("one block is a
 impl<S: ReservationStore> ReservationManager<S> {
     pub(crate) fn new(volume: VolumeId, shared: SharedReservations, store: S) -> Self {
         let volume = shared.volume(volume);
-        Self { volume, state: CachedReservations::of(shared), lock: RangeLocks::default(), store }
+        Self { volume, state: CachedReservations::of(shared), lock: RangeLock::default(), store }
     }
 
     /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
@@ -96,10 +96,10 @@ impl<S: ReservationStore> ReservationManager<S> {
         &self,
         host: HostId,
         action: ReservationAction,
-        commands: &RangeLocks,
+        commands: &RangeLock<HostId>,
     ) -> Result<Outcome, VolumeError> {
         if action == ReservationAction::Report {
-            let _lock = self.lock.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
+            let _lock = self.lock.request(LOCK_RANGE, LockMode::Exclusive, host).granted().await;
             let report = Some(Box::new(self.state().report()));
             return Ok(Outcome::Reservation { report, notices: Box::default() });
         }
@@ -111,7 +111,7 @@ impl<S: ReservationStore> ReservationManager<S> {
         &self,
         issuer: Issuer,
         action: &NexusAction,
-        commands: &RangeLocks,
+        commands: &RangeLock<HostId>,
     ) -> Result<Outcome, VolumeError> {
         self.change(issuer.host, commands, |state| state.apply_nexus(issuer, action)).await
     }
@@ -121,10 +121,10 @@ impl<S: ReservationStore> ReservationManager<S> {
     async fn change(
         &self,
         host: HostId,
-        commands: &RangeLocks,
+        commands: &RangeLock<HostId>,
         apply: impl FnOnce(&mut Reservations) -> Result<Effect, VolumeError>,
     ) -> Result<Outcome, VolumeError> {
-        let lock = self.lock.request(LOCK_RANGE, Hold::Exclusive, host).granted().await;
+        let lock = self.lock.request(LOCK_RANGE, LockMode::Exclusive, host).granted().await;
         let mut next = self.state().clone();
         let Effect { changed, notices, to_abort } = apply(&mut next)?;
         if changed {
@@ -136,7 +136,7 @@ impl<S: ReservationStore> ReservationManager<S> {
         }
         drop(lock);
         if !to_abort.is_empty() {
-            commands.drain(&to_abort).await;
+            commands.drain(|host| to_abort.binary_search(&host).is_ok()).await;
         }
         let volume = self.volume;
         let notices = notices.into_iter().map(|(host, kind)| Notice { volume, host, kind }).collect();

@@ -27,7 +27,7 @@ use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::BufPool;
-use ashlar_env::sync::WaitList;
+use ashlar_env::sync::{RangeLock, WaitList};
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
@@ -111,7 +111,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     /// Wakes tasks that wait for progress of the background task.
     progressed: WaitList,
     /// Writes in flight.
-    ranges: io::range_lock::Ranges,
+    ranges: RangeLock,
     /// Modifying operations whose futures were dropped before completion.
     orphans: RefCell<io::range_guard::Orphans>,
     orphaned: WaitList,
@@ -331,7 +331,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             zstd: RefCell::default(),
             batches,
             progressed: WaitList::default(),
-            ranges: io::range_lock::Ranges::default(),
+            ranges: RangeLock::default(),
             orphans: RefCell::default(),
             orphaned: WaitList::default(),
             gate: io::rw_lock::Gate::default(),

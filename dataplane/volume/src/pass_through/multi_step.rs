@@ -4,14 +4,15 @@
 use ashlar_env::buf::{Buf, MAX_BYTES};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::reservation::HostId;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::{LockGuard, LockMode};
 use ashlar_env::units::{BlockRange, ByteRange, Lba};
 use ashlar_env::volume::Issuer;
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, SCRATCH_BYTES};
 use crate::persist::ReservationStore;
-use crate::range_lock::{Held, Hold};
 use crate::reservation::Access;
 
 /// Bytes zeroed or unmapped per step.
@@ -47,9 +48,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
 
     pub(super) async fn verify(&self, issuer: Issuer, range: BlockRange) -> Result<(), VolumeError> {
         for piece in range.pieces(self.in_blocks(SCRATCH_BYTES)) {
-            let held = self.enter(issuer, piece, Hold::Shared, Access::Read).await?;
+            let guard = self.enter(issuer, piece, LockMode::Shared, Access::Read).await?;
             self.read_through(self.bytes(piece)).await?;
-            drop(held);
+            drop(guard);
             yield_now().await;
         }
         Ok(())
@@ -65,9 +66,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let step = self.in_blocks(ZERO_STEP_BYTES);
         // A range no longer than one step is zeroed atomically, regardless of alignment.
         for piece in range.pieces(if range.blocks() <= step { u64::MAX } else { step }) {
-            let held = self.enter(issuer, piece, Hold::Exclusive, Access::Write).await?;
+            let guard = self.enter(issuer, piece, LockMode::Exclusive, Access::Write).await?;
             self.zero(self.bytes(piece), free, durability).await?;
-            drop(held);
+            drop(guard);
             yield_now().await;
         }
         Ok(())
@@ -85,7 +86,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let fits = discards && granule.is_multiple_of(u64::from(self.info.get().block_size.bytes()));
         let step = if fits { granule * (ZERO_STEP_BYTES / granule).max(1) } else { ZERO_STEP_BYTES };
         let step = self.in_blocks(step);
-        let ask = |range| self.locks.request(self.widen(range), Hold::Exclusive, issuer.host);
+        let ask = |range| self.locks.request(self.widen(range), LockMode::Exclusive, issuer.host);
         let (step, requests) = if ranges.iter().all(|range| range.blocks() <= step) {
             (u64::MAX, ranges.iter().map(|range| ask(*range)).collect())
         } else {
@@ -94,7 +95,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let mut requests = requests.into_iter();
         for piece in ranges.iter().flat_map(|range| range.pieces(step)) {
             // Earlier ranges are unlocked by now, including those that overlap this one.
-            let held = requests.next().unwrap_or_else(|| ask(piece)).granted().await;
+            let guard = requests.next().unwrap_or_else(|| ask(piece)).granted().await;
             self.check_again(issuer, piece, Access::Write)?;
             let bytes = self.bytes(piece);
             if discards {
@@ -103,7 +104,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 // Discarded blocks are not guaranteed to read as zeros on this disk, so write zeroes.
                 self.zero(bytes, granule > 0, Durability::Cached).await?;
             }
-            drop(held);
+            drop(guard);
             yield_now().await;
         }
         Ok(())
@@ -168,9 +169,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         for source in sources {
             for from in source.pieces(self.in_blocks(COPY_STEP_BYTES)) {
                 let to = BlockRange::new(Lba(target), from.blocks()).ok_or(VolumeError::OutOfRange)?;
-                let held = self.enter_both(issuer, from, to).await?;
+                let guard = self.enter_both(issuer, from, to).await?;
                 self.copy_piece(from, to, durability).await?;
-                drop(held);
+                drop(guard);
                 target = to.end().0;
                 yield_now().await;
             }
@@ -184,17 +185,17 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         issuer: Issuer,
         from: BlockRange,
         to: BlockRange,
-    ) -> Result<(Held<'_>, Option<Held<'_>>), VolumeError> {
+    ) -> Result<(LockGuard<'_, HostId>, Option<LockGuard<'_, HostId>>), VolumeError> {
         let (wide_from, wide_to) = (self.widen(from), self.widen(to));
         let (write, read) = if wide_from.overlaps(wide_to) {
             // The ranges share a disk block: two separate locks would self-deadlock.
             let first = wide_from.first().min(wide_to.first());
             let end = wide_from.end().max(wide_to.end());
             let both = BlockRange::new(first, end.0 - first.0).expect("both lie in the volume");
-            (self.locks.request(both, Hold::Exclusive, issuer.host), None)
+            (self.locks.request(both, LockMode::Exclusive, issuer.host), None)
         } else {
-            let write = self.locks.request(wide_to, Hold::Exclusive, issuer.host);
-            (write, Some(self.locks.request(wide_from, Hold::Shared, issuer.host)))
+            let write = self.locks.request(wide_to, LockMode::Exclusive, issuer.host);
+            (write, Some(self.locks.request(wide_from, LockMode::Shared, issuer.host)))
         };
         let write = write.granted().await;
         let read = match read {

@@ -6,13 +6,13 @@ use std::rc::{Rc, Weak};
 
 use ashlar_env::disk::{Disk, DiskError};
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::LockMode;
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::Issuer;
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, PassThrough};
 use crate::persist::ReservationStore;
-use crate::range_lock::Hold;
 use crate::reservation::Access;
 
 /// Bytes copied per range lock acquisition.
@@ -94,9 +94,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             return Err(VolumeError::Unsupported);
         }
         // Request both locks without yielding, so that two copies cannot deadlock.
-        let write = self.locks.request(target, Hold::Exclusive, issuer.host);
-        let read = from.locks.request(source, Hold::Shared, issuer.host);
-        let _held = (write.granted().await, read.granted().await);
+        let write = self.locks.request(target, LockMode::Exclusive, issuer.host);
+        let read = from.locks.request(source, LockMode::Shared, issuer.host);
+        let _guard = (write.granted().await, read.granted().await);
         from.check_again(issuer, source, Access::Read)?;
         self.check_again(issuer, target, Access::Write)?;
         match self.disk.copy_from(&from.disk, from.bytes(source), self.byte_start(target)).await {

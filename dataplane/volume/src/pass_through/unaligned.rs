@@ -6,13 +6,13 @@ use ashlar_env::buf::BufMut;
 use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::sync::LockMode;
 use ashlar_env::units::{BlockRange, ByteRange};
 use ashlar_env::volume::{Issuer, Outcome};
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, SCRATCH_BYTES};
 use crate::persist::ReservationStore;
-use crate::range_lock::Hold;
 use crate::reservation::Access;
 
 /// One step through a byte range.
@@ -74,13 +74,13 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let pool = self.env.buffers().for_owner(issuer.owner);
         if wide.len <= MAX_BYTES as u64 {
             let buf = pool.alloc(wide.len as usize).await;
-            let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
+            let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
             let buf = self.read_disk(wide.start, buf).await?;
             let skip = (wanted.start - wide.start) as usize;
             return Ok(Outcome::Data(buf.freeze().slice(skip, wanted.len as usize)));
         }
         let mut whole = pool.alloc(wanted.len as usize).await;
-        let _held = self.enter(issuer, range, Hold::Shared, Access::Read).await?;
+        let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
         for window in windows(wanted, self.disk_block) {
             let part = self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;
             let target = &mut whole[window.done..][..window.wanted];

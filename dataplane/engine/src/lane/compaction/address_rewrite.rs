@@ -16,9 +16,9 @@ use std::ops::ControlFlow;
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
+use ashlar_env::sync::{LockMode, LockRange, RangeLock};
 
 use crate::chunks::Chunks;
-use crate::lane::io::range_lock::{Range, Ranges};
 use crate::lane::state::map_diff::Seen;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
@@ -142,7 +142,7 @@ impl LaneState {
         number: VolumeNumber,
         block: u64,
         entry: Entry,
-        ranges: &Ranges,
+        ranges: &RangeLock,
     ) -> Result<bool, Missing> {
         let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
         if block >= blocks_of(volume.size_bytes)
@@ -152,8 +152,8 @@ impl LaneState {
             return Ok(false);
         }
         // A reflink in flight refers to the block by its old address.
-        let range = Range { volume: number, first: block, end: block + 1, exclusive: false };
-        let Some(present) = self.present(number, entry).filter(|_| ranges.may_change(range)) else {
+        let range = LockRange { volume: number, first: block, end: block + 1, mode: LockMode::Shared };
+        let Some(present) = self.present(number, entry).filter(|_| ranges.is_available(range)) else {
             return Ok(false);
         };
         self.write(number, block, &[present]).map(|()| true)

@@ -13,7 +13,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub fn held_resources(&self) -> Vec<(&'static str, u64)> {
         let inner = &*self.0;
         let all = [
-            ("places among the changes in flight", inner.ranges.len() as u64),
+            ("places among the changes in flight", inner.ranges.in_flight() as u64),
             ("places of changes that were dropped", inner.orphans.borrow().len() as u64),
             ("places behind the gate", inner.gate.inside() as u64),
             ("bytes of promised space", inner.held_bytes.get()),

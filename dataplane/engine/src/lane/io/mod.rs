@@ -7,7 +7,6 @@ pub(super) mod compression;
 pub(super) mod leak_check;
 pub(super) mod object_pools;
 pub(super) mod range_guard;
-pub(super) mod range_lock;
 pub(super) mod read;
 pub(super) mod read_failover;
 pub(super) mod read_fast_path;

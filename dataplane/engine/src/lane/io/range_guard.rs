@@ -1,45 +1,51 @@
-//! A range lock guard that stays locked until the operation's log records are applied, even if its future is
-//! dropped.
+//! Range locks for modifying operations in flight.
+//!
+//! Whole-block writes take shared locks, because the log orders them. Three cases need an exclusive lock: a
+//! partial-block write is a read-modify-write, so no other write to the block may intervene; a reflink's
+//! source blocks must not be released before it takes its references; and a resize must not race with writes
+//! beyond the new end.
+//!
+//! A guard stays locked until the operation's log records are applied, even if its future is dropped.
 
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
-use smallvec::{SmallVec, smallvec};
+use ashlar_env::sync::{LockMode, LockRange, LockTicket};
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::lane::Inner;
-use crate::lane::io::range_lock::{Range, Ticket};
 use crate::lane::state::VolumeNumber;
 use crate::log::{Append, Op};
 
 /// The locks of operations dropped in flight, each with a log append that completes once all earlier ones are
 /// applied.
-pub(crate) type Orphans = Vec<(Ticket, Append)>;
+pub(crate) type Orphans = Vec<(LockTicket, Append)>;
 
 /// A range lock guard. An operation that runs to completion must call [`Self::end`].
 #[must_use = "the range lock is released when this is dropped"]
 pub(crate) struct RangeGuard<E: Env, C: Chunks> {
     inner: Rc<Inner<E, C>>,
-    ticket: Ticket,
+    ticket: LockTicket,
     ended: bool,
 }
 
 impl<E: Env, C: Chunks> RangeGuard<E, C> {
-    /// Locks the blocks `first..end` of `volume`; see [`Range::exclusive`].
+    /// Locks the blocks `first..end` of `volume`, exclusively or shared.
     pub async fn of(
         inner: &Rc<Inner<E, C>>,
         volume: VolumeNumber,
         (first, end): (u64, u64),
         exclusive: bool,
     ) -> Self {
-        Self::of_all(inner, smallvec![Range { volume, first, end, exclusive }]).await
+        let mode = if exclusive { LockMode::Exclusive } else { LockMode::Shared };
+        Self::of_all(inner, &[LockRange { volume, first, end, mode }]).await
     }
 
     /// Locks several ranges at once.
-    pub async fn of_all(inner: &Rc<Inner<E, C>>, ranges: SmallVec<[Range; 2]>) -> Self {
-        let ticket = inner.ranges.enter(ranges).await.keep();
+    pub async fn of_all(inner: &Rc<Inner<E, C>>, ranges: &[LockRange]) -> Self {
+        let ticket = inner.ranges.acquire(ranges, ()).await.into_ticket();
         Self { inner: Rc::clone(inner), ticket, ended: false }
     }
 
@@ -54,7 +60,7 @@ impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
     fn drop(&mut self) {
         let inner = &self.inner;
         if self.ended || inner.check().is_err() || inner.config.planted.unlock_early {
-            return inner.ranges.leave(self.ticket);
+            return inner.ranges.release(self.ticket);
         }
         // The operation's log records may still be applied, and a later read-modify-write must see them.
         let after = inner.log().append(Op::Control(Buf::from_heap(Control::Noop.encode().into())));
@@ -75,7 +81,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 // flight.
                 Some((ticket, after)) => {
                     let _ = after.await;
-                    self.ranges.leave(ticket);
+                    self.ranges.release(ticket);
                 }
                 None => return,
             }

@@ -12,14 +12,13 @@
 use std::rc::Rc;
 
 use ashlar_env::Env;
+use ashlar_env::sync::{LockMode, LockRange};
 use ashlar_env::units::ByteRange;
-use smallvec::smallvec;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
 use crate::lane::io::range_guard::RangeGuard;
-use crate::lane::io::range_lock::Range;
 use crate::lane::io::write::Clear;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane, LaneError};
@@ -95,11 +94,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Copies `blocks` whole blocks.
     async fn copy_blocks(this: &Rc<Self>, piece: Piece, blocks: u64) -> Result<(), LaneError> {
         let (source, target) = (piece.start >> BLOCK_SHIFT, piece.at >> BLOCK_SHIFT);
-        let ranges = smallvec![
-            Range { volume: piece.from, first: source, end: source + blocks, exclusive: true },
-            Range { volume: piece.to, first: target, end: target + blocks, exclusive: false },
+        let ranges = [
+            LockRange { volume: piece.from, first: source, end: source + blocks, mode: LockMode::Exclusive },
+            LockRange { volume: piece.to, first: target, end: target + blocks, mode: LockMode::Shared },
         ];
-        let guard = RangeGuard::of_all(this, ranges).await;
+        let guard = RangeGuard::of_all(this, &ranges).await;
         let copied = this.copy_inside(piece, source, target, blocks).await;
         guard.end(copied)
     }
