@@ -22,12 +22,12 @@ pub enum IdentifyError {
     #[error("its block size is 2^{0} bytes; `nvme format` can set 512 or 4096 bytes, which erases all data")]
     BlockSize(u8),
     /// The format has per-block metadata, which would need separate buffers.
-    #[error("each block has {metadata_bytes} bytes of metadata; {}", advice(*better))]
+    #[error("each block has {metadata_bytes} bytes of metadata; {}", advice(*suggested_format))]
     Metadata {
         /// Bytes of metadata per block.
         metadata_bytes: u16,
         /// The index of the best LBA format without metadata, if there is one.
-        better: Option<u8>,
+        suggested_format: Option<u8>,
     },
     /// The namespace's size in bytes does not fit in 63 bits.
     #[error("the namespace reports {0} blocks, more than can be addressed")]
@@ -35,8 +35,8 @@ pub enum IdentifyError {
 }
 
 /// Returns the advice for a namespace with metadata.
-fn advice(better: Option<u8>) -> String {
-    match better {
+fn advice(suggested_format: Option<u8>) -> String {
+    match suggested_format {
         Some(format) => format!("`nvme format --lbaf={format}` removes the metadata and erases all data"),
         None => "it has no LBA format without metadata".into(),
     }
@@ -115,7 +115,7 @@ pub enum SglAlign {
 /// Returns true if controllers of this model accept the FUA bit but ignore it, so that a durable write needs
 /// a flush after it. QEMU's do (`hw/nvme/ctrl.c` in 7.2 and 9.2).
 #[must_use]
-pub fn forgets_fua(model: &str) -> bool {
+pub fn ignores_fua(model: &str) -> bool {
     model.contains("QEMU NVMe Ctrl")
 }
 
@@ -207,7 +207,7 @@ fn format_at(page: &[u8; PAGE_BYTES], index: usize) -> (u16, u8, u8) {
 }
 
 /// Returns the best usable format without metadata: by relative performance, then 4 KiB before 512 bytes.
-fn better_format(page: &[u8; PAGE_BYTES], count: usize) -> Option<u8> {
+fn best_format(page: &[u8; PAGE_BYTES], count: usize) -> Option<u8> {
     let usable = (0..count).filter(|&index| {
         let (metadata, shift, _) = format_at(page, index);
         metadata == 0 && matches!(shift, 9 | 12)
@@ -247,7 +247,10 @@ impl NamespaceInfo {
         // If the only metadata is 8 bytes of protection information, PRACT hides it from the host.
         let protected = page[29] & 7 != 0 && metadata_bytes == 8;
         if metadata_bytes != 0 && !protected {
-            return Err(IdentifyError::Metadata { metadata_bytes, better: better_format(page, count) });
+            return Err(IdentifyError::Metadata {
+                metadata_bytes,
+                suggested_format: best_format(page, count),
+            });
         }
         if blocks > u64::MAX >> (block_shift + 1) {
             return Err(IdentifyError::TooLarge(blocks));
@@ -352,18 +355,18 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_refused_with_a_better_format_unless_the_controller_hides_it() {
+    fn metadata_is_rejected_unless_it_is_protection_information() {
         let mut page = namespace();
         page[26] = 1;
-        let refused = NamespaceInfo::parse(&page);
-        assert_eq!(refused, Err(IdentifyError::Metadata { metadata_bytes: 8, better: Some(2) }));
-        assert!(refused.unwrap_err().to_string().contains("`nvme format --lbaf=2`"));
+        let result = NamespaceInfo::parse(&page);
+        assert_eq!(result, Err(IdentifyError::Metadata { metadata_bytes: 8, suggested_format: Some(2) }));
+        assert!(result.unwrap_err().to_string().contains("`nvme format --lbaf=2`"));
         page[29] = 1;
         assert!(NamespaceInfo::parse(&page).unwrap().protected);
     }
 
     #[test]
-    fn impossible_namespaces_are_refused() {
+    fn invalid_namespaces_are_rejected() {
         let mut page = namespace();
         page[26] = 5;
         assert_eq!(NamespaceInfo::parse(&page), Err(IdentifyError::NoFormat));

@@ -7,7 +7,7 @@
 //! **The controller is untrusted.** Its output is parsed once, into bounded values. A completion that matches
 //! no command in flight only increments a counter and triggers a controller reset. A buffer is never released
 //! while the controller can still write to it: it is free only after the command's own completion, the
-//! deletion of its queue, a confirmed reset, or after the platform has disabled DMA ([`Memory`]).
+//! deletion of its queue, a confirmed reset, or after the platform has disabled DMA ([`BufferState`]).
 //!
 //! **Architecture invariant:** no `unsafe`, no system calls, no clock, and no workspace dependency except
 //! `ashlar-env`.
@@ -33,17 +33,17 @@ pub mod testing;
 
 pub use completion::Completion;
 pub use driver::{
-    Config, Counters, Driver, EndReason, Event, IoError, Memory, Namespace, Operation, Outcome, Planted,
-    ReadQueue, Refused, Request, Verdict,
+    BufferState, Config, Counters, Disposition, Driver, EndReason, Event, IoError, Namespace, Operation,
+    Outcome, Planted, ReadQueue, Request, SubmitError,
 };
-pub use identify::{ControllerInfo, IdentifyError, NamespaceInfo, SglAlign, forgets_fua};
+pub use identify::{ControllerInfo, IdentifyError, NamespaceInfo, SglAlign, ignores_fua};
 pub use layout::Layout;
 pub use passthrough::{PASSTHROUGH_BLOCKS_MAX, PASSTHROUGH_BYTES, PassthroughCommand};
-pub use platform::{Platform, Run};
+pub use platform::{DmaRun, Platform};
 pub use pointer::Misaligned;
 pub use smart::Health;
 pub use split::{Piece, Pieces, pieces};
-pub use status::{Class, Status};
+pub use status::{Status, StatusClass};
 
 /// The controller's memory page size in bytes.
 pub const PAGE_BYTES: usize = 4096;

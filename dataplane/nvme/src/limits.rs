@@ -65,13 +65,13 @@ impl ControllerInfo {
     /// Returns the maximum number of blocks of 2^`block_shift` bytes in one command; at least 1.
     #[must_use]
     pub fn blocks_max(&self, operation: Operation, block_shift: u8) -> u32 {
-        let most = match operation {
+        let max = match operation {
             Operation::Deallocate => self.limits.deallocate_blocks,
             Operation::WriteZeroes { .. } => self.limits.zeroes_bytes >> block_shift,
             Operation::Verify => self.limits.verify_bytes >> block_shift,
             _ => self.transfer_max_bytes as u64 >> block_shift,
         };
-        most.clamp(1, BLOCKS_MAX) as u32
+        max.clamp(1, BLOCKS_MAX) as u32
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// A memory range that is contiguous in the controller's bus address space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct DmaRun {
     /// The bus address of its first byte.
     pub bus: u64,
     /// Its length in bytes.
@@ -16,10 +16,10 @@ pub struct Run {
 /// controller may change any byte at any time, so every load makes a copy that is parsed once.
 pub trait Platform {
     /// Reads the 32-bit register at offset `at` (a multiple of 4). A removed controller returns all ones.
-    fn register(&mut self, at: u32) -> u32;
+    fn read_register(&mut self, at: u32) -> u32;
 
     /// Writes the 32-bit register at offset `at`. Earlier stores become visible to the controller first.
-    fn set_register(&mut self, at: u32, value: u32);
+    fn write_register(&mut self, at: u32, value: u32);
 
     /// Returns the size of the register space in bytes, including doorbells.
     fn register_bytes(&self) -> u32;

@@ -3,7 +3,7 @@
 use crate::PAGE_BYTES;
 use crate::command::Entry;
 use crate::identify::SglAlign;
-use crate::platform::{Platform, Run};
+use crate::platform::{DmaRun, Platform};
 
 /// Number of entries in a one-page PRP list. A 1 MiB transfer that starts mid-page needs 256.
 const LIST_MAX: usize = PAGE_BYTES / 8;
@@ -22,7 +22,7 @@ pub(crate) fn set_data_pointer<P: Platform>(
     entry: Entry,
     platform: &mut P,
     list_at: usize,
-    runs: &[Run],
+    runs: &[DmaRun],
     sgl: Option<SglAlign>,
 ) -> Result<Entry, Misaligned> {
     let (Some(first), Some(last)) = (runs.first(), runs.len().checked_sub(1)) else { return Err(Misaligned) };
@@ -31,10 +31,11 @@ pub(crate) fn set_data_pointer<P: Platform>(
         return Err(Misaligned);
     }
     let aligned = first.bus.is_multiple_of(4);
-    let few = first.bus as usize % PAGE_BYTES + total <= 2 * PAGE_BYTES;
-    let by_sgl =
-        last == 0 && sgl.is_some_and(|align| aligned || align == SglAlign::Byte) && (!few || !aligned);
-    if by_sgl {
+    let fits_two_prps = first.bus as usize % PAGE_BYTES + total <= 2 * PAGE_BYTES;
+    let use_sgl = last == 0
+        && sgl.is_some_and(|align| aligned || align == SglAlign::Byte)
+        && (!fits_two_prps || !aligned);
+    if use_sgl {
         return Ok(entry.data_block(first.bus, total as u32));
     }
     for (at, run) in runs.iter().enumerate() {
@@ -51,7 +52,7 @@ pub(crate) fn set_data_pointer<P: Platform>(
 }
 
 /// Returns the bus address of each page of `runs` after the first.
-fn later_pages(runs: &[Run]) -> impl Iterator<Item = u64> {
+fn remaining_pages(runs: &[DmaRun]) -> impl Iterator<Item = u64> {
     let pages = runs.iter().flat_map(|run| {
         let first_page = run.bus - run.bus % PAGE_BYTES as u64;
         (first_page..run.bus + run.len as u64).step_by(PAGE_BYTES)
@@ -63,9 +64,9 @@ fn set_prps<P: Platform>(
     entry: Entry,
     platform: &mut P,
     list_at: usize,
-    runs: &[Run],
+    runs: &[DmaRun],
 ) -> Result<Entry, Misaligned> {
-    let mut later = later_pages(runs);
+    let mut later = remaining_pages(runs);
     let (second, third) = (later.next(), later.next());
     let (Some(second), Some(third)) = (second, third) else {
         return Ok(entry.prps(runs[0].bus, second.unwrap_or(0)));
@@ -89,7 +90,7 @@ mod tests {
     use crate::command::nvm;
     use crate::testing::MockPlatform;
 
-    fn point_at(runs: &[Run], sgl: Option<SglAlign>) -> (Result<Entry, Misaligned>, Vec<u64>) {
+    fn point_at(runs: &[DmaRun], sgl: Option<SglAlign>) -> (Result<Entry, Misaligned>, Vec<u64>) {
         let mut platform = MockPlatform::new(16);
         let entry = set_data_pointer(Entry::new(nvm::READ), &mut platform, 4096, runs, sgl);
         let mut list = [0; PAGE_BYTES];
@@ -105,46 +106,46 @@ mod tests {
 
     #[test]
     fn one_and_two_pages_need_no_list() {
-        let (entry, list) = point_at(&[Run { bus: 0x10_0200, len: 512 }], None);
+        let (entry, list) = point_at(&[DmaRun { bus: 0x10_0200, len: 512 }], None);
         assert_eq!((prps(entry.unwrap()), list), ((0x10_0200, 0), vec![]));
-        let (entry, list) = point_at(&[Run { bus: 0x10_0200, len: 4096 }], None);
+        let (entry, list) = point_at(&[DmaRun { bus: 0x10_0200, len: 4096 }], None);
         assert_eq!((prps(entry.unwrap()), list), ((0x10_0200, 0x10_1000), vec![]));
-        let runs = [Run { bus: 0x10_0000, len: 4096 }, Run { bus: 0x50_0000, len: 4096 }];
+        let runs = [DmaRun { bus: 0x10_0000, len: 4096 }, DmaRun { bus: 0x50_0000, len: 4096 }];
         let (entry, list) = point_at(&runs, None);
         assert_eq!((prps(entry.unwrap()), list), ((0x10_0000, 0x50_0000), vec![]));
     }
 
     #[test]
-    fn more_pages_go_to_the_list() {
-        let runs = [Run { bus: 0x10_0E00, len: 512 + 4096 }, Run { bus: 0x50_0000, len: 4096 + 100 }];
+    fn three_or_more_pages_use_a_prp_list() {
+        let runs = [DmaRun { bus: 0x10_0E00, len: 512 + 4096 }, DmaRun { bus: 0x50_0000, len: 4096 + 100 }];
         let (entry, list) = point_at(&runs, None);
         let at = MockPlatform::new(16).control_bus(4096);
         assert_eq!(prps(entry.unwrap()), (0x10_0E00, at));
         assert_eq!(list, [0x10_1000, 0x50_0000, 0x50_1000]);
-        let (entry, list) = point_at(&[Run { bus: 0x10_0004, len: 1 << 20 }], None);
+        let (entry, list) = point_at(&[DmaRun { bus: 0x10_0004, len: 1 << 20 }], None);
         assert!(entry.is_ok());
         assert_eq!(list.len(), 256);
     }
 
     #[test]
-    fn a_long_run_is_one_data_block_where_there_are_sgls() {
-        let (entry, list) = point_at(&[Run { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Byte));
+    fn a_long_contiguous_buffer_uses_an_sgl_if_supported() {
+        let (entry, list) = point_at(&[DmaRun { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Byte));
         let entry = entry.unwrap();
         assert_eq!((prps(entry), entry.0[1], list), ((0x10_0003, 65_536), 0x40, vec![]));
         assert_eq!(
-            point_at(&[Run { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Dword)).0,
+            point_at(&[DmaRun { bus: 0x10_0003, len: 65_536 }], Some(SglAlign::Dword)).0,
             Err(Misaligned)
         );
-        let (entry, _) = point_at(&[Run { bus: 0x10_0000, len: 4096 }], Some(SglAlign::Byte));
+        let (entry, _) = point_at(&[DmaRun { bus: 0x10_0000, len: 4096 }], Some(SglAlign::Byte));
         assert_eq!(entry.unwrap().0[1], 0, "two PRP entries suffice");
     }
 
     #[test]
     fn unaddressable_buffers_are_rejected() {
         assert_eq!(point_at(&[], None).0, Err(Misaligned));
-        assert_eq!(point_at(&[Run { bus: 2, len: 512 }], None).0, Err(Misaligned));
-        let gap = [Run { bus: 0x10_0000, len: 512 }, Run { bus: 0x50_0000, len: 512 }];
+        assert_eq!(point_at(&[DmaRun { bus: 2, len: 512 }], None).0, Err(Misaligned));
+        let gap = [DmaRun { bus: 0x10_0000, len: 512 }, DmaRun { bus: 0x50_0000, len: 512 }];
         assert_eq!(point_at(&gap, None).0, Err(Misaligned));
-        assert_eq!(point_at(&[Run { bus: 0, len: (1 << 20) + 1 }], None).0, Err(Misaligned));
+        assert_eq!(point_at(&[DmaRun { bus: 0, len: (1 << 20) + 1 }], None).0, Err(Misaligned));
     }
 }

@@ -16,9 +16,9 @@ pub(crate) mod at {
 
 /// Reads CSTS. Returns `None` if the controller has been removed.
 pub(crate) fn status<P: Platform>(platform: &mut P) -> Option<Csts> {
-    let csts = Csts(platform.register(at::CSTS));
+    let csts = Csts(platform.read_register(at::CSTS));
     let is_present = match csts.0 {
-        0 | u32::MAX => is_present(platform.register(at::VS)),
+        0 | u32::MAX => is_present(platform.read_register(at::VS)),
         _ => true,
     };
     is_present.then_some(csts)

@@ -83,12 +83,12 @@ impl Ring {
     }
 
     /// Returns true if entries were appended since the doorbell was last rung.
-    pub(crate) fn has_unrung(&self) -> bool {
+    pub(crate) fn needs_doorbell(&self) -> bool {
         self.tail != self.rung_tail
     }
 
     /// Rings the tail and head doorbells if they changed, with at most one write each for the whole batch.
-    pub(crate) fn ring<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
+    pub(crate) fn ring_doorbell<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
         if self.tail != self.rung_tail {
             let slot = 2 * u32::from(self.id);
             let register = tail_doorbell(self.id, doorbells.stride_bytes);
@@ -134,7 +134,7 @@ fn write_doorbell<P: Platform>(
 ) {
     // The admin queue always uses the registers.
     if !doorbells.shadow || slot < 2 {
-        platform.set_register(register, u32::from(new));
+        platform.write_register(register, u32::from(new));
         return;
     }
     let at = (slot * doorbells.stride_bytes) as usize;
@@ -144,7 +144,7 @@ fn write_doorbell<P: Platform>(
     platform.barrier();
     let wanted = platform.load_u32(Layout::EVENT_INDEXES + at) as u16;
     if new.wrapping_sub(wanted).wrapping_sub(1) < new.wrapping_sub(old) {
-        platform.set_register(register, u32::from(new));
+        platform.write_register(register, u32::from(new));
     }
 }
 
@@ -184,8 +184,8 @@ mod tests {
         for _ in 0..5 {
             ring.push(&mut platform, &Entry::new(nvm::FLUSH));
         }
-        ring.ring(&mut platform, PLAIN);
-        ring.ring(&mut platform, PLAIN);
+        ring.ring_doorbell(&mut platform, PLAIN);
+        ring.ring_doorbell(&mut platform, PLAIN);
         assert_eq!(platform.writes, [(0x1008, 5)]);
     }
 
@@ -195,15 +195,15 @@ mod tests {
         let mut ring = Ring::new(1, 8, 0, 4096);
         let doorbells = Doorbells { stride_bytes: 4, shadow: true };
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut platform, doorbells);
+        ring.ring_doorbell(&mut platform, doorbells);
         assert_eq!(platform.writes, [(0x1008, 1)], "event index 0 was passed");
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut platform, doorbells);
+        ring.ring_doorbell(&mut platform, doorbells);
         assert_eq!(platform.writes.len(), 1, "the controller polls the shadow doorbell");
         assert_eq!(platform.load_u32(Layout::DOORBELLS + 8), 2);
         platform.store(Layout::EVENT_INDEXES + 8, &2_u32.to_le_bytes());
         ring.push(&mut platform, &Entry::new(nvm::FLUSH));
-        ring.ring(&mut platform, doorbells);
+        ring.ring_doorbell(&mut platform, doorbells);
         assert_eq!(platform.writes.len(), 2);
     }
 }

@@ -10,7 +10,7 @@ pub struct Status {
 
 /// The category of a status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Class {
+pub enum StatusClass {
     /// The command succeeded.
     Success,
     /// A media or data integrity error.
@@ -102,29 +102,30 @@ impl Status {
 
     /// Returns the category of this status.
     #[must_use]
-    pub const fn class(self) -> Class {
+    pub const fn class(self) -> StatusClass {
         match (self.kind(), self.code()) {
-            (0, 0) => Class::Success,
-            (0, generic::INVALID_OPCODE) => Class::Unsupported,
-            (0, generic::ABORTED | generic::SQ_DELETED) => Class::Aborted,
+            (0, 0) => StatusClass::Success,
+            (0, generic::INVALID_OPCODE) => StatusClass::Unsupported,
+            (0, generic::ABORTED | generic::SQ_DELETED) => StatusClass::Aborted,
             (0, generic::POWER_LOSS | generic::INTERRUPTED | generic::TRANSIENT | generic::NOT_READY) => {
-                Class::Transient
+                StatusClass::Transient
             }
-            (0, generic::WRITE_PROTECTED) | (1, 0x82) => Class::ReadOnly,
-            (0, generic::CAPACITY) => Class::NoSpace,
-            (0, generic::INTERNAL | generic::TRANSFER_ERROR) => Class::Internal,
-            (0 | 1, _) => Class::Invalid,
-            (2, 0x85) => Class::Miscompare,
-            (2, _) => Class::Medium,
-            (3, _) => Class::Transient,
-            _ => Class::Internal,
+            (0, generic::WRITE_PROTECTED) | (1, 0x82) => StatusClass::ReadOnly,
+            (0, generic::CAPACITY) => StatusClass::NoSpace,
+            (0, generic::INTERNAL | generic::TRANSFER_ERROR) => StatusClass::Internal,
+            (0 | 1, _) => StatusClass::Invalid,
+            (2, 0x85) => StatusClass::Miscompare,
+            (2, _) => StatusClass::Medium,
+            (3, _) => StatusClass::Transient,
+            _ => StatusClass::Internal,
         }
     }
 
     /// Returns true if a retry may succeed: the error class is temporary and DNR is clear.
     #[must_use]
     pub const fn may_retry(self) -> bool {
-        let is_transient = matches!(self.class(), Class::Transient | Class::Aborted | Class::Internal);
+        let is_transient =
+            matches!(self.class(), StatusClass::Transient | StatusClass::Aborted | StatusClass::Internal);
         is_transient && !self.do_not_retry()
     }
 
@@ -185,10 +186,10 @@ mod tests {
 
     #[test]
     fn classes_and_retries() {
-        assert_eq!(Status::new(0, 0).class(), Class::Success);
-        assert_eq!(Status::new(2, 0x81).class(), Class::Medium);
-        assert_eq!(Status::new(2, 0x85).class(), Class::Miscompare);
-        assert_eq!(Status::new(0, 0x80).class(), Class::Invalid);
+        assert_eq!(Status::new(0, 0).class(), StatusClass::Success);
+        assert_eq!(Status::new(2, 0x81).class(), StatusClass::Medium);
+        assert_eq!(Status::new(2, 0x85).class(), StatusClass::Miscompare);
+        assert_eq!(Status::new(0, 0x80).class(), StatusClass::Invalid);
         assert!(!Status::new(2, 0x81).may_retry(), "a retry does not fix a media error");
         assert!(Status::new(0, 0x22).may_retry());
         let final_one = Status::from_bits(Status::new(0, 0x22).bits() | (1 << 14));
@@ -200,7 +201,7 @@ mod tests {
     fn every_pattern_has_a_class_and_a_name() {
         for bits in 0..0x8000 {
             let status = Status::from_bits(bits);
-            assert_eq!(status.class() == Class::Success, status.is_success());
+            assert_eq!(status.class() == StatusClass::Success, status.is_success());
             assert!(!status.name().is_empty());
             assert!(!(status.is_success() && status.may_retry()));
         }

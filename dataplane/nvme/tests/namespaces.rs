@@ -16,10 +16,10 @@ fn a_namespace_with_metadata_is_reported_as_unusable() {
     while !driver.is_ready() {
         now = now.plus(Duration::from_millis(1));
         model.advance(now);
-        driver.turn(&mut model, now);
+        driver.poll(&mut model, now);
         assert_eq!(driver.ended(), None);
     }
     assert_eq!(driver.namespaces().count(), 0);
     let unusable: Vec<_> = driver.unusable_namespaces().collect();
-    assert_eq!(unusable, [(1, &IdentifyError::Metadata { metadata_bytes: 16, better: Some(1) })]);
+    assert_eq!(unusable, [(1, &IdentifyError::Metadata { metadata_bytes: 16, suggested_format: Some(1) })]);
 }

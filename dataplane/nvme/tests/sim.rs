@@ -16,11 +16,12 @@ fn seeds(usual: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
-fn nothing_is_lost_or_done_twice_under_faults_and_every_state_is_reached() {
+fn all_checks_pass_under_faults_with_full_coverage() {
     let mut marks = BTreeSet::new();
     let mut operations = 0;
     for seed in seeds(150) {
-        let report = run(seed, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
+        let report =
+            run(seed, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.message));
         marks.extend(report.marks);
         operations += report.operations;
     }
@@ -33,7 +34,7 @@ fn nothing_is_lost_or_done_twice_under_faults_and_every_state_is_reached() {
 fn nothing_is_retried_without_faults() {
     for seed in seeds(40) {
         let report =
-            run_fault_free(seed).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
+            run_fault_free(seed).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.message));
         assert!(report.operations > 100, "seed {seed}: only {} operations", report.operations);
     }
 }
@@ -47,14 +48,14 @@ fn runs_are_deterministic() {
 }
 
 /// Returns the name of the first check that detects the bug within `within` seeds.
-fn hunt(planted: Planted, within: u64) -> &'static str {
-    hunt_from(0, planted, within)
+fn detect(planted: Planted, within: u64) -> &'static str {
+    detect_from(0, planted, within)
 }
 
-fn hunt_from(first: u64, planted: Planted, within: u64) -> &'static str {
+fn detect_from(first: u64, planted: Planted, within: u64) -> &'static str {
     for seed in first..first + within {
         if let Err(failure) = run(seed, Some(planted)) {
-            println!("{planted:?}: seed {seed}, {}: {}", failure.check, failure.what);
+            println!("{planted:?}: seed {seed}, {}: {}", failure.check, failure.message);
             return failure.check;
         }
     }
@@ -63,52 +64,52 @@ fn hunt_from(first: u64, planted: Planted, within: u64) -> &'static str {
 
 #[test]
 fn a_skipped_phase_check_is_found() {
-    assert_eq!(hunt(Planted::SkipPhase, 10), "spurious");
+    assert_eq!(detect(Planted::SkipPhase, 10), "spurious");
 }
 
 #[test]
 fn early_reuse_of_a_command_identifier_is_found() {
-    let check = hunt(Planted::ReuseCid, 50);
+    let check = detect(Planted::ReuseCid, 50);
     assert!(["memory", "spurious", "register"].contains(&check), "{check}");
 }
 
 #[test]
 fn a_flush_forgotten_in_a_reset_is_found() {
     // Needs a reset during a flush and a cache loss before the next flush. Seed 2078 has both.
-    assert_eq!(hunt_from(2000, Planted::ForgetFlush, 1500), "register");
+    assert_eq!(detect_from(2000, Planted::ForgetFlush, 1500), "register");
 }
 
 #[test]
-fn a_command_completed_with_its_abort_and_again_is_found() {
-    let check = hunt(Planted::CompleteAbortedTwice, 50);
+fn double_completion_of_an_aborted_command_is_found() {
+    let check = detect(Planted::CompleteAbortedTwice, 50);
     assert!(["memory", "outcome"].contains(&check), "{check}");
 }
 
 #[test]
 fn memory_released_before_the_reset_is_confirmed_is_found() {
-    let check = hunt(Planted::ReleaseBeforeReset, 100);
+    let check = detect(Planted::ReleaseBeforeReset, 100);
     assert!(["memory", "register"].contains(&check), "{check}");
 }
 
 #[test]
 fn read_queue_memory_released_too_early_is_found() {
-    assert_eq!(hunt(Planted::ReleaseReadQueueEarly, 300), "memory");
+    assert_eq!(detect(Planted::ReleaseReadQueueEarly, 300), "memory");
 }
 
 #[test]
 fn an_ignored_cache_loss_is_found() {
-    assert_eq!(hunt(Planted::TrustLostCache, 300), "register");
+    assert_eq!(detect(Planted::TrustLostCache, 300), "register");
 }
 
 /// Regression: seed 2945 hung because the controller was removed just before the final read-back and the
 /// harness never reopened it.
 #[test]
 fn a_controller_removed_at_the_end_of_a_run_is_reopened() {
-    run(2945, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
+    run(2945, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.message));
 }
 
 /// Regression (seed 0x3be): the controller failed and lost its cache while it was being disabled.
 #[test]
-fn a_cache_lost_in_the_middle_of_a_reset_is_noticed() {
-    run(0x3be, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.what));
+fn cache_loss_during_a_reset_is_detected() {
+    run(0x3be, None).unwrap_or_else(|failure| panic!("{}: {}", failure.check, failure.message));
 }

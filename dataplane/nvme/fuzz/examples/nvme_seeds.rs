@@ -39,23 +39,23 @@ fn bring_up() -> Vec<u8> {
 }
 
 fn main() {
-    let up = bring_up();
-    let with = |more: &[u8]| [&up[..], more].concat();
+    let ready = bring_up();
+    let with = |more: &[u8]| [&ready[..], more].concat();
     let submit = [step::SUBMIT, 1, 7, 0, step::SUBMIT, 0, 15, 8, step::SUBMIT, 2, 0, 0];
     let done = [step::IO_DONE, 0, 0];
-    save("nvme_controller", "up", &up);
+    save("nvme_controller", "ready", &ready);
     save("nvme_controller", "io", &with(&[&submit[..], &done, &done, &done].concat()));
     save("nvme_controller", "failed", &with(&[&submit[..], &[step::IO_DONE, 2, 0x85]].concat()));
     save("nvme_controller", "retried", &with(&[&submit[..], &[step::IO_DONE, 0x44, 0], &done].concat()));
     save(
         "nvme_controller",
-        "late",
+        "timeout",
         &with(&[&submit[..], &[step::TIME, 50, step::TIME, 255, step::TIME, 255]].concat()),
     );
-    save("nvme_controller", "gone", &with(&[&submit[..], &[step::STATUS, 255, step::TIME, 255]].concat()));
+    save("nvme_controller", "removed", &with(&[&submit[..], &[step::STATUS, 255, step::TIME, 255]].concat()));
     save("nvme_controller", "fatal", &with(&[&submit[..], &[step::STATUS, 3, step::TIME, 255]].concat()));
-    let nonsense = [&[step::IO_ENTRY][..], &[0xFF; 16]].concat();
-    save("nvme_controller", "nonsense", &with(&[&submit[..], &nonsense].concat()));
+    let garbage = [&[step::IO_ENTRY][..], &[0xFF; 16]].concat();
+    save("nvme_controller", "garbage", &with(&[&submit[..], &garbage].concat()));
     let mut controller = vec![0; 1 + 540];
     (controller[1 + 512], controller[1 + 513], controller[1 + 77]) = (0x66, 0x44, 5);
     save("nvme_pages", "controller", &controller);

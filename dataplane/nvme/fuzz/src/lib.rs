@@ -8,8 +8,8 @@ use std::time::Duration;
 use ashlar_env::Instant;
 use ashlar_nvme::testing::MockPlatform;
 use ashlar_nvme::{
-    Completion, Config, ControllerInfo, Driver, Health, Layout, NamespaceInfo, Operation, PAGE_BYTES,
-    Platform, Request, Run, TRANSFER_MAX_BYTES,
+    Completion, Config, ControllerInfo, DmaRun, Driver, Health, Layout, NamespaceInfo, Operation, PAGE_BYTES,
+    Platform, Request, TRANSFER_MAX_BYTES,
 };
 
 /// Opcodes of the fuzz script. Each step is one action of the controller, the host or the clock.
@@ -68,7 +68,7 @@ impl Ring {
     }
 
     /// Returns the identifier of the last command that the host announced through `doorbell`.
-    fn newest(&self, platform: &mut MockPlatform, doorbell: u32) -> [u8; 2] {
+    fn last_cid(&self, platform: &mut MockPlatform, doorbell: u32) -> [u8; 2] {
         let tail = platform
             .writes
             .iter()
@@ -117,7 +117,7 @@ pub fn nvme_controller(data: &[u8]) {
         match step % step::COUNT {
             step::ADMIN_DONE => {
                 bytes(&mut entry[..4]);
-                entry[12..14].copy_from_slice(&admin.newest(&mut platform, 0x1000));
+                entry[12..14].copy_from_slice(&admin.last_cid(&mut platform, 0x1000));
                 admin.post(&mut platform, entry);
             }
             step::ADMIN_ENTRY => {
@@ -144,14 +144,14 @@ pub fn nvme_controller(data: &[u8]) {
                 }
             }
             step::TIME => {
-                let mut passed = [0];
-                bytes(&mut passed);
-                now = now.plus(Duration::from_millis(passed[0].into()));
+                let mut elapsed_ms = [0];
+                bytes(&mut elapsed_ms);
+                now = now.plus(Duration::from_millis(elapsed_ms[0].into()));
             }
             step::SUBMIT => {
-                let mut what = [0; 3];
-                bytes(&mut what);
-                if submit(&mut driver, &mut platform, now, what, next) {
+                let mut params = [0; 3];
+                bytes(&mut params);
+                if submit(&mut driver, &mut platform, now, params, next) {
                     open.insert(next);
                 }
                 next += 1;
@@ -159,25 +159,31 @@ pub fn nvme_controller(data: &[u8]) {
             _ => {
                 bytes(&mut entry[14..]);
                 entry[10] = 1;
-                entry[12..14].copy_from_slice(&io.newest(&mut platform, 0x1008));
+                entry[12..14].copy_from_slice(&io.last_cid(&mut platform, 0x1008));
                 io.post(&mut platform, entry);
             }
         }
         now = now.plus(Duration::from_micros(10));
-        driver.turn(&mut platform, now);
+        driver.poll(&mut platform, now);
         while let Some(outcome) = driver.pop_outcome() {
             assert!(open.remove(&outcome.token), "outcome for an unknown token");
         }
-        assert_eq!(open.len(), driver.in_use(), "every command without an outcome is in use");
+        assert_eq!(open.len(), driver.outstanding(), "every command without an outcome is in use");
         assert!(driver.ended().is_none() || open.is_empty(), "the driver ended with commands outstanding");
         assert!(std::iter::from_fn(|| driver.pop_event()).count() <= 256);
         assert!(driver.namespaces().count() <= 64);
     }
 }
 
-fn submit(driver: &mut Driver, platform: &mut MockPlatform, now: Instant, what: [u8; 3], token: u64) -> bool {
+fn submit(
+    driver: &mut Driver,
+    platform: &mut MockPlatform,
+    now: Instant,
+    params: [u8; 3],
+    token: u64,
+) -> bool {
     let Some(namespace) = driver.namespaces().next().cloned() else { return false };
-    let operation = match what[0] % 7 {
+    let operation = match params[0] % 7 {
         0 => Operation::Read,
         1 => Operation::Write { fua: true },
         2 => Operation::Flush,
@@ -186,10 +192,10 @@ fn submit(driver: &mut Driver, platform: &mut MockPlatform, now: Instant, what: 
         5 => Operation::Compare,
         _ => Operation::Verify,
     };
-    let blocks = u32::from(what[1]) + 1;
+    let blocks = u32::from(params[1]) + 1;
     let len = (blocks as usize) << namespace.info.block_shift;
-    let runs = [Run { bus: 0x9000_0000 + 4 * u64::from(what[2]), len }];
-    let lba = u64::from(what[2]);
+    let runs = [DmaRun { bus: 0x9000_0000 + 4 * u64::from(params[2]), len }];
+    let lba = u64::from(params[2]);
     let request = Request { token, nsid: namespace.nsid, operation, lba, blocks, runs: &runs };
     driver.submit(platform, now, 0, &request).is_ok()
 }

@@ -96,8 +96,8 @@ impl Admin {
     }
 
     /// Rings the doorbells.
-    pub(super) fn ring<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
-        self.ring.ring(platform, doorbells);
+    pub(super) fn ring_doorbell<P: Platform>(&mut self, platform: &mut P, doorbells: Doorbells) {
+        self.ring.ring_doorbell(platform, doorbells);
     }
 
     /// Returns the next completion and its command's purpose, or `Err` if it matches no command in flight.

@@ -8,14 +8,14 @@ use super::Driver;
 use super::admin::Purpose;
 use super::queue::Stage;
 use super::setup::Phase;
-use super::types::{Event, IoError, Memory, Operation, Outcome, Planted};
+use super::types::{BufferState, Event, IoError, Operation, Outcome, Planted};
 use crate::completion::Completion;
 use crate::platform::Platform;
 use crate::status::Status;
 
 impl Driver {
     /// Reaps completions, at most one ring's depth per queue. Returns true if there were any.
-    pub(super) fn collect<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub(super) fn reap<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let mut any = false;
         for _ in 0..crate::layout::ADMIN_DEPTH {
             match self.admin.pop(platform) {
@@ -29,7 +29,7 @@ impl Driver {
             }
         }
         for queue in 0..self.queues.len() {
-            any |= self.collect_queue(platform, now, queue);
+            any |= self.reap_queue(platform, now, queue);
             if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
                 return true;
             }
@@ -38,12 +38,7 @@ impl Driver {
     }
 
     /// Reaps the completions of one I/O queue. Returns true if there were any.
-    pub(super) fn collect_queue<P: Platform>(
-        &mut self,
-        platform: &mut P,
-        now: Instant,
-        queue: usize,
-    ) -> bool {
+    pub(super) fn reap_queue<P: Platform>(&mut self, platform: &mut P, now: Instant, queue: usize) -> bool {
         let check_phase = !self.planted(Planted::SkipPhase);
         if self.queues[queue].absent || self.queues[queue].used() == 0 {
             return false;
@@ -52,7 +47,7 @@ impl Driver {
         for _ in 0..self.queues[queue].ring.depth() {
             let Some(completion) = self.queues[queue].ring.pop(platform, check_phase) else { break };
             any = true;
-            match self.queues[queue].ended(&completion) {
+            match self.queues[queue].match_completion(&completion) {
                 Some(slot) => self.io_done(queue, slot, now, completion.status),
                 None => {
                     self.spurious_completion(platform, now);
@@ -80,8 +75,8 @@ impl Driver {
         match purpose {
             Purpose::Free => {}
             Purpose::Setup(step) => self.step_done(platform, now, step, completion),
-            Purpose::Recreate(queue, what) => {
-                self.recreate_step_done(platform, now, queue, what, completion.status)
+            Purpose::Recreate(queue, step) => {
+                self.recreate_step_done(platform, now, queue, step, completion.status)
             }
             Purpose::Query(query) => self.query_done(platform, query, completion.status),
             Purpose::Event => self.async_event_done(now, completion),
@@ -93,7 +88,7 @@ impl Driver {
                 {
                     let token = self.queues[queue].slots[usize::from(slot)].token;
                     let result = Err(IoError::TimedOut(1));
-                    self.outcomes.push_back(Outcome { token, result, memory: Memory::Free });
+                    self.outcomes.push_back(Outcome { token, result, memory: BufferState::Free });
                 }
             }
         }
@@ -133,24 +128,24 @@ impl Driver {
         let from = now.plus(Duration::from_millis(u64::from(delay)));
         io.slots[usize::from(slot)].stage = Stage::Waiting(from);
         io.waiting += 1;
-        self.check_at = self.check_at.min(from);
+        self.deadline_check_at = self.deadline_check_at.min(from);
     }
 
     /// Returns the retry delay that the controller requests, in milliseconds, capped at the I/O timeout.
     fn retry_delay_ms(&self, status: Status) -> u32 {
         let index = usize::from(status.retry_delay());
-        let asked = match (index.checked_sub(1), &self.info) {
+        let requested_ms = match (index.checked_sub(1), &self.info) {
             (Some(index), Some(info)) => info.retry_delays_ms[index],
             _ => 0,
         };
-        asked.min(self.config.io_timeout.as_millis() as u32)
+        requested_ms.min(self.config.io_timeout.as_millis() as u32)
     }
 
     /// Delivers the outcome of a command that the controller no longer owns.
     pub(super) fn finish(&mut self, queue: usize, slot: u16, result: Result<(), IoError>) {
         let command = &self.queues[queue].slots[usize::from(slot)];
-        let (token, operation, nsid, covers) =
-            (command.token, command.operation, command.nsid, command.covers);
+        let (token, operation, nsid, flush_watermark) =
+            (command.token, command.operation, command.nsid, command.flush_watermark);
         if result.is_ok()
             && let Some(namespace) = self.namespaces.iter_mut().find(|it| it.nsid == nsid)
         {
@@ -159,12 +154,12 @@ impl Driver {
                 Operation::Write { fua: false } | Operation::WriteZeroes { fua: false, .. } => {
                     namespace.cached += 1;
                 }
-                Operation::Flush => namespace.flushed = namespace.flushed.max(covers),
+                Operation::Flush => namespace.flushed = namespace.flushed.max(flush_watermark),
                 _ => {}
             }
         }
         self.queues[queue].free(slot);
-        self.counters.ended += 1;
-        self.outcomes.push_back(Outcome { token, result, memory: Memory::Free });
+        self.counters.completed += 1;
+        self.outcomes.push_back(Outcome { token, result, memory: BufferState::Free });
     }
 }

@@ -7,7 +7,7 @@ use super::admin::{Purpose, RecreateStep};
 use super::queue::{IoQueue, Stage};
 use super::read_queue::Handshake;
 use super::setup::Phase;
-use super::types::{EndReason, Event, IoError, Memory, Outcome, Planted};
+use super::types::{BufferState, EndReason, Event, IoError, Outcome, Planted};
 use crate::command::{Entry, admin};
 use crate::platform::Platform;
 use crate::register;
@@ -15,11 +15,11 @@ use crate::status::Status;
 
 impl Driver {
     /// Checks CSTS, and resets the controller or ends the driver if the controller has failed.
-    pub(super) fn watch<P: Platform>(&mut self, platform: &mut P, now: Instant) {
-        let interval = self.config.watch_interval;
+    pub(super) fn check_status<P: Platform>(&mut self, platform: &mut P, now: Instant) {
+        let interval = self.config.status_interval;
         // No request is waiting while the controller is idle, so poll 10x less often.
-        let interval = if self.in_use() == 0 { interval * 10 } else { interval };
-        self.watch_at = now.plus(interval);
+        let interval = if self.outstanding() == 0 { interval * 10 } else { interval };
+        self.status_check_at = now.plus(interval);
         let Some(csts) = register::status(platform) else {
             return self.end(platform, EndReason::Gone);
         };
@@ -43,11 +43,11 @@ impl Driver {
     /// Finds commands past their deadline and escalates each by one step.
     pub(super) fn check_deadlines<P: Platform>(&mut self, platform: &mut P, now: Instant) {
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
-            self.check_at = Instant::FAR_FUTURE;
+            self.deadline_check_at = Instant::FAR_FUTURE;
             return;
         }
         if self.admin.next_deadline() <= now {
-            self.watch(platform, now);
+            self.check_status(platform, now);
             if matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
                 self.reset(platform, now, "an admin command timed out");
             }
@@ -71,7 +71,7 @@ impl Driver {
                 }
             }
         }
-        self.check_at = next.min(self.admin.next_deadline());
+        self.deadline_check_at = next.min(self.admin.next_deadline());
     }
 
     /// Sends an Abort for a command that timed out. Returns the next deadline.
@@ -82,7 +82,7 @@ impl Driver {
         queue: usize,
         slot: u16,
     ) -> Instant {
-        self.watch(platform, now);
+        self.check_status(platform, now);
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             return now;
         }
@@ -138,18 +138,18 @@ impl Driver {
         platform: &mut P,
         now: Instant,
         queue: usize,
-        what: RecreateStep,
+        step: RecreateStep,
         status: Status,
     ) {
         if !status.is_success() {
             self.reset(platform, now, "an I/O queue could not be recreated");
             return;
         }
-        match what {
+        match step {
             RecreateStep::DeleteSubmissions => {
                 // Commands that finished before the deletion have completions; the controller dropped the
                 // rest.
-                self.collect_queue(platform, now, queue);
+                self.reap_queue(platform, now, queue);
                 if !matches!(self.phase, Phase::Ready) {
                     return;
                 }
@@ -225,11 +225,12 @@ impl Driver {
                 if command.stage == Stage::Free {
                     continue;
                 }
-                let memory = if dma_disabled || !command.in_flight() { Memory::Free } else { Memory::Held };
+                let memory =
+                    if dma_disabled || !command.in_flight() { BufferState::Free } else { BufferState::Held };
                 let outcome =
                     Outcome { token: command.token, result: Err(IoError::Ended(reason.clone())), memory };
                 self.outcomes.push_back(outcome);
-                self.counters.ended += 1;
+                self.counters.completed += 1;
                 io.free(slot);
             }
             io.waiting = 0;
@@ -238,7 +239,7 @@ impl Driver {
         }
         self.released = true;
         self.queries.clear();
-        self.check_at = Instant::FAR_FUTURE;
+        self.deadline_check_at = Instant::FAR_FUTURE;
         self.phase = Phase::Ended(reason.clone());
         self.emit(Event::Ended(reason));
     }

@@ -21,12 +21,12 @@ const EVENT_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 impl Driver {
     /// Sends the next admin command that is due. Returns true if one was sent.
-    pub(super) fn housekeep<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub(super) fn run_housekeeping<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         if self.recreate_queues(platform, now) {
             return true;
         }
         if self.queries.is_empty()
-            && !self.no_events
+            && !self.events_unsupported
             && now >= self.next_event_at
             && !self.admin.awaits_event()
         {
@@ -58,12 +58,12 @@ impl Driver {
         };
         let deadline = now.plus(self.config.admin_timeout);
         let sent = self.admin.send(platform, Purpose::Query(query), entry, deadline);
-        self.check_at = self.check_at.min(deadline);
+        self.deadline_check_at = self.deadline_check_at.min(deadline);
         sent
     }
 
     /// Schedules a read of the SMART log. The result arrives as an [`Event::Health`].
-    pub fn ask_health(&mut self) {
+    pub fn request_health(&mut self) {
         self.enqueue_query(Query::Smart);
     }
 
@@ -95,7 +95,7 @@ impl Driver {
     pub(super) fn async_event_done(&mut self, now: Instant, completion: Completion) {
         self.next_event_at = now.plus(EVENT_INTERVAL_MIN);
         if !completion.status.is_success() {
-            self.no_events = true;
+            self.events_unsupported = true;
             return;
         }
         let (kind, information) = ((completion.result & 7) as u8, (completion.result >> 8) as u8);

@@ -6,7 +6,7 @@
 //!                     +---------- reset -----------------------+--> Ended (removed, hung, cache lost, ...)
 //! ```
 //!
-//! The caller polls the driver: [`Driver::turn`] checks registers and completions, advances the state
+//! The caller polls the driver: [`Driver::poll`] checks registers and completions, advances the state
 //! machine, sends pending retries and rings each doorbell once. Between polls the driver accepts requests
 //! ([`Driver::submit`]) and returns outcomes and events.
 //!
@@ -21,6 +21,7 @@
 
 mod admin;
 mod complete;
+mod disposition;
 mod escalation;
 mod housekeeping;
 mod queue;
@@ -28,21 +29,20 @@ mod read_queue;
 mod setup;
 mod submit;
 mod types;
-mod verdict;
 
 use std::collections::VecDeque;
 
 use ashlar_env::Instant;
 
 use admin::{Admin, Query};
+pub use disposition::Disposition;
 use queue::IoQueue;
 pub use read_queue::ReadQueue;
 use setup::Phase;
 pub use types::{
-    Config, Counters, EndReason, Event, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused,
-    Request,
+    BufferState, Config, Counters, EndReason, Event, IoError, Namespace, Operation, Outcome, Planted,
+    Request, SubmitError,
 };
-pub use verdict::Verdict;
 
 use crate::identify::{ControllerInfo, IdentifyError};
 use crate::platform::Platform;
@@ -70,11 +70,11 @@ pub struct Driver {
     /// Earliest time for the next Asynchronous Event Request.
     next_event_at: Instant,
     /// The controller rejects Asynchronous Event Requests.
-    no_events: bool,
+    events_unsupported: bool,
     /// When deadlines are next checked.
-    check_at: Instant,
+    deadline_check_at: Instant,
     /// When CSTS is next checked.
-    watch_at: Instant,
+    status_check_at: Instant,
     /// Controller resets since the last successful I/O command.
     consecutive_resets: u8,
     outcomes: VecDeque<Outcome>,
@@ -87,7 +87,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Creates a driver with exclusive use of a controller. Call [`Self::turn`] to initialise the controller.
+    /// Creates a driver with exclusive use of a controller. Call [`Self::poll`] to initialise the controller.
     #[must_use]
     pub fn new(config: Config) -> Self {
         let layout = config.layout;
@@ -107,9 +107,9 @@ impl Driver {
             namespaces: Vec::new(),
             queries: VecDeque::new(),
             next_event_at: Instant(0),
-            no_events: false,
-            check_at: Instant::FAR_FUTURE,
-            watch_at: Instant(0),
+            events_unsupported: false,
+            deadline_check_at: Instant::FAR_FUTURE,
+            status_check_at: Instant(0),
             consecutive_resets: 0,
             outcomes: VecDeque::new(),
             events: VecDeque::new(),
@@ -120,55 +120,55 @@ impl Driver {
     }
 
     /// Polls registers, completions and deadlines once. Returns true if it made progress.
-    pub fn turn<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub fn poll<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let mut worked = match self.phase {
             Phase::Ended(_) => return false,
-            Phase::Setup(_) | Phase::Ready => self.collect(platform, now),
+            Phase::Setup(_) | Phase::Ready => self.reap(platform, now),
             Phase::New | Phase::Disabling { .. } | Phase::Enabling { .. } | Phase::ShuttingDown { .. } => {
                 self.advance(platform, now)
             }
         };
-        if now >= self.watch_at && matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
-            self.watch(platform, now);
+        if now >= self.status_check_at && matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
+            self.check_status(platform, now);
         }
-        if now >= self.check_at {
+        if now >= self.deadline_check_at {
             self.check_deadlines(platform, now);
         }
         if matches!(self.phase, Phase::Ready) {
-            worked |= self.housekeep(platform, now);
-            worked |= self.send_waiting(platform, now);
+            worked |= self.run_housekeeping(platform, now);
+            worked |= self.send_retries(platform, now);
         }
-        self.ring(platform);
+        self.ring_doorbell(platform);
         worked
     }
 
     /// Rings the doorbells for the commands submitted since the last poll.
-    pub fn ring<P: Platform>(&mut self, platform: &mut P) {
+    pub fn ring_doorbell<P: Platform>(&mut self, platform: &mut P) {
         if !matches!(self.phase, Phase::Setup(_) | Phase::Ready) {
             return;
         }
-        self.admin.ring(platform, self.doorbells);
+        self.admin.ring_doorbell(platform, self.doorbells);
         for queue in &mut self.queues {
             if !queue.absent {
-                queue.ring.ring(platform, self.doorbells);
+                queue.ring.ring_doorbell(platform, self.doorbells);
             }
         }
     }
 
     /// Returns true if commands are queued for which the doorbell has not been rung.
     #[must_use]
-    pub fn has_unrung(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.absent && queue.ring.has_unrung())
+    pub fn needs_doorbell(&self) -> bool {
+        self.queues.iter().any(|queue| !queue.absent && queue.ring.needs_doorbell())
     }
 
-    /// Returns the latest time at which [`Self::turn`] must be called again.
+    /// Returns the latest time at which [`Self::poll`] must be called again.
     #[must_use]
-    pub fn next_turn(&self, now: Instant) -> Instant {
+    pub fn next_poll(&self, now: Instant) -> Instant {
         match self.phase {
             Phase::Ended(_) => Instant::FAR_FUTURE,
             Phase::Setup(_) | Phase::Ready => {
-                let mut next = self.check_at.min(self.watch_at);
-                if !self.no_events && !self.admin.awaits_event() {
+                let mut next = self.deadline_check_at.min(self.status_check_at);
+                if !self.events_unsupported && !self.admin.awaits_event() {
                     next = next.min(self.next_event_at);
                 }
                 next.max(now)
@@ -244,7 +244,7 @@ impl Driver {
 
     /// Returns the number of commands in flight or awaiting a retry, over all queues.
     #[must_use]
-    pub fn in_use(&self) -> usize {
+    pub fn outstanding(&self) -> usize {
         self.queues.iter().map(IoQueue::used).sum()
     }
 

@@ -34,7 +34,7 @@ pub(super) struct Slot {
     /// Number of times the command was sent.
     pub(super) attempts: u8,
     /// For a flush: the namespace's count of cached writes at submission.
-    pub(super) covers: u64,
+    pub(super) flush_watermark: u64,
 }
 
 impl Slot {
@@ -47,7 +47,7 @@ impl Slot {
             operation: Operation::Flush,
             entry: Entry::new(0),
             attempts: 0,
-            covers: 0,
+            flush_watermark: 0,
         }
     }
 
@@ -107,7 +107,7 @@ impl IoQueue {
         self.free.push(slot);
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn can_submit(&self) -> bool {
         !self.free.is_empty()
     }
 
@@ -124,7 +124,7 @@ impl IoQueue {
     }
 
     /// Returns the slot of the in-flight command that `completion` matches.
-    pub(super) fn ended(&self, completion: &Completion) -> Option<u16> {
+    pub(super) fn match_completion(&self, completion: &Completion) -> Option<u16> {
         let fits = completion.sq_id == self.ring.id() && completion.sq_head < self.ring.depth();
         self.find(completion.cid).filter(|_| fits)
     }

@@ -25,7 +25,8 @@ use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::submit::{begin, check};
 use super::types::{
-    Config, Counters, EndReason, IoError, Memory, Namespace, Operation, Outcome, Planted, Refused, Request,
+    BufferState, Config, Counters, EndReason, IoError, Namespace, Operation, Outcome, Planted, Request,
+    SubmitError,
 };
 use crate::identify::ControllerInfo;
 use crate::platform::Platform;
@@ -147,7 +148,7 @@ impl Driver {
             config: self.config,
             info: self.info.clone()?,
             namespaces: self.namespaces.clone(),
-            check_at: Instant::FAR_FUTURE,
+            deadline_check_at: Instant::FAR_FUTURE,
             outcomes: VecDeque::new(),
             counters: Counters::default(),
         })
@@ -167,82 +168,86 @@ pub struct ReadQueue {
     /// The namespaces at the time of delegation.
     namespaces: Vec<Namespace>,
     /// When deadlines are next checked.
-    check_at: Instant,
+    deadline_check_at: Instant,
     outcomes: VecDeque<Outcome>,
     counters: Counters,
 }
 
 impl ReadQueue {
     /// Polls completions, deadlines and the driver's state once. Returns true if it made progress.
-    pub fn turn<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub fn poll<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         match self.sync_state() {
             State::Open => {
-                let any = self.collect(platform);
-                if now >= self.check_at {
+                let any = self.reap(platform);
+                if now >= self.deadline_check_at {
                     self.check_deadlines(now);
                 }
-                self.io.ring.ring(platform, self.doorbells);
+                self.io.ring.ring_doorbell(platform, self.doorbells);
                 any
             }
             State::Released => {
                 self.has_rings = false;
                 let timed_out = IoError::TimedOut(1);
-                let any = self.end_all(&timed_out, Memory::Free);
+                let any = self.end_all(&timed_out, BufferState::Free);
                 self.handshake.transition(|state| (state == State::Released).then_some(State::Idle));
                 any
             }
-            State::Ended => self.end_all(&IoError::Ended(EndReason::Closed), Memory::Free),
-            State::Held => self.end_all(&IoError::Ended(EndReason::Closed), Memory::Held),
+            State::Ended => self.end_all(&IoError::Ended(EndReason::Closed), BufferState::Free),
+            State::Held => self.end_all(&IoError::Ended(EndReason::Closed), BufferState::Held),
             State::Closing if self.config.planted == Some(Planted::ReleaseReadQueueEarly) => {
-                self.end_all(&IoError::TimedOut(1), Memory::Free)
+                self.end_all(&IoError::TimedOut(1), BufferState::Free)
             }
             State::Idle | State::ResetRequested | State::Closing => false,
         }
     }
 
-    /// Queues a read. The doorbell is rung by the next [`Self::turn`] or [`Self::ring`]. The controller owns
+    /// Queues a read. The doorbell is rung by the next [`Self::poll`] or [`Self::ring_doorbell`]. The controller owns
     /// the buffer until the request's outcome is delivered.
     ///
     /// # Errors
-    /// [`Refused`] if the request was rejected. Nothing was sent, and no outcome follows.
+    /// [`SubmitError`] if the request was rejected. Nothing was sent, and no outcome follows.
     pub fn submit<P: Platform>(
         &mut self,
         platform: &mut P,
         now: Instant,
         request: &Request<'_>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), SubmitError> {
         if self.sync_state() != State::Open {
-            return Err(if self.ended() { Refused::Ended(EndReason::Closed) } else { Refused::NotReady });
+            return Err(if self.ended() {
+                SubmitError::Ended(EndReason::Closed)
+            } else {
+                SubmitError::NotReady
+            });
         }
         if request.operation != Operation::Read {
-            return Err(Refused::Unsupported);
+            return Err(SubmitError::Unsupported);
         }
         let namespace = self.namespaces.iter().find(|it| it.nsid == request.nsid && !it.gone);
-        let namespace = namespace.ok_or(Refused::NoNamespace)?;
+        let namespace = namespace.ok_or(SubmitError::NoNamespace)?;
         check(&self.info, namespace, request)?;
         let deadline = begin(&mut self.io, platform, now, &self.config, (&self.info, namespace), request)?;
         self.counters.sent += 1;
-        self.check_at = self.check_at.min(deadline);
+        self.deadline_check_at = self.deadline_check_at.min(deadline);
         Ok(())
     }
 
     /// Rings the doorbell for the commands submitted since the last poll.
-    pub fn ring<P: Platform>(&mut self, platform: &mut P) {
+    pub fn ring_doorbell<P: Platform>(&mut self, platform: &mut P) {
         if self.sync_state() == State::Open {
-            self.io.ring.ring(platform, self.doorbells);
+            self.io.ring.ring_doorbell(platform, self.doorbells);
         }
     }
 
     /// Returns true if commands are queued for which the doorbell has not been rung.
     #[must_use]
-    pub fn has_unrung(&self) -> bool {
-        self.is_open() && self.io.ring.has_unrung()
+    pub fn needs_doorbell(&self) -> bool {
+        self.is_open() && self.io.ring.needs_doorbell()
     }
 
     /// Returns true if every command slot is in use.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        !self.io.has_room()
+        !self.io.can_submit()
     }
 
     /// Returns true if the queue pair is usable, and false while it is being recreated.
@@ -257,10 +262,10 @@ impl ReadQueue {
         matches!(self.handshake.state(), State::Ended | State::Held)
     }
 
-    /// Returns the latest time at which [`Self::turn`] must be called again.
+    /// Returns the latest time at which [`Self::poll`] must be called again.
     #[must_use]
-    pub const fn next_turn(&self) -> Instant {
-        self.check_at
+    pub const fn next_poll(&self) -> Instant {
+        self.deadline_check_at
     }
 
     /// Removes and returns the oldest outcome.
@@ -276,7 +281,7 @@ impl ReadQueue {
 
     /// Returns the number of commands in flight.
     #[must_use]
-    pub fn in_use(&self) -> usize {
+    pub fn outstanding(&self) -> usize {
         self.io.used()
     }
 
@@ -291,19 +296,19 @@ impl ReadQueue {
         state
     }
 
-    fn collect<P: Platform>(&mut self, platform: &mut P) -> bool {
+    fn reap<P: Platform>(&mut self, platform: &mut P) -> bool {
         let mut any = false;
         while self.io.used() > 0 {
             let Some(completion) = self.io.ring.pop(platform, true) else { break };
             any = true;
-            let Some(slot) = self.io.ended(&completion) else {
+            let Some(slot) = self.io.match_completion(&completion) else {
                 self.counters.spurious_completions += 1;
                 self.request_reset();
                 break;
             };
             let status = completion.status;
             let result = if status.is_success() { Ok(()) } else { Err(IoError::Status(status)) };
-            self.finish(slot, result, Memory::Free);
+            self.finish(slot, result, BufferState::Free);
         }
         any
     }
@@ -313,9 +318,9 @@ impl ReadQueue {
             Stage::Running(until) => Some(until),
             _ => None,
         });
-        self.check_at = running.min().unwrap_or(Instant::FAR_FUTURE);
-        if self.check_at <= now {
-            self.check_at = Instant::FAR_FUTURE;
+        self.deadline_check_at = running.min().unwrap_or(Instant::FAR_FUTURE);
+        if self.deadline_check_at <= now {
+            self.deadline_check_at = Instant::FAR_FUTURE;
             self.request_reset();
         }
     }
@@ -324,16 +329,16 @@ impl ReadQueue {
         self.handshake.transition(|state| (state == State::Open).then_some(State::ResetRequested));
     }
 
-    fn end_all(&mut self, error: &IoError, memory: Memory) -> bool {
+    fn end_all(&mut self, error: &IoError, memory: BufferState) -> bool {
         let running = self.io.in_flight();
         running.iter().for_each(|slot| self.finish(*slot, Err(error.clone()), memory));
         !running.is_empty()
     }
 
-    fn finish(&mut self, slot: u16, result: Result<(), IoError>, memory: Memory) {
+    fn finish(&mut self, slot: u16, result: Result<(), IoError>, memory: BufferState) {
         let token = self.io.slots[usize::from(slot)].token;
         self.io.free(slot);
-        self.counters.ended += 1;
+        self.counters.completed += 1;
         self.outcomes.push_back(Outcome { token, result, memory });
     }
 }

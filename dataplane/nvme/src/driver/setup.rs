@@ -75,7 +75,7 @@ impl Driver {
             return true;
         }
         match phase {
-            Phase::Disabling { first, .. } if !csts.ready() => self.disabled(platform, now, first),
+            Phase::Disabling { first, .. } if !csts.ready() => self.on_disabled(platform, now, first),
             Phase::Enabling { .. } if csts.fatal() => {
                 self.reset(platform, now, "fatal controller status while enabling")
             }
@@ -90,7 +90,7 @@ impl Driver {
                 self.end(platform, EndReason::Closed)
             }
             Phase::Disabling { until, .. } | Phase::Enabling { until } if now >= until => {
-                self.end(platform, EndReason::NoAnswer);
+                self.end(platform, EndReason::Unresponsive);
             }
             _ => return false,
         }
@@ -99,9 +99,9 @@ impl Driver {
 
     /// Checks the controller's capabilities and starts the first reset.
     fn begin<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
-        let low = platform.register(at::CAP);
-        let cap = Cap(u64::from(platform.register(at::CAP + 4)) << 32 | u64::from(low));
-        if !register::is_present(platform.register(at::VS)) {
+        let low = platform.read_register(at::CAP);
+        let cap = Cap(u64::from(platform.read_register(at::CAP + 4)) << 32 | u64::from(low));
+        if !register::is_present(platform.read_register(at::VS)) {
             self.end(platform, EndReason::Gone);
             return true;
         }
@@ -119,9 +119,9 @@ impl Driver {
             None
         };
         if platform.control_bytes() < self.config.layout.total_bytes() {
-            self.end(platform, EndReason::Registers("less control memory than its queues need"));
+            self.end(platform, EndReason::Unsupported("less control memory than its queues need"));
         } else if let Some(unsupported) = unsupported {
-            self.end(platform, EndReason::Registers(unsupported));
+            self.end(platform, EndReason::Unsupported(unsupported));
         } else {
             self.cap = cap;
             self.doorbells.stride_bytes = cap.stride_bytes();
@@ -134,8 +134,8 @@ impl Driver {
 
     /// Clears CC.EN to disable the controller.
     pub(super) fn disable<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
-        let cc = platform.register(at::CC);
-        platform.set_register(at::CC, cc & !CC_ENABLE_BIT & !(CC_SHUTDOWN | CC_SHUTDOWN << 1));
+        let cc = platform.read_register(at::CC);
+        platform.write_register(at::CC, cc & !CC_ENABLE_BIT & !(CC_SHUTDOWN | CC_SHUTDOWN << 1));
         self.phase = Phase::Disabling { until: now.plus(self.ready_timeout()), first };
     }
 
@@ -146,8 +146,8 @@ impl Driver {
     /// Returns true if ASQ still holds the driver's address. ASQ survives a reset but not a power loss.
     fn admin_queue_intact<P: Platform>(&self, platform: &mut P) -> bool {
         let expected = platform.control_bus(Layout::ADMIN_SUBMISSIONS);
-        platform.register(at::ASQ) == expected as u32
-            && platform.register(at::ASQ + 4) == (expected >> 32) as u32
+        platform.read_register(at::ASQ) == expected as u32
+            && platform.read_register(at::ASQ + 4) == (expected >> 32) as u32
     }
 
     /// Returns true if a power loss now would lose acknowledged writes.
@@ -157,7 +157,7 @@ impl Driver {
     }
 
     /// Takes back all commands from a controller that has stopped, then enables it.
-    fn disabled<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
+    fn on_disabled<P: Platform>(&mut self, platform: &mut P, now: Instant, first: bool) {
         if !first && !self.admin_queue_intact(platform) && self.cache_is_lost() {
             self.end(platform, EndReason::LostCache);
             return;
@@ -172,14 +172,14 @@ impl Driver {
         }
         self.doorbells.shadow = false;
         let size = u32::from(ADMIN_DEPTH) - 1;
-        platform.set_register(at::AQA, size << 16 | size);
+        platform.write_register(at::AQA, size << 16 | size);
         for (register, memory) in [(at::ASQ, Layout::ADMIN_SUBMISSIONS), (at::ACQ, Layout::ADMIN_COMPLETIONS)]
         {
             let bus = platform.control_bus(memory);
-            platform.set_register(register, bus as u32);
-            platform.set_register(register + 4, (bus >> 32) as u32);
+            platform.write_register(register, bus as u32);
+            platform.write_register(register + 4, (bus >> 32) as u32);
         }
-        platform.set_register(at::CC, CC_ENABLED);
+        platform.write_register(at::CC, CC_ENABLED);
         self.phase = Phase::Enabling { until: now.plus(self.ready_timeout()) };
     }
 
@@ -196,16 +196,16 @@ impl Driver {
                 self.phase = Phase::Setup(this);
                 let deadline = now.plus(self.config.admin_timeout);
                 self.admin.send(platform, Purpose::Setup(this), entry, deadline);
-                self.check_at = self.check_at.min(deadline);
+                self.deadline_check_at = self.deadline_check_at.min(deadline);
                 return;
             }
-            step = self.after(this);
+            step = self.next_step(this);
         }
         self.finish_setup(now);
     }
 
     /// Returns the step that follows `step`, or `None` after the last.
-    fn after(&self, step: Step) -> Option<Step> {
+    fn next_step(&self, step: Step) -> Option<Step> {
         // Delegated queue pairs are created later, when their read queues are ready.
         let own = |index: &usize| self.queues[*index].delegated.is_none();
         let queue = |index: usize| (index..self.queues.len()).find(own).map(Step::CreateCompletions);
@@ -291,8 +291,8 @@ impl Driver {
             return;
         }
         let next = match step {
-            Step::Identify => match self.identified(platform) {
-                Ok(()) => self.after(step),
+            Step::Identify => match self.on_identify(platform) {
+                Ok(()) => self.next_step(step),
                 Err(reason) => {
                     self.end(platform, reason);
                     return;
@@ -303,39 +303,39 @@ impl Driver {
                 if let (true, Some(info)) = (succeeded, &mut self.info) {
                     info.apply_limits(&page);
                 }
-                self.after(step)
+                self.next_step(step)
             }
             Step::Queues => {
                 let granted = (completion.result & 0xFFFF).min(completion.result >> 16) + 1;
                 let mut beyond = self.queues.iter().skip(granted as usize);
                 if beyond.any(|io| io.delegated.is_some() || io.used() > 0) {
-                    self.end(platform, EndReason::Registers("fewer queues than before"));
+                    self.end(platform, EndReason::Unsupported("fewer queues than before"));
                     return;
                 }
                 self.queues.truncate(granted as usize);
-                self.after(step)
+                self.next_step(step)
             }
             Step::Cache => {
                 // If the query failed, assume that the cache is enabled and writes can be lost.
                 self.cached = !succeeded || completion.result & 1 != 0;
-                self.after(step)
+                self.next_step(step)
             }
             Step::Doorbells => {
                 self.doorbells.shadow = succeeded;
-                self.after(step)
+                self.next_step(step)
             }
-            Step::List(above) => self.listed(platform, above),
-            Step::Namespace(index) => self.namespace_identified(platform, index, succeeded),
+            Step::List(above) => self.on_namespace_list(platform, above),
+            Step::Namespace(index) => self.on_identify_namespace(platform, index, succeeded),
             Step::CreateCompletions(index) => {
                 let depth = self.queues[index].slots.len() as u16 + 1;
                 self.queues[index].ring.reset(platform, depth);
-                self.after(step)
+                self.next_step(step)
             }
             Step::CreateSubmissions(index) => {
                 self.queues[index].absent = false;
-                self.after(step)
+                self.next_step(step)
             }
-            Step::Events => self.after(step),
+            Step::Events => self.next_step(step),
         };
         match next {
             Some(next) => self.start_step(platform, now, next),
@@ -349,7 +349,7 @@ impl Driver {
         page
     }
 
-    fn identified<P: Platform>(&mut self, platform: &mut P) -> Result<(), EndReason> {
+    fn on_identify<P: Platform>(&mut self, platform: &mut P) -> Result<(), EndReason> {
         let info =
             ControllerInfo::parse(&self.page(platform, Layout::IDENTIFY)).map_err(EndReason::Identify)?;
         let same = |old: &ControllerInfo| old.serial == info.serial && old.model == info.model;
@@ -362,7 +362,7 @@ impl Driver {
     }
 
     /// Records the namespaces of an active list and returns the next step. Known namespaces survive a reset.
-    fn listed<P: Platform>(&mut self, platform: &mut P, above: u32) -> Option<Step> {
+    fn on_namespace_list<P: Platform>(&mut self, platform: &mut P, above: u32) -> Option<Step> {
         let page = self.page(platform, Layout::IDENTIFY);
         let found = active_namespaces(&page, above);
         // A namespace is empty until it has been identified.
@@ -376,19 +376,19 @@ impl Driver {
         self.namespaces.sort_by_key(|it| it.nsid);
         match found.last() {
             Some(&last) if again && self.namespaces.len() < NAMESPACES_MAX => Some(Step::List(last)),
-            _ => self.after(Step::List(above)),
+            _ => self.next_step(Step::List(above)),
         }
     }
 
     /// Records a namespace's Identify data and returns the next step.
-    fn namespace_identified<P: Platform>(
+    fn on_identify_namespace<P: Platform>(
         &mut self,
         platform: &mut P,
         index: usize,
         succeeded: bool,
     ) -> Option<Step> {
         self.refresh_namespace(platform, index, succeeded, Layout::IDENTIFY);
-        self.after(Step::Namespace(index))
+        self.next_step(Step::Namespace(index))
     }
 
     /// Updates a namespace from the Identify Namespace page at offset `at` of control memory.
@@ -420,8 +420,8 @@ impl Driver {
 
     fn finish_setup(&mut self, now: Instant) {
         self.phase = Phase::Ready;
-        self.watch_at = now.plus(self.config.watch_interval);
-        self.check_at = now;
+        self.status_check_at = now.plus(self.config.status_interval);
+        self.deadline_check_at = now;
         self.queries.clear();
         self.queries.push_back(super::Query::Smart);
         self.emit(Event::Ready);
@@ -433,8 +433,8 @@ impl Driver {
         if matches!(self.phase, Phase::Ended(_) | Phase::ShuttingDown { .. }) {
             return;
         }
-        let cc = platform.register(at::CC);
-        platform.set_register(at::CC, cc & !(CC_SHUTDOWN << 1) | CC_SHUTDOWN);
+        let cc = platform.read_register(at::CC);
+        platform.write_register(at::CC, cc & !(CC_SHUTDOWN << 1) | CC_SHUTDOWN);
         self.phase = Phase::ShuttingDown { until: now.plus(self.ready_timeout()) };
     }
 
@@ -444,18 +444,18 @@ impl Driver {
         platform: &mut P,
         now: Instant,
         queue: usize,
-        what: RecreateStep,
+        step: RecreateStep,
     ) {
         let id = u32::from(self.queues[queue].ring.id());
-        let entry = match what {
+        let entry = match step {
             RecreateStep::DeleteSubmissions => Entry::new(admin::DELETE_SQ).dword(10, id),
             RecreateStep::DeleteCompletions => Entry::new(admin::DELETE_CQ).dword(10, id),
             RecreateStep::CreateCompletions => self.create_completions(platform, queue),
             RecreateStep::CreateSubmissions => self.create_submissions(platform, queue),
         };
         let deadline = now.plus(self.config.admin_timeout);
-        self.admin.send(platform, Purpose::Recreate(queue, what), entry, deadline);
-        self.check_at = self.check_at.min(deadline);
+        self.admin.send(platform, Purpose::Recreate(queue, step), entry, deadline);
+        self.deadline_check_at = self.deadline_check_at.min(deadline);
     }
 
     /// Retries or fails each in-flight command of a queue that no longer exists on the controller.

@@ -5,58 +5,58 @@ use ashlar_env::Instant;
 use super::Driver;
 use super::queue::{IoQueue, Stage};
 use super::setup::Phase;
-use super::types::{Config, Namespace, Operation, Refused, Request};
+use super::types::{Config, Namespace, Operation, Request, SubmitError};
 use crate::command::{Entry, deallocate_range, io_command};
 use crate::identify::ControllerInfo;
 use crate::platform::Platform;
 use crate::pointer::set_data_pointer;
 
 impl Driver {
-    /// Queues a request on I/O queue `queue`. The doorbell is rung by the next [`Self::turn`] or
-    /// [`Self::ring`]. The controller owns the buffer until the request's outcome is delivered.
+    /// Queues a request on I/O queue `queue`. The doorbell is rung by the next [`Self::poll`] or
+    /// [`Self::ring_doorbell`]. The controller owns the buffer until the request's outcome is delivered.
     ///
     /// # Errors
-    /// [`Refused`] if the request was rejected. Nothing was sent, and no outcome follows.
+    /// [`SubmitError`] if the request was rejected. Nothing was sent, and no outcome follows.
     pub fn submit<P: Platform>(
         &mut self,
         platform: &mut P,
         now: Instant,
         queue: usize,
         request: &Request<'_>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), SubmitError> {
         match &self.phase {
             Phase::Ready => {}
-            Phase::Ended(reason) => return Err(Refused::Ended(reason.clone())),
-            _ => return Err(Refused::NotReady),
+            Phase::Ended(reason) => return Err(SubmitError::Ended(reason.clone())),
+            _ => return Err(SubmitError::NotReady),
         }
         let (Some(info), Some(io)) = (&self.info, self.queues.get_mut(queue)) else {
-            return Err(Refused::NotReady);
+            return Err(SubmitError::NotReady);
         };
         let namespace = self.namespaces.iter().find(|it| it.nsid == request.nsid && !it.gone);
-        let namespace = namespace.ok_or(Refused::NoNamespace)?;
+        let namespace = namespace.ok_or(SubmitError::NoNamespace)?;
         check(info, namespace, request)?;
-        if !io.has_room() {
-            return Err(Refused::Full);
+        if !io.can_submit() {
+            return Err(SubmitError::Full);
         }
         if io.absent || io.broken || io.delegated.is_some() {
-            return Err(Refused::NotReady);
+            return Err(SubmitError::NotReady);
         }
         let deadline = begin(io, platform, now, &self.config, (info, namespace), request)?;
         self.counters.sent += 1;
-        self.check_at = self.check_at.min(deadline);
+        self.deadline_check_at = self.deadline_check_at.min(deadline);
         Ok(())
     }
 
     /// Returns true if I/O queue `queue` can accept a command now.
     #[must_use]
-    pub fn has_room(&self, queue: usize) -> bool {
+    pub fn can_submit(&self, queue: usize) -> bool {
         let io = self.queues.get(queue);
         self.is_ready()
-            && io.is_some_and(|io| io.has_room() && !io.absent && !io.broken && io.delegated.is_none())
+            && io.is_some_and(|io| io.can_submit() && !io.absent && !io.broken && io.delegated.is_none())
     }
 
     /// Sends the retries that are due. Returns true if there were any.
-    pub(super) fn send_waiting<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
+    pub(super) fn send_retries<P: Platform>(&mut self, platform: &mut P, now: Instant) -> bool {
         let deadline = now.plus(self.config.io_timeout);
         let mut any = false;
         for io in &mut self.queues {
@@ -74,7 +74,7 @@ impl Driver {
             }
         }
         if any {
-            self.check_at = self.check_at.min(deadline);
+            self.deadline_check_at = self.deadline_check_at.min(deadline);
         }
         any
     }
@@ -88,14 +88,14 @@ pub(super) fn begin<P: Platform>(
     config: &Config,
     (info, namespace): (&ControllerInfo, &Namespace),
     request: &Request<'_>,
-) -> Result<Instant, Refused> {
-    let slot = io.allocate().ok_or(Refused::Full)?;
+) -> Result<Instant, SubmitError> {
+    let slot = io.allocate().ok_or(SubmitError::Full)?;
     let list_at = config.layout.list(io.index, slot);
     let entry = match entry(info, namespace, request, platform, list_at) {
         Ok(entry) => entry,
-        Err(refused) => {
+        Err(error) => {
             io.free(slot);
-            return Err(refused);
+            return Err(error);
         }
     };
     let command = &mut io.slots[usize::from(slot)];
@@ -104,7 +104,7 @@ pub(super) fn begin<P: Platform>(
     command.operation = request.operation;
     command.entry = entry;
     command.attempts = 0;
-    command.covers = namespace.cached;
+    command.flush_watermark = namespace.cached;
     let deadline = now.plus(config.io_timeout);
     send(io, platform, slot, deadline);
     Ok(deadline)
@@ -126,7 +126,7 @@ pub(super) fn check(
     info: &ControllerInfo,
     namespace: &Namespace,
     request: &Request<'_>,
-) -> Result<(), Refused> {
+) -> Result<(), SubmitError> {
     let known = match request.operation {
         Operation::Read | Operation::Write { .. } | Operation::Flush => true,
         Operation::Deallocate => info.deallocate,
@@ -135,7 +135,7 @@ pub(super) fn check(
         Operation::Verify => info.verify,
     };
     if !known {
-        return Err(Refused::Unsupported);
+        return Err(SubmitError::Unsupported);
     }
     if request.operation == Operation::Flush {
         return Ok(());
@@ -143,11 +143,11 @@ pub(super) fn check(
     let limit = info.blocks_max(request.operation, namespace.info.block_shift);
     let end = request.lba.checked_add(u64::from(request.blocks));
     if request.blocks == 0 || request.blocks > limit || end.is_none_or(|end| end > namespace.info.blocks) {
-        return Err(Refused::OutOfRange);
+        return Err(SubmitError::OutOfRange);
     }
     let bytes: usize = request.runs.iter().map(|run| run.len).sum();
     if request.operation.has_data() && bytes != (request.blocks as usize) << namespace.info.block_shift {
-        return Err(Refused::Misaligned);
+        return Err(SubmitError::Misaligned);
     }
     Ok(())
 }
@@ -159,12 +159,12 @@ fn entry<P: Platform>(
     request: &Request<'_>,
     platform: &mut P,
     list_at: usize,
-) -> Result<Entry, Refused> {
+) -> Result<Entry, SubmitError> {
     let entry = io_command(&namespace.info, request.nsid, request.operation, request.lba, request.blocks);
     match request.operation {
         Operation::Read | Operation::Write { .. } | Operation::Compare => {
             set_data_pointer(entry, platform, list_at, request.runs, info.sgl)
-                .map_err(|_| Refused::Misaligned)
+                .map_err(|_| SubmitError::Misaligned)
         }
         Operation::Deallocate => {
             platform.store(list_at, &deallocate_range(request.lba, request.blocks));

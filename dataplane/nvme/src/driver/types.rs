@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::identify::{IdentifyError, NamespaceInfo};
 use crate::layout::Layout;
-use crate::platform::Run;
+use crate::platform::DmaRun;
 use crate::smart::Health;
 use crate::status::Status;
 
@@ -27,7 +27,7 @@ pub struct Config {
     /// Maximum number of consecutive controller resets without a successful I/O command.
     pub resets_max: u8,
     /// Interval at which the controller's status is polled.
-    pub watch_interval: Duration,
+    pub status_interval: Duration,
     /// A bug planted to test the test harness. Always `None` in production.
     pub planted: Option<Planted>,
 }
@@ -45,7 +45,7 @@ impl Config {
             admin_timeout: Duration::from_secs(4),
             attempts_max: 3,
             resets_max: 3,
-            watch_interval: Duration::from_millis(100),
+            status_interval: Duration::from_millis(100),
             planted: None,
         }
     }
@@ -106,7 +106,7 @@ impl Operation {
 
     /// Returns true if the operation modifies blocks.
     #[must_use]
-    pub const fn changes(self) -> bool {
+    pub const fn modifies(self) -> bool {
         matches!(self, Self::Write { .. } | Self::WriteZeroes { .. } | Self::Deallocate)
     }
 
@@ -131,12 +131,12 @@ pub struct Request<'a> {
     /// The number of blocks; 0 for a flush.
     pub blocks: u32,
     /// The buffer, for operations that transfer data. Its total length must equal that of the blocks.
-    pub runs: &'a [Run],
+    pub runs: &'a [DmaRun],
 }
 
 /// The reason a request was rejected. Nothing was sent to the controller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum SubmitError {
     /// The controller is being initialised or reset.
     #[error("the controller is not ready")]
     NotReady,
@@ -168,7 +168,7 @@ pub enum EndReason {
     Gone,
     /// The controller did not become ready, or did not stop, in time.
     #[error("the controller did not respond within its own timeout (CAP.TO)")]
-    NoAnswer,
+    Unresponsive,
     /// Repeated resets did not recover the controller.
     #[error("the controller was reset {0} times without a successful I/O command")]
     TooManyResets(u8),
@@ -188,7 +188,7 @@ pub enum EndReason {
     Identify(IdentifyError),
     /// The controller's capabilities do not meet this driver's requirements.
     #[error("the controller has {0}")]
-    Registers(&'static str),
+    Unsupported(&'static str),
     /// The controller was shut down on request.
     #[error("the controller was shut down")]
     Closed,
@@ -210,7 +210,7 @@ pub enum IoError {
 
 /// Ownership of a command's buffer after its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Memory {
+pub enum BufferState {
     /// The host owns the buffer again.
     Free,
     /// The controller may still access the buffer, so it must never be freed or reused.
@@ -225,7 +225,7 @@ pub struct Outcome {
     /// Success, or the reason for the failure.
     pub result: Result<(), IoError>,
     /// Whether the buffer may be reused.
-    pub memory: Memory,
+    pub memory: BufferState,
 }
 
 /// A notification for logs, metrics and the users of a namespace.
@@ -288,7 +288,7 @@ pub struct Counters {
     /// Commands sent, including retries.
     pub sent: u64,
     /// Commands that received an outcome.
-    pub ended: u64,
+    pub completed: u64,
     /// Retries sent.
     pub retried: u64,
     /// Aborts sent.
@@ -307,7 +307,7 @@ impl Counters {
     pub const fn plus(self, other: &Self) -> Self {
         Self {
             sent: self.sent + other.sent,
-            ended: self.ended + other.ended,
+            completed: self.completed + other.completed,
             retried: self.retried + other.retried,
             aborts: self.aborts + other.aborts,
             queue_resets: self.queue_resets + other.queue_resets,

@@ -14,18 +14,18 @@ use super::model::{BLOCK, BLOCKS, DATA_BUS, DATA_PAGES};
 use super::oracle::{fill, stamp};
 use super::{Faults, Model, Oracle, Random};
 use crate::layout::Layout;
-use crate::platform::Run;
+use crate::platform::DmaRun;
 use crate::{
-    Config, Driver, EndReason, Event, IoError, Memory, Operation, Outcome, PAGE_BYTES, Planted, ReadQueue,
-    Refused, Request, Verdict,
+    BufferState, Config, Disposition, Driver, EndReason, Event, IoError, Operation, Outcome, PAGE_BYTES,
+    Planted, ReadQueue, Request, SubmitError,
 };
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
     "abort",
     "ended: cache lost",
-    "ended: gone",
-    "ended: no answer",
+    "ended: removed",
+    "ended: unresponsive",
     "ended: too many resets",
     "event",
     "failed",
@@ -35,7 +35,7 @@ pub const MARKS: &[&str] = &[
     "read queue closed",
     "spurious completion",
     "queue reset",
-    "refused",
+    "rejected",
     "reset",
     "retried",
     "shadow doorbells",
@@ -50,7 +50,7 @@ pub struct Failure {
     /// The name of the check.
     pub check: &'static str,
     /// A description of the failure, including the seed.
-    pub what: String,
+    pub message: String,
 }
 
 /// Statistics of a run.
@@ -63,7 +63,7 @@ pub struct Report {
 }
 
 /// An operation in flight.
-struct Work {
+struct Pending {
     operation: Operation,
     lba: u64,
     blocks: u64,
@@ -85,7 +85,7 @@ struct Harness {
     config: Config,
     oracle: Oracle,
     now: Instant,
-    work: BTreeMap<u64, Work>,
+    work: BTreeMap<u64, Pending>,
     busy: Vec<u64>,
     next: u64,
     /// Rates of fatal errors, power cuts and hot removals, per 1000 steps.
@@ -114,15 +114,15 @@ pub fn run_fault_free(seed: u64) -> Result<Report, Failure> {
 fn random_faults(random: &mut Random) -> Faults {
     // A few controllers never complete any admin command.
     let unresponsive = random.chance(20);
-    let mut rate = |most: u64| if random.chance(350) { random.below(most) + 1 } else { 0 };
+    let mut rate = |max: u64| if random.chance(350) { random.below(max) + 1 } else { 0 };
     Faults {
         error: rate(30),
         transient: rate(80),
-        late: rate(40),
+        slow: rate(40),
         lost: rate(15),
         abort_ignored: rate(700),
         admin_lost: if unresponsive { 1000 } else { rate(40) },
-        hostile: rate(4),
+        spurious: rate(4),
         dma_disable_fails: rate(3) > 2,
         unstoppable: rate(4) > 2,
     }
@@ -134,13 +134,13 @@ impl Harness {
         let layout = Layout::new(1 + random.below(2) as u16, 3 + random.below(9) as u16);
         let faults = if fault_free { Faults::default() } else { random_faults(&mut random) };
         let mut controller_fault =
-            |most: u64| if !fault_free && random.chance(350) { random.below(most) + 1 } else { 0 };
+            |max: u64| if !fault_free && random.chance(350) { random.below(max) + 1 } else { 0 };
         let controller_fault_rates = [controller_fault(2), controller_fault(2), controller_fault(1)];
         let config = Config {
             io_timeout: Duration::from_millis(40),
             abort_timeout: Duration::from_millis(15),
             admin_timeout: Duration::from_millis(40),
-            watch_interval: Duration::from_millis(10),
+            status_interval: Duration::from_millis(10),
             planted,
             ..Config::new(layout)
         };
@@ -164,8 +164,8 @@ impl Harness {
         }
     }
 
-    fn fail<T>(&self, check: &'static str, what: impl std::fmt::Display) -> Result<T, Failure> {
-        Err(Failure { check, what: format!("seed {:#x}, {} ns: {what}", self.seed, self.now.0) })
+    fn fail<T>(&self, check: &'static str, message: impl std::fmt::Display) -> Result<T, Failure> {
+        Err(Failure { check, message: format!("seed {:#x}, {} ns: {message}", self.seed, self.now.0) })
     }
 
     fn run(mut self) -> Result<Report, Failure> {
@@ -176,15 +176,15 @@ impl Harness {
             }
             self.controller_fault();
         }
-        self.model.heal();
-        if !self.settle()? || !self.audit()? {
+        self.model.clear_faults();
+        if !self.drain()? || !self.verify_all()? {
             return Ok(self.report);
         }
         self.model.cut_power();
         self.oracle.cache_may_be_lost();
         self.model.reopen();
         (self.driver, self.read_queue) = (Driver::new(self.config), None);
-        self.audit()?;
+        self.verify_all()?;
         Ok(self.report)
     }
 
@@ -206,7 +206,7 @@ impl Harness {
     fn step(&mut self, submits: bool) -> Result<(), Failure> {
         self.now = self.now.plus(Duration::from_micros(50 + self.random.below(500)));
         self.model.advance(self.now);
-        self.driver.turn(&mut self.model, self.now);
+        self.driver.poll(&mut self.model, self.now);
         self.poll_read_queue();
         self.take_outcomes()?;
         self.take_events()?;
@@ -217,11 +217,11 @@ impl Harness {
                 }
             }
             if self.random.chance(800) {
-                self.driver.ring(&mut self.model);
+                self.driver.ring_doorbell(&mut self.model);
             }
         }
-        if let Some(what) = &self.model.violation {
-            return self.fail("memory", what);
+        if let Some(message) = &self.model.violation {
+            return self.fail("memory", message);
         }
         let counters = self.driver.counters();
         let spurious_completions = counters.spurious_completions
@@ -246,7 +246,7 @@ impl Harness {
         if let Some(read_queue) = &mut self.read_queue
             && (self.fault_free || self.random.chance(500))
         {
-            read_queue.turn(&mut self.model, self.now);
+            read_queue.poll(&mut self.model, self.now);
             let was_closed = std::mem::replace(&mut self.was_closed, !read_queue.is_open());
             if self.was_closed {
                 self.mark("read queue closed");
@@ -283,8 +283,8 @@ impl Harness {
     fn reopen(&mut self) -> Result<bool, Failure> {
         match self.driver.ended() {
             Some(EndReason::LostCache) => self.mark("ended: cache lost"),
-            Some(EndReason::Gone) => self.mark("ended: gone"),
-            Some(EndReason::NoAnswer) => self.mark("ended: no answer"),
+            Some(EndReason::Gone) => self.mark("ended: removed"),
+            Some(EndReason::Unresponsive) => self.mark("ended: unresponsive"),
             Some(EndReason::TooManyResets(_)) => self.mark("ended: too many resets"),
             Some(EndReason::Setup(_) | EndReason::Closed) | None => {}
             Some(other) => return self.fail("ended", format!("unexpected reason: {other}")),
@@ -293,12 +293,12 @@ impl Harness {
             return self.fail("fault-free", "the driver ended without a fault");
         }
         if let Some(mut read_queue) = self.read_queue.take() {
-            read_queue.turn(&mut self.model, self.now);
+            read_queue.poll(&mut self.model, self.now);
             while let Some(outcome) = read_queue.pop_outcome() {
                 self.take_outcome(outcome)?;
             }
         }
-        if !self.work.is_empty() || self.driver.in_use() > 0 {
+        if !self.work.is_empty() || self.driver.outstanding() > 0 {
             return self.fail("outcome", "the driver ended, and operations have no outcome");
         }
         if self.driver.holds_memory() {
@@ -311,7 +311,7 @@ impl Harness {
     }
 
     /// Runs until nothing is in flight and the driver is ready. Returns false if [`Self::reopen`] does.
-    fn settle(&mut self) -> Result<bool, Failure> {
+    fn drain(&mut self) -> Result<bool, Failure> {
         let until = self.now.plus(LIVENESS_TIMEOUT);
         loop {
             self.step(false)?;
@@ -329,9 +329,9 @@ impl Harness {
     }
 
     /// Reads and checks every block. Returns false if [`Self::reopen`] does.
-    fn audit(&mut self) -> Result<bool, Failure> {
+    fn verify_all(&mut self) -> Result<bool, Failure> {
         let mut lba = 0;
-        if !self.settle()? {
+        if !self.drain()? {
             return Ok(false);
         }
         let until = self.now.plus(LIVENESS_TIMEOUT);
@@ -353,7 +353,7 @@ impl Harness {
                 return self.fail("liveness", format!("block {lba} cannot be read"));
             }
         }
-        self.settle()
+        self.drain()
     }
 
     /// Submits a random request. Returns false if it cannot be submitted now.
@@ -375,8 +375,8 @@ impl Harness {
     fn submit(&mut self, operation: Operation, lba: u64, blocks: u64) -> Result<bool, Failure> {
         let (lba, blocks) = if operation == Operation::Flush { (0, 0) } else { (lba, blocks) };
         // Respect the per-command limit, as the driver's real caller does.
-        let most = self.driver.info().map_or(1, |info| info.blocks_max(operation, 9));
-        let blocks = blocks.min(most.into());
+        let max = self.driver.info().map_or(1, |info| info.blocks_max(operation, 9));
+        let blocks = blocks.min(max.into());
         let range = lba as usize..(lba + blocks) as usize;
         if operation != Operation::Flush && self.busy[range.clone()].iter().any(|&busy| busy != 0) {
             return Ok(false);
@@ -393,14 +393,15 @@ impl Harness {
             Operation::Write { .. } => (0..blocks).map(|at| token << 8 | at).collect(),
             _ => vec![0; blocks as usize],
         };
-        let work = Work { operation, lba, blocks, stamps, pages, offset, versions: self.oracle.versions() };
+        let work =
+            Pending { operation, lba, blocks, stamps, pages, offset, versions: self.oracle.versions() };
         let mut data = vec![0xA5; bytes];
         if matches!(operation, Operation::Write { .. }) {
             for (block, stamp) in data.chunks_exact_mut(BLOCK).zip(&work.stamps) {
                 fill(block, *stamp);
             }
         }
-        self.place(&work, &mut data, true);
+        self.copy_buffer(&work, &mut data, true);
         let runs = runs(&work.pages, offset, bytes);
         let request = Request { token, nsid: 1, operation, lba, blocks: blocks as u32, runs: &runs };
         let queue = self.random.below(u64::from(self.config.layout.queues())) as usize;
@@ -417,11 +418,11 @@ impl Harness {
                 self.work.insert(token, work);
                 Ok(true)
             }
-            Err(Refused::NotReady | Refused::Full | Refused::Ended(_)) => {
+            Err(SubmitError::NotReady | SubmitError::Full | SubmitError::Ended(_)) => {
                 self.free_pages(&work.pages);
                 Ok(false)
             }
-            Err(other) => self.fail("refused", format!("{request:?}: {other}")),
+            Err(other) => self.fail("rejected", format!("{request:?}: {other}")),
         }
     }
 
@@ -445,7 +446,7 @@ impl Harness {
     }
 
     /// Copies `data` into an operation's buffer if `into` is true, and out of it otherwise.
-    fn place(&mut self, work: &Work, data: &mut [u8], into: bool) {
+    fn copy_buffer(&mut self, work: &Pending, data: &mut [u8], into: bool) {
         for (at, byte) in data.iter_mut().enumerate() {
             let at = work.offset + at;
             let memory = &mut self.model.data[work.pages[at / PAGE_BYTES] * PAGE_BYTES + at % PAGE_BYTES];
@@ -473,34 +474,34 @@ impl Harness {
         };
         self.report.operations += 1;
         let mut data = vec![0; if work.operation.has_data() { work.stamps.len() * BLOCK } else { 0 }];
-        self.place(&work, &mut data, false);
+        self.copy_buffer(&work, &mut data, false);
         match memory {
-            Memory::Free => self.free_pages(&work.pages),
-            Memory::Held => self.mark("held"),
+            BufferState::Free => self.free_pages(&work.pages),
+            BufferState::Held => self.mark("held"),
         }
         if work.operation != Operation::Flush {
             self.busy[work.lba as usize..(work.lba + work.blocks) as usize].fill(0);
         }
-        let Err(error) = result else { return self.note_success(&work, &data) };
+        let Err(error) = result else { return self.check_success(&work, &data) };
         self.mark("failed");
-        let verdict = error.verdict(work.operation);
+        let disposition = error.disposition(work.operation);
         let has_ended = matches!(error, IoError::Ended(_));
-        if work.operation.is_optional() && verdict == Verdict::Latched && !has_ended {
+        if work.operation.is_optional() && disposition == Disposition::Latched && !has_ended {
             return self.fail("latched", format!("{:?}: {error}", work.operation));
         }
-        if self.model.refuses_optional && verdict == Verdict::Refused(DiskError::Unsupported) {
-            self.mark("refused");
+        if self.model.rejects_optional && disposition == Disposition::Rejected(DiskError::Unsupported) {
+            self.mark("rejected");
         } else if self.fault_free {
             return self.fail("fault-free", format!("{:?} failed: {error}", work.operation));
         }
-        if work.operation.changes() {
+        if work.operation.modifies() {
             let blocks = (work.lba..).zip(&work.stamps);
             blocks.for_each(|(lba, &stamp)| self.oracle.write_failed(lba, stamp));
         }
         Ok(())
     }
 
-    fn note_success(&mut self, work: &Work, data: &[u8]) -> Result<(), Failure> {
+    fn check_success(&mut self, work: &Pending, data: &[u8]) -> Result<(), Failure> {
         for (index, (lba, &value)) in (work.lba..).zip(&work.stamps).enumerate() {
             match work.operation {
                 Operation::Write { fua } | Operation::WriteZeroes { fua, .. } => {
@@ -509,8 +510,8 @@ impl Harness {
                 Operation::Deallocate => self.oracle.deallocated(lba),
                 Operation::Read => {
                     let found = stamp(&data[index * BLOCK..(index + 1) * BLOCK]);
-                    if let Err(what) = found.and_then(|found| self.oracle.read(lba, found)) {
-                        return self.fail("register", what);
+                    if let Err(message) = found.and_then(|found| self.oracle.read(lba, found)) {
+                        return self.fail("register", message);
                     }
                 }
                 _ => {}
@@ -539,8 +540,8 @@ impl Harness {
 }
 
 /// Returns the runs of an operation's buffer, merging adjacent pages.
-fn runs(pages: &[usize], offset: usize, bytes: usize) -> Vec<Run> {
-    let mut runs: Vec<Run> = Vec::new();
+fn runs(pages: &[usize], offset: usize, bytes: usize) -> Vec<DmaRun> {
+    let mut runs: Vec<DmaRun> = Vec::new();
     let mut left = bytes;
     for (index, &page) in pages.iter().enumerate() {
         let skip = if index == 0 { offset } else { 0 };
@@ -549,7 +550,7 @@ fn runs(pages: &[usize], offset: usize, bytes: usize) -> Vec<Run> {
         let bus = DATA_BUS + (page * PAGE_BYTES + skip) as u64;
         match runs.last_mut() {
             Some(last) if last.bus + last.len as u64 == bus => last.len += len,
-            _ => runs.push(Run { bus, len }),
+            _ => runs.push(DmaRun { bus, len }),
         }
     }
     runs

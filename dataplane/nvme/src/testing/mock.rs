@@ -25,11 +25,11 @@ impl MockPlatform {
 }
 
 impl Platform for MockPlatform {
-    fn register(&mut self, at: u32) -> u32 {
+    fn read_register(&mut self, at: u32) -> u32 {
         self.registers.get(at as usize / 4).copied().unwrap_or(0)
     }
 
-    fn set_register(&mut self, at: u32, value: u32) {
+    fn write_register(&mut self, at: u32, value: u32) {
         self.writes.push((at, value));
         if let Some(register) = self.registers.get_mut(at as usize / 4) {
             *register = value;

@@ -33,7 +33,7 @@ pub struct Faults {
     /// Rate of transient errors.
     pub transient: u64,
     /// Rate of commands that are slow enough to time out.
-    pub late: u64,
+    pub slow: u64,
     /// Rate of I/O commands that never complete.
     pub lost: u64,
     /// Rate of aborts that have no effect.
@@ -41,7 +41,7 @@ pub struct Faults {
     /// Rate of admin commands that never complete.
     pub admin_lost: u64,
     /// Rate of duplicate or spurious completions.
-    pub hostile: u64,
+    pub spurious: u64,
     /// Whether disabling the controller's DMA fails.
     pub dma_disable_fails: bool,
     /// Whether the controller ignores requests to disable or shut down.
@@ -118,7 +118,7 @@ pub struct Model {
     /// The limits that the controller reports and enforces for commands without data.
     pub(super) limits: Option<Limits>,
     /// Whether the controller rejects Deallocate and Write Zeroes although it advertises them.
-    pub(super) refuses_optional: bool,
+    pub(super) rejects_optional: bool,
     metadata_bytes: u8,
     durable: Vec<[u8; BLOCK]>,
     cache: BTreeMap<u64, [u8; BLOCK]>,
@@ -141,7 +141,7 @@ impl Model {
             has_cache: random.chance(800),
             // Decided from the seed, not the generator, so that the other runs keep their random sequence.
             limits: (seed % 5 == 1).then_some(Limits { bytes_power: 1, range_blocks: 10 }),
-            refuses_optional: seed % 10 == 1,
+            rejects_optional: seed % 10 == 1,
             random,
             faults,
             now: Instant(0),
@@ -189,7 +189,7 @@ impl Model {
             self.starts = None;
             self.csts |= 1;
         }
-        if self.csts & 1 != 0 && self.random.chance(self.faults.hostile / 8) {
+        if self.csts & 1 != 0 && self.random.chance(self.faults.spurious / 8) {
             self.send_spurious_completion();
         }
     }
@@ -286,7 +286,7 @@ impl Model {
     }
 
     /// Disables all faults.
-    pub fn heal(&mut self) {
+    pub fn clear_faults(&mut self) {
         self.faults = Faults::default();
     }
 
@@ -328,8 +328,8 @@ impl Model {
         Some(&mut self.data[at..at + len])
     }
 
-    fn violate(&mut self, what: String) {
-        self.violation.get_or_insert(what);
+    fn violate(&mut self, message: String) {
+        self.violation.get_or_insert(message);
     }
 
     /// Fetches the submissions up to `tail`.
@@ -362,7 +362,7 @@ impl Model {
         let lost = if queue == 0 { self.faults.admin_lost } else { self.faults.lost };
         let nanos = if self.random.chance(lost) {
             u64::MAX / 2
-        } else if queue != 0 && self.random.chance(self.faults.late) {
+        } else if queue != 0 && self.random.chance(self.faults.slow) {
             20_000 * MICROSECOND + self.random.below(150_000 * MICROSECOND)
         } else {
             self.random.below(2_000 * MICROSECOND)
@@ -420,7 +420,7 @@ impl Model {
 }
 
 impl Platform for Model {
-    fn register(&mut self, at: u32) -> u32 {
+    fn read_register(&mut self, at: u32) -> u32 {
         if self.gone {
             return self.absent_value;
         }
@@ -441,7 +441,7 @@ impl Platform for Model {
         }
     }
 
-    fn set_register(&mut self, at: u32, value: u32) {
+    fn write_register(&mut self, at: u32, value: u32) {
         if self.gone {
             return;
         }

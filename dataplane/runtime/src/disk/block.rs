@@ -47,7 +47,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
     }
     let queue = Queue::read(&sysfs(metadata.rdev()));
     let volatile_cache = queue.write_back.unwrap_or(true) || !options.direct;
-    let forgets_fua = volatile_cache && ashlar_nvme::forgets_fua(&identity::of_block(&file));
+    let ignores_fua = volatile_cache && ashlar_nvme::ignores_fua(&identity::of_block(&file));
     let frees = !options.read_only && queue.discard_max_bytes > 0;
     Ok(Arc::new(Shared {
         file,
@@ -60,7 +60,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
         memory_align_bytes: block_bytes,
         physical_block_bytes: geometry.physical_bytes.max(block_bytes),
         volatile_cache,
-        forgets_fua,
+        ignores_fua,
         read_only: options.read_only,
         discard_granularity_bytes: if frees { queue.discard_granularity_bytes.max(block_bytes) } else { 0 },
         // Punching a hole in a block device is a write-zeroes that may unmap. It fails if the device lacks

@@ -48,7 +48,7 @@ pub(crate) struct Shared {
     pub(crate) physical_block_bytes: u32,
     pub(crate) volatile_cache: bool,
     /// True if FUA writes need a flush to be durable.
-    pub(crate) forgets_fua: bool,
+    pub(crate) ignores_fua: bool,
     pub(crate) read_only: bool,
     pub(crate) discard_granularity_bytes: u32,
     /// Whether punching a hole is certain to leave zeros.
@@ -145,7 +145,7 @@ impl Shared {
             memory_align_bytes: 512,
             physical_block_bytes: 4096,
             volatile_cache: true,
-            forgets_fua: false,
+            ignores_fua: false,
             read_only: false,
             discard_granularity_bytes: 4096,
             discard_zeroes: true,
@@ -202,7 +202,7 @@ impl KernelDisk {
     }
 
     fn begin_write(&self, start: u64, data: Buf, durability: Durability) -> Transfer<()> {
-        if durability == Durability::Fua && self.shared.forgets_fua {
+        if durability == Durability::Fua && self.shared.ignores_fua {
             let disk = self.clone();
             return Transfer::Copies(Box::pin(async move {
                 disk.begin_write(start, data, Durability::Cached).await?;

@@ -243,8 +243,8 @@ impl Overlaid for Device {
 }
 
 /// Flushes after a completed FUA write if the device ignores the FUA bit.
-async fn make_durable(disk: &impl Disk, forgets_fua: bool, durability: Durability) -> Result<(), DiskError> {
-    if forgets_fua && durability == Durability::Fua {
+async fn make_durable(disk: &impl Disk, ignores_fua: bool, durability: Durability) -> Result<(), DiskError> {
+    if ignores_fua && durability == Durability::Fua {
         return Box::pin(disk.flush()).await;
     }
     Ok(())

@@ -21,8 +21,8 @@ use ashlar_env::disk::{Disk, DiskError, DiskInfo, Durability};
 use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::units::ByteRange;
 use ashlar_nvme::{
-    Counters, EndReason, Event, IoError, Memory, NamespaceInfo, Operation, Outcome, Refused, Request, Run,
-    Verdict, pieces,
+    BufferState, Counters, Disposition, DmaRun, EndReason, Event, IoError, NamespaceInfo, Operation, Outcome,
+    Request, SubmitError, pieces,
 };
 
 use super::bounce::Bounce;
@@ -120,7 +120,7 @@ impl OpenNamespace {
     /// reported as failed, because it did not persist the data that the first lost.
     fn result_of(&self, operation: Operation, start: u64, error: Option<&IoError>) -> Result<(), DiskError> {
         let Some(error) = error else {
-            let only_reads = !operation.changes() && operation != Operation::Flush;
+            let only_reads = !operation.modifies() && operation != Operation::Flush;
             return if only_reads { Ok(()) } else { self.check_writable() };
         };
         let at = if operation == Operation::Flush { String::new() } else { format!(" at byte {start}") };
@@ -128,10 +128,10 @@ impl OpenNamespace {
         if operation.is_optional() {
             tracing::debug!(what, "an NVMe controller did not do what can be left, or had in another way");
         }
-        Err(match error.verdict(operation) {
-            Verdict::Refused(error) => error,
-            Verdict::Failed => DiskError::Medium(what),
-            Verdict::Latched => self.latch(what),
+        Err(match error.disposition(operation) {
+            Disposition::Rejected(error) => error,
+            Disposition::Failed => DiskError::Medium(what),
+            Disposition::Latched => self.latch(what),
         })
     }
 
@@ -163,7 +163,7 @@ struct Inner {
     slots: Vec<Slot>,
     free: Vec<usize>,
     backlog: VecDeque<Part>,
-    runs: Vec<Run>,
+    runs: Vec<DmaRun>,
     /// True if the controller may still access buffers of completed operations.
     holds_memory: bool,
 }
@@ -277,7 +277,7 @@ impl NvmeDevice {
             return thread.as_ref().map_or(true, JoinHandle::is_finished);
         }
         let mut inner = self.inner.borrow_mut();
-        if !inner.backlog.is_empty() || inner.core.in_use() > 0 {
+        if !inner.backlog.is_empty() || inner.core.outstanding() > 0 {
             return false;
         }
         let drives = inner.core.drives();
@@ -305,12 +305,12 @@ impl NvmeDevice {
     }
 
     /// Polls the controller once. Returns true if there was any work.
-    pub(crate) fn turn(&self, now_ns: u64) -> bool {
+    pub(crate) fn poll(&self, now_ns: u64) -> bool {
         let mut ended = Ended::default();
         let worked = {
             let mut inner = self.inner.borrow_mut();
             let Inner { core, .. } = &mut *inner;
-            let mut worked = core.turn(Instant(now_ns));
+            let mut worked = core.poll(Instant(now_ns));
             while let Some(outcome) = inner.core.pop_outcome() {
                 inner.end_part(outcome, &mut ended);
                 worked = true;
@@ -319,8 +319,8 @@ impl NvmeDevice {
                 inner.feed(now_ns, &mut ended);
             }
             let Inner { core, .. } = &mut *inner;
-            worked |= core.has_unrung();
-            core.ring();
+            worked |= core.needs_doorbell();
+            core.ring_doorbell();
             while let Some(event) = inner.core.pop_event() {
                 if event == Event::Ended(EndReason::Gone) {
                     self.controller.gone.store(true, Ordering::Relaxed);
@@ -335,7 +335,7 @@ impl NvmeDevice {
             }
             if now_ns >= self.next_health_ns.get() {
                 self.next_health_ns.set(now_ns + HEALTH_INTERVAL_NS);
-                inner.core.ask_health();
+                inner.core.request_health();
             }
             worked
         };
@@ -348,7 +348,7 @@ impl NvmeDevice {
         if self.returning.borrow().is_some() {
             return now_ns + RETURN_INTERVAL_NS;
         }
-        self.inner.borrow().core.next_turn(Instant(now_ns)).0
+        self.inner.borrow().core.next_poll(Instant(now_ns)).0
     }
 
     /// Records an event in the metrics and logs it.
@@ -472,7 +472,7 @@ impl Drop for NvmeDevice {
         let inner = self.inner.get_mut();
         let is_closed = inner.core.close();
         let mut outcomes = std::iter::from_fn(|| inner.core.pop_outcome());
-        if !is_closed || outcomes.any(|outcome| outcome.memory == Memory::Held) {
+        if !is_closed || outcomes.any(|outcome| outcome.memory == BufferState::Held) {
             std::mem::forget(std::mem::take(&mut inner.slots));
         } else if !inner.holds_memory {
             self.bounce.clone().give_back();
@@ -489,22 +489,22 @@ impl Inner {
         while let Some(part) = self.backlog.front().copied() {
             match self.submit(part, now_ns) {
                 Ok(()) => {}
-                Err(Refused::NotReady | Refused::Full) => return,
+                Err(SubmitError::NotReady | SubmitError::Full) => return,
                 Err(refused) => {
                     let error = match refused {
-                        Refused::Ended(why) => IoError::Ended(why),
+                        SubmitError::Ended(why) => IoError::Ended(why),
                         _ => IoError::Status(refusal(&refused)),
                     };
                     let token = part.slot as u64;
-                    self.end_part(Outcome { token, result: Err(error), memory: Memory::Free }, ended);
+                    self.end_part(Outcome { token, result: Err(error), memory: BufferState::Free }, ended);
                 }
             }
             self.backlog.pop_front();
         }
     }
 
-    fn submit(&mut self, part: Part, now_ns: u64) -> Result<(), Refused> {
-        self.core.check_room()?;
+    fn submit(&mut self, part: Part, now_ns: u64) -> Result<(), SubmitError> {
+        self.core.check_capacity()?;
         let Slot::Running(op) = &self.slots[part.slot] else {
             panic!("a part belongs to an operation in flight")
         };
@@ -515,7 +515,7 @@ impl Inner {
         };
         self.runs.clear();
         if let Some(address) = address {
-            self.core.platform.runs(address, part.len, &mut self.runs).ok_or(Refused::Misaligned)?;
+            self.core.platform.runs(address, part.len, &mut self.runs).ok_or(SubmitError::Misaligned)?;
         }
         let Part { nsid, operation, lba, blocks, .. } = part;
         let request = Request { token: part.slot as u64, nsid, operation, lba, blocks, runs: &self.runs };
@@ -528,7 +528,7 @@ impl Inner {
             panic!("a completed command belongs to a running operation")
         };
         op.left -= 1;
-        op.keep |= outcome.memory == Memory::Held;
+        op.keep |= outcome.memory == BufferState::Held;
         self.holds_memory |= op.keep;
         if let Err(error) = outcome.result {
             op.error.get_or_insert(error);
@@ -556,11 +556,11 @@ impl Inner {
 }
 
 /// Maps a request that the driver rejected to an NVMe status.
-fn refusal(refused: &Refused) -> ashlar_nvme::Status {
+fn refusal(refused: &SubmitError) -> ashlar_nvme::Status {
     match refused {
-        Refused::NoNamespace => ashlar_nvme::Status::new(0, 0x0B),
-        Refused::OutOfRange => ashlar_nvme::Status::new(0, 0x80),
-        Refused::Unsupported => ashlar_nvme::Status::new(0, 0x01),
+        SubmitError::NoNamespace => ashlar_nvme::Status::new(0, 0x0B),
+        SubmitError::OutOfRange => ashlar_nvme::Status::new(0, 0x80),
+        SubmitError::Unsupported => ashlar_nvme::Status::new(0, 0x01),
         _ => ashlar_nvme::Status::new(0, 0x02),
     }
 }
@@ -722,7 +722,7 @@ impl Disk for NvmeDisk {
                 return Ok(());
             }
             disk.write_data(start, data, durability).await?;
-            make_durable(&disk, disk.open.controller.forgets_fua, durability).await
+            make_durable(&disk, disk.open.controller.ignores_fua, durability).await
         }
     }
 
@@ -784,7 +784,7 @@ impl Disk for NvmeDisk {
                 return Ok(());
             }
             disk.zero(range, free, durability).await?;
-            make_durable(&disk, disk.open.controller.forgets_fua, durability).await
+            make_durable(&disk, disk.open.controller.ignores_fua, durability).await
         }
     }
 

@@ -447,7 +447,7 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
         volatile_cache: true,
         // A buffered write with `RWF_DSYNC` can fail for itself or for the writeback of earlier ones. A
         // separate flush tells the two apart, so that a full file system does not latch the device.
-        forgets_fua: direct.is_none() && reserves_on_write,
+        ignores_fua: direct.is_none() && reserves_on_write,
         read_only: options.read_only,
         discard_granularity_bytes: if frees { unit } else { 0 },
         discard_zeroes: frees,

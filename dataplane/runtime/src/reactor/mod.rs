@@ -321,7 +321,7 @@ impl Engine {
     pub(crate) fn poll_devices(&self) -> bool {
         let (mut worked, mut is_closed) = (false, false);
         for device in self.devices.borrow().iter() {
-            worked |= device.turn(self.now_ns.get());
+            worked |= device.poll(self.now_ns.get());
             is_closed |= Rc::strong_count(device) == 1 && device.close(self.now_ns.get());
         }
         if is_closed {

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant as StdInstant};
 
 use ashlar_env::Instant;
 use ashlar_nvme::{
-    Config, ControllerInfo, Counters, Driver, EndReason, Event, Health, Layout, Outcome, ReadQueue, Refused,
-    Request,
+    Config, ControllerInfo, Counters, Driver, EndReason, Event, Health, Layout, Outcome, ReadQueue, Request,
+    SubmitError,
 };
 
 use super::namespaces::{InUse, Namespaces};
@@ -92,17 +92,17 @@ impl Core {
     }
 
     /// Polls the driver or read queue once. Returns true if there was any work.
-    pub(crate) fn turn(&mut self, now: Instant) -> bool {
+    pub(crate) fn poll(&mut self, now: Instant) -> bool {
         match &mut self.role {
             Role::Driver(driver) => {
-                let worked = driver.turn(&mut self.platform, now);
+                let worked = driver.poll(&mut self.platform, now);
                 if driver.take_released() {
                     self.platform.wake_read_queues();
                 }
                 worked
             }
             Role::ReadQueue(read_queue) => {
-                let worked = read_queue.turn(&mut self.platform, now);
+                let worked = read_queue.poll(&mut self.platform, now);
                 if read_queue.ended() {
                     // A hot-removal blocks in the kernel until the device is released.
                     self.platform.release();
@@ -113,36 +113,36 @@ impl Core {
     }
 
     /// Rings the doorbell for new commands.
-    pub(crate) fn ring(&mut self) {
+    pub(crate) fn ring_doorbell(&mut self) {
         match &mut self.role {
-            Role::Driver(driver) => driver.ring(&mut self.platform),
-            Role::ReadQueue(read_queue) => read_queue.ring(&mut self.platform),
+            Role::Driver(driver) => driver.ring_doorbell(&mut self.platform),
+            Role::ReadQueue(read_queue) => read_queue.ring_doorbell(&mut self.platform),
         }
     }
 
     /// Returns true if commands were queued since the doorbell was last rung.
-    pub(crate) fn has_unrung(&self) -> bool {
+    pub(crate) fn needs_doorbell(&self) -> bool {
         match &self.role {
-            Role::Driver(driver) => driver.has_unrung(),
-            Role::ReadQueue(read_queue) => read_queue.has_unrung(),
+            Role::Driver(driver) => driver.needs_doorbell(),
+            Role::ReadQueue(read_queue) => read_queue.needs_doorbell(),
         }
     }
 
-    /// Checks whether a command can be submitted now. [`Refused::Full`] means that it should wait. A read
+    /// Checks whether a command can be submitted now. [`SubmitError::Full`] means that it should wait. A read
     /// never waits for a read queue that is being recreated, because the driving reactor can serve it
     /// instead.
-    pub(crate) fn check_room(&self) -> Result<(), Refused> {
-        let has_room = match &self.role {
-            Role::Driver(driver) => driver.ended().is_some() || driver.has_room(0),
+    pub(crate) fn check_capacity(&self) -> Result<(), SubmitError> {
+        let can_submit = match &self.role {
+            Role::Driver(driver) => driver.ended().is_some() || driver.can_submit(0),
             Role::ReadQueue(read_queue) if !read_queue.is_open() => {
-                return Err(Refused::Ended(EndReason::Closed));
+                return Err(SubmitError::Ended(EndReason::Closed));
             }
             Role::ReadQueue(read_queue) => !read_queue.is_full(),
         };
-        if has_room { Ok(()) } else { Err(Refused::Full) }
+        if can_submit { Ok(()) } else { Err(SubmitError::Full) }
     }
 
-    pub(crate) fn submit(&mut self, now: Instant, request: &Request<'_>) -> Result<(), Refused> {
+    pub(crate) fn submit(&mut self, now: Instant, request: &Request<'_>) -> Result<(), SubmitError> {
         match &mut self.role {
             Role::Driver(driver) => driver.submit(&mut self.platform, now, 0, request),
             Role::ReadQueue(read_queue) => read_queue.submit(&mut self.platform, now, request),
@@ -165,16 +165,16 @@ impl Core {
     }
 
     /// Requests the controller's health log.
-    pub(crate) fn ask_health(&mut self) {
+    pub(crate) fn request_health(&mut self) {
         if let Role::Driver(driver) = &mut self.role {
-            driver.ask_health();
+            driver.request_health();
         }
     }
 
-    pub(crate) fn next_turn(&self, now: Instant) -> Instant {
+    pub(crate) fn next_poll(&self, now: Instant) -> Instant {
         match &self.role {
-            Role::Driver(driver) => driver.next_turn(now),
-            Role::ReadQueue(read_queue) => read_queue.next_turn(),
+            Role::Driver(driver) => driver.next_poll(now),
+            Role::ReadQueue(read_queue) => read_queue.next_poll(),
         }
     }
 
@@ -187,10 +187,10 @@ impl Core {
     }
 
     /// Returns the number of commands in flight.
-    pub(crate) fn in_use(&self) -> usize {
+    pub(crate) fn outstanding(&self) -> usize {
         match &self.role {
-            Role::Driver(driver) => driver.in_use(),
-            Role::ReadQueue(read_queue) => read_queue.in_use(),
+            Role::Driver(driver) => driver.outstanding(),
+            Role::ReadQueue(read_queue) => read_queue.outstanding(),
         }
     }
 
@@ -208,12 +208,12 @@ impl Core {
         self.shut_down(Instant(sys::monotonic_ns()));
         let until = *self.reads_until.get_or_insert_with(|| StdInstant::now() + READS_END_MAX);
         while !self.is_over() && (self.drives() || StdInstant::now() < until) {
-            self.turn(Instant(sys::monotonic_ns()));
+            self.poll(Instant(sys::monotonic_ns()));
             std::thread::sleep(Duration::from_micros(100));
         }
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some() && !driver.holds_memory(),
-            Role::ReadQueue(read_queue) => read_queue.in_use() == 0,
+            Role::ReadQueue(read_queue) => read_queue.outstanding() == 0,
         }
     }
 
@@ -221,7 +221,7 @@ impl Core {
     pub(crate) fn is_over(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some(),
-            Role::ReadQueue(read_queue) => read_queue.in_use() == 0,
+            Role::ReadQueue(read_queue) => read_queue.outstanding() == 0,
         }
     }
 }
@@ -241,7 +241,7 @@ pub(crate) struct Controller {
     pub(crate) info: ControllerInfo,
     pub(crate) volatile_cache: bool,
     /// True if FUA writes need a flush to be durable.
-    pub(crate) forgets_fua: bool,
+    pub(crate) ignores_fua: bool,
     pub(crate) namespaces: Namespaces,
     /// The driver, until a reactor takes it.
     core: Mutex<Option<Core>>,
@@ -316,7 +316,7 @@ impl Controller {
         );
         Ok(Self {
             address,
-            forgets_fua: volatile_cache && ashlar_nvme::forgets_fua(&info.model),
+            ignores_fua: volatile_cache && ashlar_nvme::ignores_fua(&info.model),
             info,
             volatile_cache,
             namespaces,
@@ -369,7 +369,7 @@ impl Controller {
 fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<(), VfioError> {
     let until = StdInstant::now() + BRING_UP_MAX;
     while !driver.is_ready() {
-        driver.turn(platform, Instant(sys::monotonic_ns()));
+        driver.poll(platform, Instant(sys::monotonic_ns()));
         if let Some(why) = driver.ended() {
             return Err(VfioError::Unusable(why.to_string()));
         }

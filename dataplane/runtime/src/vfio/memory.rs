@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use ashlar_env::buf::ALIGN_BYTES;
-use ashlar_nvme::Run;
+use ashlar_nvme::DmaRun;
 
 use crate::memory;
 use crate::uring::SlabRange;
@@ -181,7 +181,7 @@ impl DmaMappings {
 
     /// Translates `len` bytes at `address` into contiguous bus address runs. Returns `None` if any part is
     /// unmapped.
-    pub(super) fn runs(&self, address: usize, len: usize, runs: &mut Vec<Run>) -> Option<()> {
+    pub(super) fn runs(&self, address: usize, len: usize, runs: &mut Vec<DmaRun>) -> Option<()> {
         runs.clear();
         let span = &self.spans[self.find(address, len)?];
         let (mut at, mut left) = (address - span.range.address, len);
@@ -191,7 +191,7 @@ impl DmaMappings {
             let bus = span.pages[at / span.page_bytes]? + within as u64;
             match runs.last_mut() {
                 Some(last) if last.bus + last.len as u64 == bus => last.len += run_len,
-                _ => runs.push(Run { bus, len: run_len }),
+                _ => runs.push(DmaRun { bus, len: run_len }),
             }
             (at, left) = (at + run_len, left - run_len);
         }
@@ -254,8 +254,8 @@ mod tests {
         let mut at = |address, len| dma.runs(address, len, &mut runs).map(|()| runs.clone());
         let all = at(0x1000_0000 + 0x1000, 3 * HUGE_BYTES - 0x1000).unwrap();
         let two = 2 * HUGE_BYTES - 0x1000;
-        assert_eq!(all, [Run { bus: 0x40_1000, len: two }, Run { bus: 0x20_0000, len: HUGE_BYTES }]);
-        assert_eq!(at(0x9000_0FFF, 2).unwrap(), [Run { bus: 0x1_0000_0FFF, len: 2 }]);
+        assert_eq!(all, [DmaRun { bus: 0x40_1000, len: two }, DmaRun { bus: 0x20_0000, len: HUGE_BYTES }]);
+        assert_eq!(at(0x9000_0FFF, 2).unwrap(), [DmaRun { bus: 0x1_0000_0FFF, len: 2 }]);
         assert!(at(0x9000_1FFF, 2).is_none() && at(0x8000_0000, 1).is_none());
     }
 
@@ -275,7 +275,7 @@ mod tests {
         }
         assert!(dma.missing(across, 65536).is_none());
         dma.runs(across, 65536, &mut runs).unwrap();
-        assert_eq!(runs, [Run { bus: 0x3F_E000, len: 8192 }, Run { bus: 0x80_0000, len: 57344 }]);
+        assert_eq!(runs, [DmaRun { bus: 0x3F_E000, len: 8192 }, DmaRun { bus: 0x80_0000, len: 57344 }]);
         let last = dma.missing(start + 3 * HUGE_BYTES, 1).unwrap();
         assert_eq!((last.address, last.bytes), (start + 3 * HUGE_BYTES, ALIGN_BYTES));
         dma.settle(last, None);

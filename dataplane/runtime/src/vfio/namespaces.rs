@@ -73,8 +73,10 @@ impl InUse {
 }
 
 fn unfit(nsid: u32, why: &IdentifyError) -> String {
-    let by_format =
-        matches!(why, IdentifyError::BlockSize(_) | IdentifyError::Metadata { better: Some(_), .. });
+    let by_format = matches!(
+        why,
+        IdentifyError::BlockSize(_) | IdentifyError::Metadata { suggested_format: Some(_), .. }
+    );
     let how = if by_format { ". `ashlar device unbind` gives it back to the kernel for that" } else { "" };
     format!("its namespace {nsid} cannot be used: {why}{how}")
 }
@@ -103,7 +105,7 @@ mod tests {
 
     #[test]
     fn an_unusable_namespace_reports_the_reason() {
-        let metadata = IdentifyError::Metadata { metadata_bytes: 8, better: Some(2) };
+        let metadata = IdentifyError::Metadata { metadata_bytes: 8, suggested_format: Some(2) };
         let some = Namespaces {
             fit: vec![(2, info()), (5, info())],
             unfit: vec![(1, metadata), (3, IdentifyError::Empty)],

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use ashlar_nvme::{Platform, Run};
+use ashlar_nvme::{DmaRun, Platform};
 
 use super::calls::{self, Interrupt, Registers};
 use super::memory::{self, DmaMappings, SharedMemory};
@@ -243,7 +243,7 @@ impl VfioPlatform {
     }
 
     /// Translates a memory range into bus address runs. Returns `None` if any part is unmapped.
-    pub(crate) fn runs(&self, address: usize, len: usize, runs: &mut Vec<Run>) -> Option<()> {
+    pub(crate) fn runs(&self, address: usize, len: usize, runs: &mut Vec<DmaRun>) -> Option<()> {
         self.dma.runs(address, len, runs)
     }
 
@@ -317,7 +317,7 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
 impl Platform for VfioPlatform {
     /// Reads a register. Once the kernel has requested the function, it is about to be removed, so reads
     /// return all ones as for a missing device.
-    fn register(&mut self, at: u32) -> u32 {
+    fn read_register(&mut self, at: u32) -> u32 {
         let (event, wanted) = &mut self.release_request;
         *wanted |= sys::was_raised(event.as_fd());
         match &self.open {
@@ -326,7 +326,7 @@ impl Platform for VfioPlatform {
         }
     }
 
-    fn set_register(&mut self, at: u32, value: u32) {
+    fn write_register(&mut self, at: u32, value: u32) {
         fence(Ordering::SeqCst);
         if let Some(open) = &self.open {
             open.registers.write(at, value);

@@ -54,7 +54,7 @@ impl Model {
             (self.io(&command), 0)
         };
         self.post(queue, cid, status, result);
-        if queue != 0 && self.random.chance(self.faults.hostile) {
+        if queue != 0 && self.random.chance(self.faults.spurious) {
             self.spurious_sent += 1;
             self.post(queue, cid, status, result);
         }
@@ -143,7 +143,7 @@ impl Model {
         if self.random.chance(self.faults.transient) {
             return 0x22;
         }
-        if self.refuses_optional && matches!(command.entry[0], nvm::DSM | nvm::WRITE_ZEROES) {
+        if self.rejects_optional && matches!(command.entry[0], nvm::DSM | nvm::WRITE_ZEROES) {
             return INVALID;
         }
         if matches!(command.entry[0], nvm::VERIFY | nvm::WRITE_ZEROES) {
@@ -187,9 +187,9 @@ impl Model {
 
     /// Records a violation if a command exceeds the reported limit. Real controllers reject such a command or
     /// execute only part of it.
-    fn check_limit(&mut self, what: &str, blocks: u64, limit: impl Fn(Limits) -> usize) {
-        if let Some(most) = self.limits.map(limit).filter(|most| blocks > *most as u64) {
-            self.violate(format!("{what} of {blocks} blocks exceeds the limit of {most}"));
+    fn check_limit(&mut self, message: &str, blocks: u64, limit: impl Fn(Limits) -> usize) {
+        if let Some(max) = self.limits.map(limit).filter(|max| blocks > *max as u64) {
+            self.violate(format!("{message} of {blocks} blocks exceeds the limit of {max}"));
         }
     }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use ashlar_env::disk::DiskError;
 use ashlar_env::units::ByteRange;
-use ashlar_nvme::{Class, Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, Status, pieces};
+use ashlar_nvme::{Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, Status, StatusClass, pieces};
 use io_uring::{cqueue, squeue};
 
 use super::{Target, calls};
@@ -94,7 +94,7 @@ impl Command {
     /// Fails a successful write or flush if the device is latched: a flush does not persist the data that an
     /// earlier failed one lost.
     fn succeeded(&self) -> Result<(), Failure> {
-        let promises = self.operation.changes() || self.operation == Operation::Flush;
+        let promises = self.operation.modifies() || self.operation == Operation::Flush;
         if promises { self.target.open.block.check_writable().map_err(Failure::Final) } else { Ok(()) }
     }
 
@@ -102,7 +102,7 @@ impl Command {
     fn refused(&self, status: Status) -> Failure {
         // Retry medium errors unless the controller sets Do Not Retry, as the kernel's driver does. Never
         // retry a flush: it would succeed without the data that this one lost.
-        let is_transient = status.class() == Class::Medium
+        let is_transient = status.class() == StatusClass::Medium
             && !status.do_not_retry()
             && self.attempt < MEDIUM_TRIES
             && self.operation != Operation::Flush;
@@ -118,11 +118,11 @@ impl Command {
             return Failure::Final(self.unreached(&status.to_string()));
         }
         Failure::Final(match status.class() {
-            Class::NoSpace if self.operation.changes() => DiskError::NoSpace,
-            Class::ReadOnly if self.operation != Operation::Flush => DiskError::ReadOnly,
-            Class::Unsupported if self.operation != Operation::Flush => DiskError::Unsupported,
+            StatusClass::NoSpace if self.operation.modifies() => DiskError::NoSpace,
+            StatusClass::ReadOnly if self.operation != Operation::Flush => DiskError::ReadOnly,
+            StatusClass::Unsupported if self.operation != Operation::Flush => DiskError::Unsupported,
             // Actual limits for these commands may differ from those advertised. The command had no effect.
-            Class::Invalid if self.operation.is_optional() => DiskError::Unsupported,
+            StatusClass::Invalid if self.operation.is_optional() => DiskError::Unsupported,
             _ => self.failed(&status.to_string()),
         })
     }
@@ -170,7 +170,7 @@ impl Command {
     fn failed(&self, why: &str) -> DiskError {
         let (block, at) = (&self.target.open.block, self.range.start + self.done);
         let what = format!("{:?} on {} at byte {at}: {why}", self.operation, block.name);
-        let changes = self.operation.changes() && self.operation != Operation::Deallocate;
+        let changes = self.operation.modifies() && self.operation != Operation::Deallocate;
         let latches = changes || self.operation == Operation::Flush;
         if latches { block.latch(what) } else { DiskError::Medium(what) }
     }

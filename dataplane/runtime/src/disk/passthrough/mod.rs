@@ -191,7 +191,7 @@ impl Disk for PassthroughDisk {
             }
             let operation = Operation::Write { fua: durability == Durability::Fua };
             disk.run(operation, range, Held::Carries(data)).await.1?;
-            make_durable(&disk, disk.shared().forgets_fua, durability).await
+            make_durable(&disk, disk.shared().ignores_fua, durability).await
         }
     }
 
@@ -237,7 +237,7 @@ impl Disk for PassthroughDisk {
                 return Ok(());
             }
             disk.zero(range, free, durability).await?;
-            make_durable(&disk, disk.shared().forgets_fua, durability).await
+            make_durable(&disk, disk.shared().ignores_fua, durability).await
         }
     }
 

@@ -3,14 +3,14 @@
 use ashlar_env::disk::DiskError;
 
 use super::types::{EndReason, IoError, Operation};
-use crate::status::{Class, Status};
+use crate::status::{Status, StatusClass};
 
 /// The consequence of a failed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Disposition {
     /// The disk remains usable and the caller gets this error. On [`DiskError::Unsupported`] the caller uses
     /// a fallback or skips the operation.
-    Refused(DiskError),
+    Rejected(DiskError),
     /// The command failed, but the disk remains usable.
     Failed,
     /// The disk's contents are unknown, so it must accept no further writes.
@@ -24,37 +24,43 @@ impl Operation {
     /// back, and a retry would then succeed without that data.
     #[must_use]
     pub fn may_retry(self, status: Status) -> bool {
-        status.may_retry() && (self != Self::Flush || status.class() != Class::Internal)
+        status.may_retry() && (self != Self::Flush || status.class() != StatusClass::Internal)
     }
 }
 
 impl IoError {
     /// Returns the consequence of `operation` failing with this error.
     #[must_use]
-    pub fn verdict(&self, operation: Operation) -> Verdict {
+    pub fn disposition(&self, operation: Operation) -> Disposition {
         let class = match self {
             // A removed disk cannot be written, and it holds all flushed data when it is reopened.
-            Self::Ended(EndReason::Gone) => return Verdict::Refused(DiskError::Gone),
+            Self::Ended(EndReason::Gone) => return Disposition::Rejected(DiskError::Gone),
             Self::Status(status) => Some(status.class()),
             Self::Ended(_) | Self::TimedOut(_) => None,
         };
         match class {
-            Some(Class::NoSpace) if operation.changes() => return Verdict::Refused(DiskError::NoSpace),
-            Some(Class::ReadOnly) if operation != Operation::Flush => {
-                return Verdict::Refused(DiskError::ReadOnly);
+            Some(StatusClass::NoSpace) if operation.modifies() => {
+                return Disposition::Rejected(DiskError::NoSpace);
             }
-            Some(Class::Unsupported) if operation != Operation::Flush => {
-                return Verdict::Refused(DiskError::Unsupported);
+            Some(StatusClass::ReadOnly) if operation != Operation::Flush => {
+                return Disposition::Rejected(DiskError::ReadOnly);
+            }
+            Some(StatusClass::Unsupported) if operation != Operation::Flush => {
+                return Disposition::Rejected(DiskError::Unsupported);
             }
             _ => {}
         }
-        let has_ended = matches!(self, Self::Ended(_));
+        let driver_ended = matches!(self, Self::Ended(_));
         match operation {
             // No caller relies on deallocated contents, and a failed Write Zeroes is redone as a data write.
-            operation if operation.is_optional() && !has_ended => Verdict::Refused(DiskError::Unsupported),
-            Operation::Write { .. } | Operation::WriteZeroes { .. } | Operation::Flush => Verdict::Latched,
+            operation if operation.is_optional() && !driver_ended => {
+                Disposition::Rejected(DiskError::Unsupported)
+            }
+            Operation::Write { .. } | Operation::WriteZeroes { .. } | Operation::Flush => {
+                Disposition::Latched
+            }
             Operation::Deallocate | Operation::Read | Operation::Compare | Operation::Verify => {
-                Verdict::Failed
+                Disposition::Failed
             }
         }
     }
@@ -76,12 +82,12 @@ mod tests {
     fn a_failed_optional_command_never_fails_the_disk() {
         for error in errors() {
             for operation in [Operation::Deallocate, ZEROES] {
-                assert!(matches!(error.verdict(operation), Verdict::Refused(_)), "{error}");
+                assert!(matches!(error.disposition(operation), Disposition::Rejected(_)), "{error}");
             }
         }
-        let refused = IoError::Status(Status::from_bits(0x4002));
-        assert_eq!(refused.verdict(ZEROES), Verdict::Refused(DiskError::Unsupported));
-        assert_eq!(refused.verdict(Operation::Deallocate), Verdict::Refused(DiskError::Unsupported));
+        let error = IoError::Status(Status::from_bits(0x4002));
+        assert_eq!(error.disposition(ZEROES), Disposition::Rejected(DiskError::Unsupported));
+        assert_eq!(error.disposition(Operation::Deallocate), Disposition::Rejected(DiskError::Unsupported));
     }
 
     #[test]
@@ -93,9 +99,13 @@ mod tests {
             assert!(Operation::Flush.may_retry(status), "{status}");
         }
         for status in [internal, protected] {
-            assert_eq!(IoError::Status(status).verdict(Operation::Flush), Verdict::Latched, "{status}");
+            assert_eq!(
+                IoError::Status(status).disposition(Operation::Flush),
+                Disposition::Latched,
+                "{status}"
+            );
         }
-        assert_eq!(IoError::Status(protected).verdict(WRITE), Verdict::Refused(DiskError::ReadOnly));
+        assert_eq!(IoError::Status(protected).disposition(WRITE), Disposition::Rejected(DiskError::ReadOnly));
     }
 
     #[test]
@@ -103,13 +113,16 @@ mod tests {
         let fault = IoError::Status(Status::new(2, 0x80));
         for operation in [WRITE, Operation::Flush] {
             for error in [&fault, &IoError::TimedOut(3), &IoError::Ended(EndReason::LostCache)] {
-                assert_eq!(error.verdict(operation), Verdict::Latched, "{error}");
+                assert_eq!(error.disposition(operation), Disposition::Latched, "{error}");
             }
-            assert_eq!(IoError::Ended(EndReason::Gone).verdict(operation), Verdict::Refused(DiskError::Gone));
+            assert_eq!(
+                IoError::Ended(EndReason::Gone).disposition(operation),
+                Disposition::Rejected(DiskError::Gone)
+            );
         }
-        assert_eq!(fault.verdict(Operation::Read), Verdict::Failed);
+        assert_eq!(fault.disposition(Operation::Read), Disposition::Failed);
         let full = IoError::Status(Status::new(0, 0x81));
-        assert_eq!(full.verdict(WRITE), Verdict::Refused(DiskError::NoSpace));
-        assert_eq!(IoError::Ended(EndReason::LostCache).verdict(ZEROES), Verdict::Latched);
+        assert_eq!(full.disposition(WRITE), Disposition::Rejected(DiskError::NoSpace));
+        assert_eq!(IoError::Ended(EndReason::LostCache).disposition(ZEROES), Disposition::Latched);
     }
 }
